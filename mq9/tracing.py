@@ -122,12 +122,16 @@ def request_span(command: str, address: str, payload: bytes, headers: dict[str, 
 
 
 @contextmanager
-def process_span(mail_address: str, message: Message, group_name: str = "") -> Iterator[Span]:
+def process_span(
+    mail_address: str, message: Message, group_name: str = "", *, waits: tuple[type[Exception], ...] = ()
+) -> Iterator[Span]:
     """Continue the trace of the sender while the program processes a message:
 
     async for message in client.consume("orders", group_name="workers"):
         with process_span("orders", message, "workers"):
             ...
+
+    The exceptions in `waits` postpone the work, so they are no errors of the span.
     """
     attributes = _attributes("process", "process", mail_address)
     attributes |= {"messaging.message.id": str(message.msg_id), "messaging.consumer.group.name": group_name}
@@ -138,7 +142,13 @@ def process_span(mail_address: str, message: Message, group_name: str = "") -> I
         name, parent, SpanKind.CONSUMER, attributes, record_exception=has_texts, set_status_on_exception=has_texts
     )
     with running as span, _named_errors(span):
-        yield span
+        try:
+            yield span
+        except waits as raised:  # the span must end without it
+            wait = raised
+        else:
+            return
+    raise wait
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from broker_node.access.stops import SHOWN_MAX
 from broker_node.base.subjects import visible_subject
 from broker_node.mailbox.reading.fetch_batch import responding_polls
+from broker_node.mailbox.reports.deadlocks import find_deadlocks
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.lag_reporter import largest_counts, total_backlog
 from broker_node.storage.interface import Table
@@ -435,6 +436,7 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
         "review": listed(held),
         "unread": listed({key: count for key, count in backlog.unread.items() if key not in backlog.stuck}),
         "stuck": listed(backlog.stuck, lambda key: {"code": backlog.causes[key]}),
+        "deadlocks": [{"mailboxes": list(map(reference, each))} for each in find_deadlocks(backlog.holdings)],
         "failed": listed(backlog.failed),
         "tasks": backlog.tasks,
         "questions": listed(backlog.asking),

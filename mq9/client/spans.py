@@ -49,6 +49,7 @@ def trace_processing(mail_address: str, message: Message, group_name: str) -> Ab
     """Continue the trace of the sender while a handler runs."""
     if "opentelemetry.trace" not in sys.modules:
         return _NO_SPAN
+    from mq9.client.task import RetryLater  # noqa: PLC0415  # its module imports this one
     from mq9.tracing import process_span  # noqa: PLC0415  # needs OpenTelemetry
 
-    return process_span(mail_address, message, group_name)
+    return process_span(mail_address, message, group_name, waits=(RetryLater,))

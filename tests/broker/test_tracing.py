@@ -212,3 +212,25 @@ def test_failure_for_a_sealed_message_has_no_text(shared_server: ServerProcess, 
     assert plain.status.code == sealed.status.code == plain.status.STATUS_CODE_ERROR
     assert "plain words" in plain.status.message
     assert "sealed words" not in str(collector.spans)
+
+
+WAITING: Final = """
+async def main():
+    async def work(text, task):
+        if text == "later" and task.message.attempt == 1:
+            raise mq9.RetryLater(0, "the bank is closed")
+        return text == "ask" and await task.ask("Sure?", timeout_s=0.001, default=True)
+    async with mq9.connect(sys.argv[1]) as client:
+        box = await client.mailbox_create(ttl_s=600)
+        async with client.work(box, work):
+            for text in ("later", "ask"):
+                await (await client.submit(box, text)).result()
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_wait_is_no_error(shared_server: ServerProcess, collector: Collector) -> None:
+    _run(WAITING, shared_server.url)
+    runs = [span for span in collector.spans if span.name.startswith("process")]
+    assert [(span.status.code, "error.type" in _attributes(span), len(span.events)) for span in runs] == [(0, False, 0)] * 4

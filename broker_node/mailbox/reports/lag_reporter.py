@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from broker_node.mailbox.model import QUEUE_PREFIX, STREAM_PREFIX, Definition, GroupRow
-from broker_node.mailbox.reports.stuck import Submitted, find_stuck
+from broker_node.mailbox.reports.deadlocks import Holding
+from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
 from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskHead, TaskState
 from broker_node.storage.archive import ArchiveReader
@@ -105,6 +106,7 @@ class Backlog(msgspec.Struct):
     task_letters: dict[int, int] = {}  # by the id of a dead-letter mailbox: those of these tasks that have sent it a letter
     stuck: dict[int, int] = {}  # by mailbox id: tasks that need a person, see stuck.py
     causes: dict[int, str] = {}  # by mailbox id: the code of their reason
+    holdings: dict[int, Holding] = {}  # by mailbox id: what its workers wait for, see deadlocks.py
     public: dict[int, str] = {}  # by mailbox id: the addresses of the public mailboxes that /backlogz can list
     sent: int = 0  # messages since the start of the broker, as the next two
     delivered: int = 0
@@ -146,6 +148,7 @@ def total_backlog(reports: Sequence[Backlog]) -> Backlog:
         task_letters=dict(sum((Counter(each.task_letters) for each in reports), Counter[int]())),
         stuck={mailbox: count for each in reports for mailbox, count in each.stuck.items()},
         causes={mailbox: code for each in reports for mailbox, code in each.causes.items()},
+        holdings={mailbox: holding for each in reports for mailbox, holding in each.holdings.items()},
         public={mailbox: address for each in reports for mailbox, address in each.public.items()},
         **{name: sum(getattr(each, name) for each in reports) for name in ACTIVITY},
         groups=heapq.nlargest(REPORTED_GROUPS_MAX, (group for each in reports for group in each.groups), key=attrgetter("lag")),
@@ -184,7 +187,8 @@ class LagReporter:
         self.backlog = Backlog()  # of the last complete round
         self.is_disk_full = False  # at the last step. Heartbeats contain it, and continue when the store is closed
         self._sums = Backlog()
-        self._submitted: dict[int, Submitted] = {}  # by mailbox id, from the same rows as `_stored`
+        self._submitted: dict[int, Sample] = {}  # by mailbox id, from the same rows as `_stored`
+        self._asking: dict[int, Sample] = {}  # the same
         self._store = store
         self._messages = ArchiveReader(store)
         self._clock = clock
@@ -245,14 +249,14 @@ class LagReporter:
         source = self._version(), ranges, self._clock.monotonic_s() // REREAD_S
         if source != self._stored[0]:
             self._lags, self._sums, self._stored = [], Backlog(), (None, Backlog())
-            self._submitted = {}
+            self._submitted, self._asking = {}, {}
             for start, stop in ranges:
                 yield from self._scan(Table.GROUP, start, stop, self._visit)
                 yield from self._scan(Table.TASK_ORDER, start, stop, self._count_task)
             self._stored = source, self._sums
         stored = self._stored[1]
         self._sums = msgspec.structs.replace(
-            stored, dead_letters=dict(stored.dead_letters), held={}, public={}, stuck={}, causes={}
+            stored, dead_letters=dict(stored.dead_letters), held={}, public={}, stuck={}, causes={}, holdings={}
         )
         yield from self._count_leased()
         yield from self._count_found_letters()
@@ -283,8 +287,9 @@ class LagReporter:
         mailbox = unpack_u64(row[0][:8])
         if counts is not None and (len(counts) < MAILBOXES_MAX or mailbox in counts):
             counts[mailbox] = counts.get(mailbox, 0) + 1
-        if state == TaskState.SUBMITTED and (len(self._submitted) < MAILBOXES_MAX or mailbox in self._submitted):
-            self._submitted.setdefault(mailbox, Submitted()).add(row[0])
+        samples = self._asking if state in ASKING else self._submitted if state == TaskState.SUBMITTED else None
+        if samples is not None and (len(samples) < MAILBOXES_MAX or mailbox in samples):
+            samples.setdefault(mailbox, Sample()).add(row[0])
         is_examined = state == TaskState.FAILED and 0 < self._sums.failed.get(mailbox, 0) <= _FAILED_MAX
         return self._count_letter(mailbox, unpack_task_order_key(row[0])[1]) if is_examined else ()
 
@@ -299,12 +304,17 @@ class LagReporter:
                 counts[dead.mailbox] = counts.get(dead.mailbox, 0) + 1
 
     def _find_stuck(self) -> Iterator[int]:
-        """Workers come and go without a commit, so each round asks again."""
-        for mailbox, submitted in self._submitted.items():
-            yield 4 * _SEEK_ROWS * (1 + len(submitted.keys))
+        """Workers come and go without a commit, so each round asks again. The causes of submitted tasks replace the others."""
+        for mailbox, sample in (*self._asking.items(), *self._submitted.items()):
+            yield 4 * _SEEK_ROWS * (1 + len(sample.keys))
             with suppress(StorageError):  # the next request for the damaged mailbox reports it
-                if (stuck := find_stuck(self._partitions(), mailbox, submitted)) is not None:
+                if (found := examine(self._partitions(), mailbox, sample)) is None:
+                    continue
+                if (stuck := found.stuck()) is not None:
                     self._sums.stuck[mailbox], self._sums.causes[mailbox] = stuck
+                if (holding := found.holding()) is not None:
+                    self._sums.holdings[mailbox] = holding
+                    yield 4 * _SEEK_ROWS * len(holding.parents)
 
     def _count_leased(self) -> Iterator[int]:
         """Count the messages that clients process now. Their leases are only in memory."""
@@ -356,7 +366,7 @@ class LagReporter:
         sums = self._sums
         lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed, sums.stuck)
         listed = {mailbox for counts in lists for mailbox, _ in largest_counts(counts)}
-        for mailbox in sorted(listed.union(each.mailbox for each in self._lags)):
+        for mailbox in sorted(listed.union(sums.holdings, (each.mailbox for each in self._lags))):
             yield 2 * _SEEK_ROWS
             with suppress(StorageError):  # as above
                 if (row := self._store.get(Table.STATE, pack_u64(mailbox))) is None:

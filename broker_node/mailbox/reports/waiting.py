@@ -13,6 +13,7 @@ from broker_node.mailbox.reading.fair_index import digest_of
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reports.repeated_questions import is_repeated
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
 from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskHead, TaskState
 from broker_node.mailbox.tasks.tasks import Tasks
@@ -91,7 +92,7 @@ class Reasons:
         if head.has_ended:
             return None
         if head.state in ASKING:
-            return _reason("answer", "waits for an answer")
+            return self._for_question(task)
         if head.wait is not None:
             return self._for_wait(head, head.wait)
         if head.not_before_ms > self._clock.wall_ms():
@@ -102,10 +103,16 @@ class Reasons:
             return _reason("moving", "the agent has rejected it, and the next agent gets it")
         if not head.messages:  # a program keeps only its state here
             return None
-        group = self._mailbox.groups.get(head.group or "", self._likely)
+        group = self.group_of(head)
         if group is None:
             return self._no_worker()
         return self._held_back(task, group) or self._in_line(head, group)
+
+    def _for_question(self, task: Task) -> Reason:
+        if is_repeated(self._mailbox, task):
+            text = "waits for an answer; it has asked the same again after each of its latest answers, without a new step"
+            return _reason("answer", text, repeated=True)
+        return _reason("answer", "waits for an answer")
 
     def _for_wait(self, head: TaskHead, wait: Wait) -> Reason:
         """For a task that has no worker because it needs none."""
@@ -117,6 +124,10 @@ class Reasons:
             reason = self._until(SIGNAL, f"{text} until", wait.until_ms) if wait.until_ms else _reason(SIGNAL, text)
             return reason | fields
         return _for_children(head, len(wait.children))
+
+    def group_of(self, head: TaskHead) -> Group | None:
+        """The group that has the task, or will probably get it."""
+        return self._mailbox.groups.get(head.group or "", self._likely)
 
     def _held_back(self, task: Task, group: Group) -> Reason | None:
         """The reasons for which a free worker would not get the task."""
@@ -132,6 +143,10 @@ class Reasons:
             count = task.head.family.open_children if task.head.family is not None else 0
             return _for_children(task.head, count) if count else None
         if delivery is not None and delivery.state == DELAYED and delivery.due_ms > self._clock.wall_ms():
+            if task.head.attempts and task.head.attempts[-1].outcome is TaskState.WORKING:  # its worker has postponed it
+                return self._until(
+                    SLEEP, f"waits ({task.head.reason}) until" if task.head.reason else "waits until", delivery.due_ms
+                )
             failed = f"attempt {task.head.attempt} has failed ({task.head.reason}); " if task.head.reason else ""
             return self._until("retry", f"{failed}next attempt at", delivery.due_ms)
         return self._key_in_use(task, group) if self._mailbox.definition.key_limit else None

@@ -99,6 +99,10 @@ class Attempt(msgspec.Struct, array_like=True, gc=False):
     outcome: TaskState | None = None  # None: it continues; WORKING: the task waits
     generation: int = 0  # of the event that has ended it
 
+    def end_with_wait(self, now_ms: int, generation: int = 0) -> None:
+        """`generation`: of the event with its reason, if there is one."""
+        self.ended_ms, self.outcome, self.generation = now_ms, _WORKING, generation
+
     def on_event(self, event: TaskEvent, generation: int) -> None:
         """The task has a new event, and no later attempt. One that has ended with a wait stays as it is."""
         if event.state is _WORKING and self.outcome is not _WORKING:  # also if an expired lease continues

@@ -383,8 +383,10 @@ class Tasks:
 
     def on_returned(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], reason: str | None = None) -> None:
         """No worker has these messages any more. Without `reason`, it is that of the latest failed attempt."""
-        for task, _ in self._tasks_of(mailbox, group, deliveries):
+        for task, delivery in self._tasks_of(mailbox, group, deliveries):
             if task.head.state is TaskState.WORKING:
+                if reason is not None and delivery.state == DELAYED and task.head.attempts:  # a wait, and no failure
+                    task.head.attempts[-1].end_with_wait(self._clock.wall_ms(), task.head.generation + 1)
                 attempts = group.stored[task.current].attempts
                 text = (attempts[-1][1] if attempts else "") if reason is None else reason
                 self.store.change(mailbox, task, TaskEvent(TaskState.SUBMITTED, reason=text))

@@ -62,7 +62,7 @@ class Waits:
         if head.state in ASKING:
             wait.children = []
         elif head.attempts:
-            head.attempts[-1].ended_ms, head.attempts[-1].outcome = wait.began_ms, TaskState.WORKING
+            head.attempts[-1].end_with_wait(wait.began_ms)
         if wait.children:
             wait.probe_ms = wait.began_ms + CHILD_PROBE_S_MIN * 1000
         head.wait = wait

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from broker_node.mailbox.reports.lag_reporter import Backlog, LagReporter, total_backlog
 from mq9.limits import SLOTS
 from mq9.testing.broker import InProcessBroker, InProcessClient
@@ -115,3 +117,42 @@ def test_dead_letter_without_a_grant_is_a_reason(scene: Scene) -> None:
     assert why(scene.client(), task) == {"code": "missing_grant", "text": "it has failed, and its dead letter lacks a grant"}
     scene.host.advance(3)
     assert stuck(scene) == [("missing_grant", 1)]
+
+
+def test_task_that_waits_as_planned_needs_no_attention(scene: Scene) -> None:
+    client = create(scene.host.client())
+    later, sleeping, listening = (send(client)["task"] for _ in range(3))
+    first, second, third = fetch(client)
+    fail(client, first, outcome="release", delay=3600, reason="the bank is closed")
+    update(client, second, wait={"until_ms": scene.host.clock.wall_ms() + 3_600_000})
+    update(client, third, wait={"signals": ["paid"]})
+    scene.host.advance(60)
+    assert [why(client, each)["code"] for each in (later, sleeping, listening)] == ["sleep", "sleep", "signal"]
+    assert why(client, later)["text"].startswith("waits (the bank is closed) until 20")
+    assert [get(client, each, details=True)["attempts"][0]["outcome"] for each in (later, sleeping, listening)] == ["waiting"] * 3
+    assert stuck(scene) == []
+    scene.host.advance(3600)
+    fail(client, next(each for each in fetch(client) if each["task"] == later), delay=60)
+    assert why(client, later)["code"] == "retry"
+
+
+@pytest.mark.parametrize(
+    ("change", "is_problem"),
+    [
+        (lambda _: {}, True),
+        (lambda number: {"steps": [{"kind": "answer", "name": f"question {number}"}]}, True),
+        (lambda number: {"steps": [{"kind": "step", "name": "pay"}] if number == 2 else None}, False),
+        (lambda number: {"event": f"Pay {number // 3}?"}, False),
+    ],
+    ids=["same", "only answers", "a step", "another question"],
+)
+def test_same_question_after_each_answer_is_a_problem(scene: Scene, change: Any, is_problem: bool) -> None:
+    client = create(scene.host.client())
+    task = send(client)["task"]
+    for number in range(4):
+        assert stuck(scene) == []
+        if number:
+            send(client, b"yes", task=task)
+        scene.host.advance(1)
+        assert not update(client, fetch(client)[0], **{"state": "input-required", "event": "Pay?", **change(number)})["error"]
+    assert ("repeated" in why(client, task), stuck(scene)) == (is_problem, [("repeated_question", 1)] * is_problem)

@@ -1,0 +1,88 @@
+"""Finds agents that block each other: all their workers hold parents whose subtasks wait for one of these workers.
+
+The mailboxes can be on different brokers. So each leader reports what its workers wait for, and the reader finds the cycles.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery import LEASED
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.tasks.task_store import TaskState, TaskStore
+from broker_node.mailbox.tasks.tree import read_nodes
+
+BLOCKED_AFTER_MS: Final = 10_000  # a parent can also work while its subtask waits, and clients end most deadlocks themselves
+_PARENTS_MAX: Final = 16  # of one mailbox; they stand for all others
+_NODES_MAX: Final = 50  # of one parent
+
+
+class Holding(msgspec.Struct, array_like=True):
+    """A mailbox whose workers all hold parents. Brokers send it to each other: append fields with defaults."""
+
+    address: bytes
+    parents: list[list[bytes]]  # for each: the addresses at which its descendants wait for a worker
+
+    @property
+    def awaited(self) -> set[bytes]:
+        return {address for addresses in self.parents for address in addresses}
+
+
+def find_holding(mailbox: Mailbox, group: Group, now_ms: int) -> Holding | None:
+    """For a group without a free worker. None: one of its workers can finish by itself. Raises DATA_DAMAGED."""
+    parents = []
+    for task in islice(_held_tasks(group), _PARENTS_MAX):
+        if not (addresses := _awaited_addresses(mailbox, task, now_ms - BLOCKED_AFTER_MS)):
+            return None
+        parents.append(addresses)
+    return Holding(mailbox.address, parents) if parents else None
+
+
+def _held_tasks(group: Group) -> Iterator[bytes]:
+    """The task of each message that a worker has; empty for an ordinary message."""
+    for leases in group.leases.values():
+        for lease in leases:
+            for delivery in lease.deliveries:
+                if delivery.state == LEASED and delivery.lease is lease:
+                    stored = group.stored.get(delivery.msg_id)
+                    yield b"" if stored is None else stored.task
+
+
+def _awaited_addresses(mailbox: Mailbox, task: bytes, before_ms: int) -> list[bytes]:
+    head = TaskStore.read_head(mailbox, task) if task else None
+    if head is None or head.family is None or not head.family.open_children:
+        return []
+    nodes = read_nodes(mailbox, task, 0, _NODES_MAX)
+    return sorted({each.address for each in nodes if each.state is TaskState.SUBMITTED and each.updated_ms <= before_ms})
+
+
+def find_deadlocks(holdings: Mapping[int, Holding]) -> list[list[int]]:
+    """The ids of the mailboxes of each deadlock. Agents that only wait for a deadlock are no part of it."""
+    blocked = {each.address: each for each in holdings.values()}
+    while True:
+        awaited = {address for each in blocked.values() for address in each.awaited}
+        rest = {
+            address: each
+            for address, each in blocked.items()
+            if address in awaited and not any(blocked.keys().isdisjoint(parent) for parent in each.parents)
+        }
+        if len(rest) == len(blocked):
+            break
+        blocked = rest
+    ids = {each.address: mailbox for mailbox, each in holdings.items()}
+    return sorted(sorted(ids[address] for address in part) for part in _connected(blocked))
+
+
+def _connected(blocked: Mapping[bytes, Holding]) -> list[set[bytes]]:
+    """The sets of the mailboxes that wait for each other."""
+    parts: list[set[bytes]] = []
+    for address, holding in blocked.items():
+        part = {address} | (holding.awaited & blocked.keys())
+        joined = part.union(*(each for each in parts if each & part))
+        parts = [*(each for each in parts if not each & part), joined]
+    return parts

@@ -1,0 +1,47 @@
+"""Recognizes a task that asks the same after each answer. Usually, its function begins again and does not find the answer."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.steps import Step, read_steps
+from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskStore
+
+REPEATS: Final = 3  # a person can also give two wrong answers in a row
+_EVENTS_MAX: Final = 10 * REPEATS  # each round has an answer, a run and a question, and perhaps progress
+_steps: Final = msgspec.json.Decoder(Step)
+
+
+def is_repeated(mailbox: Mailbox, task: Task) -> bool:
+    """For a task that asks. Raises DATA_DAMAGED."""
+    first_ms = _first_asked_ms(mailbox, task) if task.head.attempt > REPEATS else None
+    return first_ms is not None and not _has_step_after(mailbox, task, first_ms)
+
+
+def _first_asked_ms(mailbox: Mailbox, task: Task) -> int | None:
+    """The time of the question before the latest REPEATS ones; None unless all of them are equal."""
+    latest = task.head.generation
+    question, repeats = TaskStore.read_event(mailbox, task.id, latest), 0
+    for generation in range(latest - 1, max(0, latest - _EVENTS_MAX), -1):
+        event = TaskStore.read_event(mailbox, task.id, generation)
+        if question is None or event is None:
+            break
+        if event.state in ASKING:
+            if event.event != question.event:
+                break
+            repeats += 1
+            if repeats == REPEATS:
+                return event.time_ms
+    return None
+
+
+def _has_step_after(mailbox: Mailbox, task: Task, time_ms: int) -> bool:
+    """Each answer can have a row too, so one more row than the answers is enough."""
+    log = task.head.log
+    if log is None:
+        return False
+    rows, _ = read_steps(mailbox, log, max(0, log.last - REPEATS - 1), REPEATS + 1)
+    return any(step.kind != "answer" and step.time_ms > time_ms for step in map(_steps.decode, rows))
