@@ -25,7 +25,7 @@ from mq9.shares import Shares
 
 HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff", "Cross-Origin-Resource-Policy": "same-origin"}
 _looks_like_address: Final = re.compile(r"[a-z0-9.]++(?:[~@].*)?").fullmatch
-_WAITING: Final = ("MSG.FETCH", "TASK.GET", "TASK.STREAM")
+_WAITING: Final = ("MSG.FETCH", "TASK.GET", "TASK.STREAM", "TASK.SIGNALS")
 
 
 class HttpCaller:
@@ -68,11 +68,16 @@ class HttpCaller:
     async def _resolve(self) -> bool:
         """Returns whether the address was the name of an agent."""
         name, self._is_address = self.address, True
+        self.address = await self.address_of(name)
+        return self.address != name
+
+    async def address_of(self, name: str) -> str:
+        """The address of the agent with this name. Any other text is returned as it is."""
         if "~" not in name:
             with suppress(RequestError, UnicodeError):  # the command has the better error
                 reply = await self.run("AGENT.RESOLVE", msgspec.json.encode({"name": name}))
-                self.address = msgspec.json.decode(reply)["mail_address"]
-        return self.address != name
+                return str(msgspec.json.decode(reply)["mail_address"])
+        return name
 
     async def run(self, command: str, payload: bytes, header: bytes = b"", argument: bytes = b"") -> bytes:
         """Return the reply to a command, or raise its error."""

@@ -11,20 +11,24 @@ from broker_node.protocols.http.operations import OPERATIONS, Operation
 from broker_node.protocols.http.shapes import Failure
 
 _REFERENCE: Final = "#/components/schemas/{name}"
-_IN_PATH: Final = {"address": "The address of a mailbox, or the name of an agent.", "task": "The id of the task."}
+_IN_PATH: Final = {
+    "address": "The address of a mailbox, or the name of an agent.",
+    "task": "The id of the task.",
+    "name": "The name of the signal.",
+}
 _OF_MESSAGES: Final = {
     "mq9-priority": "critical, urgent, normal or low. All other mq9-* headers of MSG.SEND work too.",
     "mq9-delay": "Seconds until the delivery.",
     "mq9-ttl": "Seconds until the message expires.",
     "mq9-tags": "Tags, separated by commas.",
 }
-_WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer")
+_WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer", "signal", "retry")
 
 
 @cache
 def description() -> bytes:
     """The document, as JSON."""
-    kinds = [kind for each in OPERATIONS for kind in (each.body, each.reply) if kind not in (None, bytes)]
+    kinds = [kind for each in OPERATIONS for kind in (each.body, each.reply) if kind not in (None, bytes, msgspec.Raw)]
     return msgspec.json.encode({
         "openapi": "3.1.0",
         "info": {"title": "mq9", "version": "1", "description": "Messages and tasks for agents."},
@@ -65,6 +69,8 @@ def _text(name: str, place: str, text: str) -> dict[str, Any]:
 def _content(kind: type | None) -> dict[str, Any]:
     if kind is None:
         return {"text/event-stream": {"schema": {"type": "string"}}}
+    if kind is msgspec.Raw:
+        return {"application/json": {"schema": {}}}
     if kind is bytes:
         return {"application/json": {"schema": {}}, "text/plain": {"schema": {"type": "string"}}, "application/octet-stream": {}}
     return {"application/json": {"schema": {"$ref": _REFERENCE.format(name=kind.__name__)}}}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
@@ -10,20 +9,19 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from aiohttp import web
 
-from broker_node.protocols.http import shapes
+from broker_node.protocols.http import shapes, steps
 from broker_node.protocols.http.caller import HttpCaller
+from broker_node.protocols.http.headers import command_header, message_header
 from broker_node.protocols.http.tasks import follow, read_task, with_address
 from mq9.errors import error
 from mq9.protocol.requests import decode
 
-_OWN: Final = b"mq9-header-"
 _NEW_TASK: Final = b"mq9-task: new\r\n"
-_is_object_or_list: Final = re.compile(rb"[{\[]").match
 _decoder: Final = cache(msgspec.json.Decoder)
 
 
 class Operation(NamedTuple):
-    """One method of one path. `body` is `bytes` for a payload, and `reply` is None for server-sent events."""
+    """One method of one path. `body` is `bytes` for a payload, and `Raw` for any JSON. `reply` is None for server-sent events."""
 
     name: str
     path: str
@@ -43,30 +41,7 @@ class Operation(NamedTuple):
             query = msgspec.convert(dict(caller.request.query), self.query, strict=False)
         except (msgspec.ValidationError, UnicodeError) as failure:
             raise error("INVALID_REQUEST", reason=f"the query of the URL: {failure}") from None
-        return query if self.body in (None, bytes) else decode(_decoder(self.body), caller.body)
-
-
-def _header(caller: HttpCaller, lines: bytes = b"") -> bytes:
-    """The header block of a command. Other HTTP headers are never stored: proxies put credentials into them."""
-    for name, value in caller.request.raw_headers:
-        lower = name.lower()
-        if lower == b"idempotency-key":
-            lines += b"mq9-msg-id: %b\r\n" % value.strip(b'" \t')
-        elif lower.startswith(_OWN) and lower != _OWN:
-            lines += b"%b: %b\r\n" % (name[len(_OWN) :], value)
-        elif lower.startswith(b"mq9-") or lower in (b"traceparent", b"tracestate"):
-            lines += b"%b: %b\r\n" % (lower, value)
-    return lines and b"NATS/1.0\r\n%b\r\n" % lines
-
-
-def _message_header(caller: HttpCaller, lines: bytes = b"") -> bytes:
-    request = caller.request
-    if lines and ("mq9-task" in request.headers or "mq9-header-mq9-task" in request.headers):
-        raise error("INVALID_HEADER", name="mq9-task", reason="this path always opens a new task")
-    is_json = request.headers.get("Content-Type", "").partition(";")[0].strip().lower() == "application/json"
-    if is_json and not _is_object_or_list(caller.body) and "mq9-type" not in request.headers:
-        lines += b"mq9-type: json\r\n"
-    return _header(caller, lines)
+        return query if self.body in (None, bytes, msgspec.Raw) else decode(_decoder(self.body), caller.body)
 
 
 async def _create(caller: HttpCaller, _: object) -> bytes:
@@ -74,16 +49,16 @@ async def _create(caller: HttpCaller, _: object) -> bytes:
 
 
 async def _send(caller: HttpCaller, _: object) -> bytes:
-    return await caller.on_mailbox("MSG.SEND", caller.body, _message_header(caller))
+    return await caller.on_mailbox("MSG.SEND", caller.body, message_header(caller))
 
 
 async def _submit(caller: HttpCaller, _: object) -> bytes:
-    return with_address(caller, await caller.on_mailbox("MSG.SEND", caller.body, _message_header(caller, _NEW_TASK)))
+    return with_address(caller, await caller.on_mailbox("MSG.SEND", caller.body, message_header(caller, _NEW_TASK)))
 
 
 async def _submit_to_best(caller: HttpCaller, query: shapes.Capability) -> bytes:
     line = b"mq9-capability: %b\r\n" % " ".join(query.capability.split()).encode(errors="replace")
-    return await caller.run("AGENT.SEND", caller.body, _message_header(caller, _NEW_TASK + line))
+    return await caller.run("AGENT.SEND", caller.body, message_header(caller, _NEW_TASK + line))
 
 
 class _Messages(msgspec.Struct, omit_defaults=True):
@@ -103,7 +78,7 @@ async def _fetch(caller: HttpCaller, body: shapes.Fetch) -> bytes:
 
 
 async def _relay(command: str, caller: HttpCaller, _: object) -> bytes:
-    return await caller.on_mailbox(command, caller.body, _header(caller))
+    return await caller.on_mailbox(command, caller.body, command_header(caller))
 
 
 _BOX: Final = "/v1/mailboxes/{address}"
@@ -119,6 +94,11 @@ OPERATIONS: Final = (
     Operation("follow", f"{_TASK}/events", "Follow a task with server-sent events", follow, None, None),
     Operation("answer", f"{_TASK}/answer", "Answer a question of a task", partial(_relay, "TASK.ANSWER"), shapes.Answer),
     Operation("cancel", f"{_TASK}/cancel", "Cancel a task", partial(_relay, "TASK.CANCEL"), shapes.Cancel),
-    Operation("update", f"{_TASK}/update", "End a fetched task, report, or ask", partial(_relay, "TASK.UPDATE"), shapes.Update),
+    Operation("signal", _TASK + "/signals/{name}", "Send a signal to a task", steps.send_signal, msgspec.Raw, shapes.Signaled),
+    Operation("signals", f"{_TASK}/signals", "Read its signals", steps.read_signals, None, shapes.Signals, shapes.SignalsAfter),
+    Operation("steps", f"{_TASK}/steps", "Read the steps of a task", steps.read_steps, None, shapes.Steps, shapes.Page),
+    Operation("retry", f"{_TASK}/retry", "Run a task again", steps.retry, shapes.Retry),
+    Operation("update", f"{_TASK}/update", "End a fetched task, store steps, wait, report, or ask", steps.update, shapes.Update),
+    Operation("subtask", f"{_TASK}/subtasks", "Start or find a subtask", steps.start_subtask, shapes.Subtask, shapes.Started),
     Operation("emit", f"{_TASK}/output", "Add live output to a fetched task", partial(_relay, "TASK.EMIT"), shapes.Output),
 )

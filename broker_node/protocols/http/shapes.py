@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import UNSET, Meta, Struct
+from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from mq9.errors import Mq9Error
 from mq9.protocol.requests import AskRequest, CreateRequest, SendItem
@@ -53,11 +53,42 @@ class Ack(Strict):
     sends: list[SendItem] | None = None
 
 
+class NewStep(Strict):
+    """`value` is the result. If the task ends without a result, a row of the kind `cleanup` causes a clean-up task."""
+
+    name: Text
+    kind: Literal["step", "failure", "sleep", "wait", "signal", "answer", "subtask", "result", "send", "cleanup"] = "step"
+    value: Raw | UnsetType = UNSET
+    key: str | UnsetType = UNSET
+    error: str | UnsetType = UNSET
+    duration_ms: Count | UnsetType = UNSET
+    delay_ms: Count | UnsetType = UNSET
+    at_ms: Count | UnsetType = UNSET
+    ref: Count | UnsetType = UNSET
+
+
+class WaitFor(Strict):
+    """The first of these things continues the task. `children` has the `node` of subtasks. `signals_after` is the `next` of the
+    signals that the worker has read. `name` says for people why the task waits for a time."""
+
+    delay_ms: Count | None = None
+    until_ms: Count | None = None
+    name: str | None = None
+    children: list[str] | None = None
+    signals: list[str] | None = None
+    signals_after: Count | None = None
+
+
 class Update(Strict):
-    """`event` is the progress, or the question. Each state except `working` also acknowledges the message."""
+    """It needs `state`, `steps` or `wait`. `event` is the progress, or the question.
+
+    `wait`, and each state except `working`, also acknowledge the message.
+    """
 
     fence: Text
-    state: Literal["working", "input-required", "auth-required", "completed", "failed", "rejected"]
+    state: Literal["working", "input-required", "auth-required", "completed", "failed", "rejected"] | None = None
+    steps: list[NewStep] | None = None
+    wait: WaitFor | None = None
     result: Any = UNSET
     event: Any = UNSET
     reason: str | None = None
@@ -67,11 +98,28 @@ class Update(Strict):
 
 
 class Output(Strict):
-    """`number` is that of the first part. The parts of each attempt count from 1."""
+    """`number` is that of the first part. The parts of each attempt count from 1. Those before `first` are withdrawn."""
 
     fence: Text
     number: int
     parts: list[Any]
+    first: int | None = None
+
+
+class Subtask(Strict):
+    """`to` is an address, or the name of an agent. The same `key` and `to` give the same subtask in each run."""
+
+    fence: Text
+    key: Text
+    to: Text
+    input: Raw
+    headers: dict[str, str] = {}
+
+
+class Retry(Strict):
+    """The task keeps its steps. `from_step` drops the step with this name and all later ones; an empty text drops all."""
+
+    from_step: str | None = None
 
 
 class Answer(Strict):
@@ -90,8 +138,18 @@ class Capability(Strict):
 
 
 class Wait(Strict):
-    max_wait_ms: Annotated[Count, Meta(description="Wait until the task ends or asks, for up to 60000 ms.")] = 0
+    max_wait_ms: Annotated[Count, Meta(description="Wait until the task ends, or it or a subtask asks, for up to 60000 ms.")] = 0
     after: Annotated[Count, Meta(description="Return only events with a higher generation, and wait for any such event.")] = 0
+
+
+class Page(Strict):
+    after: Annotated[Count, Meta(description="The `next` of the previous page.")] = 0
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 1000
+
+
+class SignalsAfter(Strict):
+    after: Annotated[Count, Meta(description="Return only signals with a higher number.")] = 0
+    max_wait_ms: Annotated[Count, Meta(description="Wait for such a signal, for up to 60000 ms.")] = 0
 
 
 class Reply(Struct):
@@ -121,6 +179,50 @@ class Submitted(Reply):
     duplicate: bool = False
 
 
+class Started(Submitted, kw_only=True):
+    node: str
+
+
+class Signaled(Reply):
+    number: int
+    duplicate: bool = False
+
+
+class Signal(Reply):
+    number: int
+    name: str
+    time_ms: int
+    value: Any = UNSET
+
+
+class Signals(Reply):
+    """`next` is `after` for the next request. Only a client that may receive from the mailbox gets the values."""
+
+    signals: list[Signal]
+    next: int
+    more: bool = False
+
+
+class Step(Reply):
+    number: int
+    kind: str
+    name: str
+    time_ms: int
+    attempt: int = 0
+    duration_ms: int = 0
+    due_ms: int = 0
+    error: str = ""
+    value: Any = UNSET
+
+
+class Steps(Reply):
+    """The last page has no `next`. Only a client that may receive from the mailbox gets the values."""
+
+    steps: list[Step] = []
+    count: int = 0
+    next: int = 0
+
+
 class Message(Reply):
     msg_id: int
     fence: str
@@ -143,14 +245,29 @@ class Event(Reply):
     event: Any = UNSET
 
 
+class Question(Reply):
+    id: str
+    question: Any
+    agent: str = ""
+    choices: list[Any] = []
+    type: str = ""
+
+
+class Waiting(Reply):
+    code: str
+    text: str
+
+
 class Task(Reply):
-    """`mail_address` changes if another agent gets the task."""
+    """`mail_address` changes if another agent gets the task. `questions` also has those of its subtasks."""
 
     mail_address: str
     task: str
     state: str
     generation: int
     events: list[Event]
+    questions: list[Question] = []
+    waiting: Waiting | None = None
     reason: str = ""
     result: Any = UNSET
 

@@ -27,6 +27,7 @@ class _State(msgspec.Struct):
     state: str
     generation: int
     events: list[msgspec.Raw]
+    questions: list[msgspec.Raw] = []
     moved_to: str = ""
 
 
@@ -50,8 +51,8 @@ def with_address(caller: HttpCaller, reply: bytes) -> bytes:
     return b'%b,"mail_address":%b}' % (reply[:-1], encode(public_address(caller.address)))
 
 
-async def _get(caller: HttpCaller, after: int = 0, wait_ms: int = 0, limit: int = 0) -> tuple[_State, bytes]:
-    reply = await caller.on_mailbox("TASK.GET", encode({"after": after, "max_wait_ms": wait_ms, "limit": limit}))
+async def _get(caller: HttpCaller, limit: int = 0, **fields: object) -> tuple[_State, bytes]:
+    reply = await caller.on_mailbox("TASK.GET", encode({"limit": limit, **fields}))
     return decode(reply, type=_State), reply
 
 
@@ -62,23 +63,34 @@ def _move(caller: HttpCaller, task: _State, moves: int) -> int:
     return moves + 1
 
 
+async def find_task(caller: HttpCaller) -> bool:
+    """Let the next commands go to the agent that has the task. Returns whether it is another one."""
+    moves = 0
+    while (task := (await _get(caller))[0]).moved_to:
+        moves = _move(caller, task, moves)
+    return moves > 0
+
+
 async def read_task(caller: HttpCaller, query: Wait) -> bytes:
-    """Wait for an event after `query.after`. Without one, wait until the task ends or asks, and return its latest events."""
+    """Wait for an event after `query.after`. Without one, wait until the task ends, or it or a subtask asks."""
     now_s, after, moves = caller.broker.clock.monotonic_s, query.after, 0
     end_s = now_s() + min(query.max_wait_ms, FETCH_WAIT_MS_MAX) / 1000
-    task, _ = await _get(caller)
+    mark = None if query.after else ""  # with it, a question ends the wait
+    task, _ = await _get(caller, questions_mark=mark)
     while True:
         left_ms = round((end_s - now_s()) * 1000)
-        has_news = task.generation > after if query.after else task.state not in ("submitted", "working")
+        is_asking = bool(task.questions) or task.state not in ("submitted", "working")
+        has_news = task.generation > after if query.after else is_asking
         if task.moved_to:
             moves, after = _move(caller, task, moves), 0
-            task, _ = await _get(caller)
+            task, _ = await _get(caller, questions_mark=mark)
         elif has_news or task.state in _ENDED or left_ms <= 0:
-            task, reply = await _get(caller, after or max(0, task.generation - _EVENTS_SHOWN), 0, _EVENTS_SHOWN)
+            first = after or max(0, task.generation - _EVENTS_SHOWN)
+            task, reply = await _get(caller, _EVENTS_SHOWN, after=first, questions_mark="", why=True)
             if not task.moved_to:
                 return with_address(caller, reply)
         else:
-            task, _ = await _get(caller, task.generation, left_ms)
+            task, _ = await _get(caller, after=task.generation, max_wait_ms=left_ms, questions_mark=mark)
 
 
 async def follow(caller: HttpCaller, _: object) -> web.StreamResponse:
@@ -125,7 +137,7 @@ class _Stream:
 
     async def _send_states(self) -> None:
         while True:
-            task, _ = await _get(self._caller, self._generation, HTTP_HEARTBEAT_MS, _EVENTS_SHOWN)
+            task, _ = await _get(self._caller, _EVENTS_SHOWN, after=self._generation, max_wait_ms=HTTP_HEARTBEAT_MS)
             await self._write([self._next(each) for each in task.events] or [b":\n\n"])
             if (task.moved_to or task.state in _ENDED) and (self._generation >= task.generation or not task.events):
                 return

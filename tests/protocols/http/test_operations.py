@@ -69,8 +69,13 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
         assert answer["payload"] == "true"
         http.post(f"{task}/output", {"fence": answer["fence"], "number": 1, "parts": ["Rain\n"]})
         assert next(each for each in stream if each.kind == "part").data["value"] == "Rain\n"
-        http.post(f"{task}/update", {"fence": answer["fence"], "state": "completed", "result": {"lines": 1}})
+        http.post(f"{task}/subtasks", {"fence": answer["fence"], "key": "review", "to": "Poem Writer", "input": "Rain"})
+        http.post(f"{task}/signals/stop")
+        done = {"state": "completed", "result": {"lines": 1}, "steps": [{"name": "write"}]}
+        http.post(f"{task}/update", {"fence": answer["fence"], **done})
         assert list(stream)[-1].data["result"] == http.get(task)["result"] == {"lines": 1}
+    assert [http.get(f"{task}/{each}")[each][0]["name"] for each in ("steps", "signals")] == ["write", "stop"]
+    http.post(f"{address}/tasks/{best['task']}/retry")
     assert http.used == {each["operationId"] for path in DESCRIPTION["paths"].values() for each in path.values()}
 
 

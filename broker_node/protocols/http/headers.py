@@ -1,0 +1,38 @@
+"""The headers of an HTTP request as those of a command. Others are never stored: proxies put credentials into them."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from broker_node.protocols.http.caller import HttpCaller
+from mq9.errors import error
+
+_OWN: Final = b"mq9-header-"
+_KEY: Final = b"idempotency-key"
+_is_object_or_list: Final = re.compile(rb"[{\[]").match
+
+
+def command_header(caller: HttpCaller, lines: bytes = b"", *, other_key: bytes = _KEY) -> bytes:
+    """The header block of a command. The header `other_key` counts if the request has no Idempotency-Key."""
+    key = _KEY if _KEY.decode() in caller.request.headers else other_key
+    for name, value in caller.request.raw_headers:
+        lower = name.lower()
+        if lower == key:
+            lines += b"mq9-msg-id: %b\r\n" % value.strip(b'" \t')
+        elif lower.startswith(_OWN) and lower != _OWN:
+            lines += b"%b: %b\r\n" % (name[len(_OWN) :], value)
+        elif lower.startswith(b"mq9-") or lower in (b"traceparent", b"tracestate"):
+            lines += b"%b: %b\r\n" % (lower, value)
+    return lines and b"NATS/1.0\r\n%b\r\n" % lines
+
+
+def message_header(caller: HttpCaller, lines: bytes = b"") -> bytes:
+    """The header block of a message whose payload is the body. With `lines`, it opens a task."""
+    request = caller.request
+    if lines and ("mq9-task" in request.headers or "mq9-header-mq9-task" in request.headers):
+        raise error("INVALID_HEADER", name="mq9-task", reason="this path always opens a new task")
+    is_json = request.headers.get("Content-Type", "").partition(";")[0].strip().lower() == "application/json"
+    if is_json and not _is_object_or_list(caller.body) and "mq9-type" not in request.headers:
+        lines += b"mq9-type: json\r\n"
+    return command_header(caller, lines)

@@ -1,0 +1,82 @@
+"""Steps, waits, subtasks and signals: turns requests that people can type into those of the wire protocol."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.json import encode
+from msgspec.structs import asdict
+
+from broker_node.protocols.http import shapes
+from broker_node.protocols.http.caller import HttpCaller
+from broker_node.protocols.http.headers import command_header
+from broker_node.protocols.http.tasks import find_task
+from mq9.clock import shown_ms
+from mq9.errors import TaskEnded, error
+from mq9.protocol.requests import decode
+
+_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_value: Final = msgspec.json.Decoder(msgspec.Raw)
+_WEBHOOK_ID: Final = b"webhook-id"  # the idempotency key of senders that follow the specification Standard Webhooks
+
+
+async def update(caller: HttpCaller, body: shapes.Update) -> bytes:
+    """All values keep their text, because decoding could round their numbers."""
+    if not (body.state or body.steps or body.wait):
+        raise error("INVALID_REQUEST", reason="an update needs `state`, `steps` or `wait`")
+    fields: dict[str, object] = dict(decode(_fields, caller.body))
+    if body.steps:
+        fields["steps"] = body.steps  # with their default kind
+    if body.wait is not None:
+        fields["wait"] = _wait_fields(caller, body.wait)
+    return await caller.on_mailbox("TASK.UPDATE", encode(fields), command_header(caller))
+
+
+def _wait_fields(caller: HttpCaller, wait: shapes.WaitFor) -> dict[str, object]:
+    fields, clock = asdict(wait), caller.broker.clock
+    if (delay_ms := fields.pop("delay_ms")) is not None:
+        if wait.until_ms is not None:
+            raise error("INVALID_REQUEST", reason="in wait, use only one of `delay_ms` and `until_ms`")
+        fields["until_ms"] = shown_ms(clock, clock.wall_ms() + delay_ms)
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+async def start_subtask(caller: HttpCaller, body: shapes.Subtask) -> bytes:
+    """A text stays a text, so that the worker of the subtask gets the same as from `POST .../tasks`."""
+    is_text = bytes(body.input).startswith(b'"')
+    payload = msgspec.json.decode(body.input, type=str) if is_text else bytes(body.input).decode()
+    headers = {"mq9-type": "text" if is_text else "json", **body.headers}
+    message = {"to": await caller.address_of(body.to), "payload": payload, "headers": headers}
+    return await caller.on_mailbox("TASK.SUBMIT", encode({"fence": body.fence, "key": body.key, "sends": [message]}))
+
+
+async def read_steps(caller: HttpCaller, query: shapes.Page) -> bytes:
+    """The broker leaves out the values unless the client may receive from the mailbox."""
+    await find_task(caller)
+    return await caller.on_mailbox("TASK.STEPS", encode({**asdict(query), "values": True}))
+
+
+async def read_signals(caller: HttpCaller, query: shapes.SignalsAfter) -> bytes:
+    """As `read_steps`."""
+    await find_task(caller)
+    return await caller.on_mailbox("TASK.SIGNALS", encode(query))
+
+
+async def send_signal(caller: HttpCaller, _: object) -> bytes:
+    """The body is the value. The URL of a webhook cannot change, so the signal follows the task to its next agent."""
+    value = decode(_value, caller.body) if caller.body.strip() else True
+    payload = encode({"name": caller.request.match_info["name"].encode(errors="replace").decode(), "value": value})
+    header = command_header(caller, other_key=_WEBHOOK_ID)
+    try:
+        return await caller.on_mailbox("TASK.SIGNAL", payload, header)
+    except TaskEnded:
+        if not await find_task(caller):
+            raise
+    return await caller.on_mailbox("TASK.SIGNAL", payload, header)
+
+
+async def retry(caller: HttpCaller, _: object) -> bytes:
+    """Run the task again at the agent that has had it last."""
+    await find_task(caller)
+    return await caller.on_mailbox("TASK.RETRY", caller.body, command_header(caller))
