@@ -228,6 +228,11 @@ class AmqpConnection(BaseSession[Input]):
         if not self.holds and self._pending_frames is not None and not self._is_turn_over:
             self._wait_for_turn()  # not at once: the caller can be in the middle of a commit
 
+    @property
+    def prefix(self) -> str:
+        """That of the addresses of its tenant; empty without one."""
+        return self.tenant and f"{self.tenant}."
+
     def take_place(self) -> bool:
         """Count a channel, a consumer or an awaited task like a subscription. False: the connection has ended."""
         places = self._manager.subscriptions
@@ -302,7 +307,7 @@ class AmqpConnection(BaseSession[Input]):
     def _on_logged_in(self, options: ConnectOptions) -> None:
         self.caller.access, self.caller.actor, self.caller.account = self.access, self.actor, self.account
         self.tenant = self.access.tenant if self.access is not None else ""
-        self.routing = Routing(self.broker, self.caller, self.tenant and f"{self.tenant}.")
+        self.routing = Routing(self.broker, self.caller, self.prefix)
         self.extension.connections += 1
         self.link.probe_when_silent()
         self.link.send(method_frame(0, commands.Connection.Tune, AMQP_CHANNELS_MAX, AMQP_FRAME_BYTES_MAX, AMQP_HEARTBEAT_S))

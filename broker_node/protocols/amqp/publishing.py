@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 from pamqp.commands import Basic
 
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
-from broker_node.protocols.amqp.replies import DIRECT_PREFIX, REPLY_QUEUE, permitted_reply, send_direct
-from broker_node.protocols.amqp.tasks import RESULT_PREFIX, AwaitedTask, opens_task, store_result
+from broker_node.protocols.amqp.replies import ANSWER_PREFIX, DIRECT_PREFIX, REPLY_QUEUE, permitted_reply, send_direct
+from broker_node.protocols.amqp.tasks import RESULT_PREFIX, AwaitedTask, opens_task, send_answer, store_result
 from broker_node.protocols.amqp.wire.codec import Content, Target, ack_frame, method_frame
 from broker_node.protocols.amqp.wire.messages import header_of
 from broker_node.protocols.amqp.wire.properties import Values, read_properties
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from broker_node.protocols.amqp.channel import Channel
 
 Routed = Callable[[bool | Failure], None]  # False: no queue takes the message
+# By the beginning of their names, the queues that are no mailboxes.
+_REPLIES: Final = {DIRECT_PREFIX: send_direct, RESULT_PREFIX: store_result, ANSWER_PREFIX: send_answer}
+_REPLY_PREFIXES: Final = tuple(_REPLIES)
 _WEIGHT_BYTES: Final = 4096  # a large message counts as several, so that at most 16 MiB of one connection wait
 
 
@@ -92,11 +95,12 @@ class Publisher:
             self.route(run.target, messages, are_calls=run.are_calls)
 
     def route(self, target: Target, messages: Sequence[tuple[Publish, Routed]], *, are_calls: bool = False) -> None:
-        """Pass messages to their queues, to a direct consumer, or to the task whose result they are."""
+        """Pass messages to their queues, to a direct consumer, or to the task whose result or answer they are."""
         connection = self._channel.connection
-        if not target.exchange and target.key.startswith((DIRECT_PREFIX, RESULT_PREFIX)):
+        if not target.exchange and target.key.startswith(_REPLY_PREFIXES):
+            send = next(each for prefix, each in _REPLIES.items() if target.key.startswith(prefix))
             for message, done in messages:
-                (send_direct if target.key.startswith(DIRECT_PREFIX) else store_result)(connection, target.key, message, done)
+                send(connection, target.key, message, done)
         elif are_calls:
             for message, done in messages:
                 AwaitedTask(self._channel, message.header).submit(target, message, done)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_node.base.subjects import SEND_PREFIX
 from broker_node.mailbox.writing.admission import foreign_header
@@ -14,10 +14,12 @@ from broker_node.protocols.amqp.wire.messages import delivery_of
 from broker_node.protocols.amqp.wire.properties import Values, write_properties
 from broker_node.pubsub.publisher import Terms
 from broker_node.pubsub.sublist import Subscription
-from mq9.access.tenants import inbox_prefix
+from mq9.access.tenants import inbox_prefix, with_prefix, without_prefix
 from mq9.errors import Mq9Error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
+from mq9.nats.subjects import is_valid_publication
+from mq9.protocol.address import public_address
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:
@@ -28,9 +30,35 @@ if TYPE_CHECKING:
 REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
 DIRECT_PREFIX: Final = REPLY_QUEUE + "."
 _DIRECT: Final = re.compile(re.escape(DIRECT_PREFIX) + "([0-9a-f]{32})")
+ANSWER_PREFIX: Final = "amq.mq9.answer."
+_ANSWER: Final = re.compile(re.escape(ANSWER_PREFIX) + r"(?P<task>[0-9a-z]+)\.(?P<question>[0-9a-f]*\.[0-9]+)\.(?P<address>.+)")
+
+
+class Asked(NamedTuple):
+    """A question, and the task through which its caller answers it."""
+
+    address: bytes
+    task: bytes
+    question: str
+
+
+def answer_queue(connection: AmqpConnection, asked: Asked) -> str:
+    """The `reply_to` of a question. It says all about the question, so that any connection can answer."""
+    address = without_prefix(connection.prefix, public_address(asked.address.decode(errors="replace")))
+    return f"{ANSWER_PREFIX}{asked.task.decode()}.{asked.question}.{address}"
+
+
+def asked_in(connection: AmqpConnection, queue: str) -> Asked | None:
+    """The inverse of `answer_queue`; None for any other name."""
+    if (found := _ANSWER.fullmatch(queue)) is None:
+        return None
+    address = with_prefix(connection.prefix, found["address"]).encode(errors="replace")
+    return Asked(address, found["task"].encode(), found["question"]) if is_valid_publication(address) else None
 
 
 def _subject_of(connection: AmqpConnection, queue: str) -> bytes:
+    if asked := asked_in(connection, queue):  # an answer needs the same grant as a message to this mailbox
+        return SEND_PREFIX + asked.address
     if direct := _DIRECT.fullmatch(queue):
         return f"{inbox_prefix(connection.tenant) if connection.tenant else '_INBOX'}.amqp.{direct[1]}".encode()
     return SEND_PREFIX + connection.routing.address(queue)

@@ -1,4 +1,4 @@
-"""Tasks as remote calls: the result of a task is the message for its `reply_to`, in both directions."""
+"""Tasks as remote calls: the result of a task is the message for its `reply_to`, in both directions. So is an answer."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ from pamqp.commands import Basic
 from broker_node.mailbox.tasks.task_store import ENDED, TaskState
 from broker_node.port import Sent, failure_in
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure, amqp_error
+from broker_node.protocols.amqp.replies import Asked, answer_queue, asked_in, permitted_reply
 from broker_node.protocols.amqp.wire.codec import Target
 from broker_node.protocols.amqp.wire.messages import delivery_of, header_of
 from broker_node.protocols.amqp.wire.properties import text_entry, write_table
+from mq9.access.tenants import without_prefix
 from mq9.errors import Mq9Error, NotFound, TaskChanged, TaskEnded
 from mq9.limits import AMQP_RETRY_S, FETCH_WAIT_MS_MAX
 from mq9.nats.frames import Publish
@@ -30,7 +32,18 @@ if TYPE_CHECKING:
 
 RESULT_PREFIX: Final = "amq.mq9.result."
 opens_task: Final = re.compile(rb"(?i)\nmq9-task: new\r").search
+_wants_questions: Final = re.compile(rb"(?i)\ntask-questions: true\r").search
 _UNTIL_END: Final = {"after": 1 << 32, "limit": 0, "max_wait_ms": FETCH_WAIT_MS_MAX}
+
+
+class _Question(msgspec.Struct, omit_defaults=True):
+    id: str
+    state: TaskState
+    question: msgspec.Raw
+    agent: str = ""
+    choices: list[msgspec.Raw] = []
+    type: str = ""
+    deadline_ms: int = 0
 
 
 class _Task(msgspec.Struct):
@@ -40,6 +53,8 @@ class _Task(msgspec.Struct):
     reason: str = ""
     moved_to: str = ""
     result: msgspec.Raw = msgspec.Raw()
+    questions: list[_Question] = []
+    questions_mark: str = ""
 
 
 @dataclass(slots=True)
@@ -53,19 +68,45 @@ class Attempt:
     then: list[Callable[[], None]] = field(default_factory=list)  # its acknowledgement, which must not overtake them
 
 
+def _value_in(body: bytes) -> object:
+    """JSON, or else text. Raises UnicodeError."""
+    text = body.decode()
+    try:
+        return msgspec.json.decode(body, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):
+        return text
+
+
+def send_answer(connection: AmqpConnection, reply_to: str, message: Publish, done: Routed) -> None:
+    """An answer to a question that is closed has no route."""
+    if (asked := asked_in(connection, reply_to)) is None:
+        done(False)
+        return
+    try:
+        fields = {"id": asked.question, "answer": _value_in(message.payload)}
+    except UnicodeError:
+        done(AmqpError(Code.PRECONDITION_FAILED, "an answer is JSON, or text in UTF-8"))
+        return
+
+    def on_answered(outcome: Sent | Mq9Error) -> None:
+        if isinstance(outcome, TaskChanged | TaskEnded | NotFound):
+            done(False)
+        else:
+            done(outcome if isinstance(outcome, Mq9Error) else True)
+
+    connection.caller.call(b"TASK.ANSWER.%b.%b" % (asked.address, asked.task), fields, Sent, on_answered)
+
+
 def store_result(connection: AmqpConnection, reply_to: str, message: Publish, done: Routed) -> None:
-    """The body is JSON, or text. The acknowledgement of the delivery completes the task."""
+    """The acknowledgement of the delivery completes the task."""
     if (attempt := connection.attempts.get(reply_to)) is None:
         done(AmqpError(Code.PRECONDITION_FAILED, "publish the result of a task on its connection, before its acknowledgement"))
         return
     try:
-        result: object = message.payload.decode()
-        result = msgspec.json.decode(message.payload, type=msgspec.Raw)
+        result = _value_in(message.payload)
     except UnicodeError:
         done(AmqpError(Code.PRECONDITION_FAILED, "the result of a task is JSON, or text in UTF-8"))
         return
-    except (msgspec.DecodeError, RecursionError):
-        pass  # it is text
 
     def on_task(task: _Task | Mq9Error) -> None:
         if isinstance(task, _Task) and (task.state, task.attempt) == (TaskState.WORKING, attempt.number):
@@ -101,6 +142,9 @@ class AwaitedTask:
         values = delivery_of(header, NORMAL, "")[1]
         self._target = Target("", values[b"reply-to"].decode(errors="replace"))
         self._correlation_id = values.get(b"correlation-id")
+        # Other clients take the first reply for the result.
+        self._questions_mark = "" if _wants_questions(header) else None
+        self._passed: set[str] = set()  # the ids of the open questions that the client has got
 
     def submit(self, target: Target, message: Publish, done: Routed) -> None:
         if target.exchange:
@@ -126,25 +170,57 @@ class AwaitedTask:
 
     def ask(self) -> None:
         if not self._connection.has_ended:
-            self._connection.caller.call(b"TASK.GET.%b.%b" % (self._address, self._task), _UNTIL_END, _Task, self._on_task)
+            fields = {**_UNTIL_END, "questions_mark": self._questions_mark}
+            self._connection.caller.call(b"TASK.GET.%b.%b" % (self._address, self._task), fields, _Task, self._on_task)
 
     def _on_task(self, task: _Task | Mq9Error) -> None:
         if isinstance(task, Mq9Error):
             self._on_ended(task)
-        elif task.moved_to or task.state not in ENDED:
-            self._address = task.moved_to.encode() or self._address
-            self._connection.broker.hooks.call_later(AMQP_RETRY_S if task.moved_to else 0, self.ask)
-        elif (direct := self._channel.deliveries.direct) is not None and direct.name == self._target.key:
-            direct.deliver(self._reply(task))
-            self._on_ended(True)
+        elif task.moved_to:
+            self._address = task.moved_to.encode()
+            self._questions_mark, self._passed = self._questions_mark and "", set()
+            self._connection.broker.hooks.call_later(AMQP_RETRY_S, self.ask)
+        elif task.state in ENDED:
+            headers = {b"task-state": task.state, b"task-reason": task.reason}
+            self._reply(self._message(bytes(task.result) or b"null", headers), self._on_ended)
         else:
-            self._channel.publisher.route(self._target, [(self._reply(task), self._on_ended)])
+            self._passed &= {each.id for each in task.questions}
+            self._connection.broker.hooks.call_later(0, partial(self._pass_on_questions, task))
 
-    def _reply(self, task: _Task) -> Publish:
-        entries = {b"task-id": self._task, b"task-state": task.state.encode(), b"task-reason": task.reason.encode()}
-        table = write_table({name: text_entry(text) for name, text in entries.items() if text})
+    def _pass_on_questions(self, task: _Task) -> None:
+        """Send the new ones, one after the other, and then wait again."""
+        question = next((each for each in task.questions if each.id not in self._passed), None)
+        if question is None or self._connection.has_ended:
+            if self._questions_mark is not None:
+                self._questions_mark = task.questions_mark
+            self.ask()
+            return
+
+        def on_passed(result: bool | Failure) -> None:
+            if isinstance(result, Failure):
+                self._on_ended(result)
+            else:
+                self._passed.add(question.id)
+                self._connection.broker.hooks.call_later(0, partial(self._pass_on_questions, task))
+
+        question.agent = without_prefix(self._connection.prefix, question.agent)
+        reply_to = answer_queue(self._connection, Asked(self._address, self._task, question.id))
+        self._reply(self._message(msgspec.json.encode(question), {b"task-state": question.state}, reply_to), on_passed)
+
+    def _message(self, body: bytes, headers: dict[bytes, str], reply_to: str = "") -> Publish:
+        entries = {b"task-id": self._task} | {name: text.encode() for name, text in headers.items() if text}
+        table = write_table({name: text_entry(text) for name, text in entries.items()})
         values = {b"content-type": b"application/json", b"correlation-id": self._correlation_id or self._task, b"headers": table}
-        return Publish(b"", b"", header_of(self._target, values), bytes(task.result) or b"null")
+        if reply_to:
+            values[b"reply-to"] = reply_to.encode()
+        return Publish(b"", permitted_reply(self._connection, values), header_of(self._target, values), body)
+
+    def _reply(self, message: Publish, done: Routed) -> None:
+        if (direct := self._channel.deliveries.direct) is not None and direct.name == self._target.key:
+            direct.deliver(message)
+            done(True)
+        else:
+            self._channel.publisher.route(self._target, [(message, done)])
 
     def _on_ended(self, result: bool | Failure) -> None:
         if isinstance(result, Mq9Error) and result.retryable:
