@@ -22,6 +22,7 @@ log = logging.getLogger("mq9.integrations")
 
 MESSAGES_MAX: Final = 10  # in one read, because a model has to read all of them
 NO_SEALED: Final = "NOT_SEALED: this agent is a language model with the tools of mq9, which accept only plain messages"
+NO_CLEANUP: Final = "this agent is a language model with the tools of mq9, which cannot clean up after the steps of a function"
 
 
 class Inbox:
@@ -57,7 +58,7 @@ class Inbox:
             self._returning.add(returning)
             returning.add_done_callback(self._returning.discard)
             raise
-        messages = await self._without_sealed(messages)
+        messages = await self._without_refused(messages)
         if messages:
             lease = Lease(self.address, GROUP_DEFAULT, ACK_WAIT_MS_DEFAULT / 1000, self._on_lost)
             lease.begin(messages[0].fence, _now_s(), self._client.generation)
@@ -67,13 +68,14 @@ class Inbox:
             self._keeper.keep(lease)
         return messages
 
-    async def _without_sealed(self, messages: list[Message]) -> list[Message]:
-        """Sealed messages become dead letters: the model would send their content to its provider, and reply in plain form."""
-        plain = [message for message in messages if not (message.sender or message.seal_error)]
-        if sealed := [message.msg_id for message in messages if message.sender or message.seal_error]:
-            log.error("the messages %s of %s become dead letters: %s", sealed, self.address, NO_SEALED)
-            await self._client.ack(self.address, GROUP_DEFAULT, sealed, outcome="dead", reason=NO_SEALED, fence=messages[0].fence)
-        return plain
+    async def _without_refused(self, messages: list[Message]) -> list[Message]:
+        """The messages that the model must not get become dead letters."""
+        for reason in (NO_SEALED, NO_CLEANUP):
+            if msg_ids := [message.msg_id for message in messages if _refusal(message) == reason]:
+                log.error("the messages %s of %s become dead letters: %s", msg_ids, self.address, reason)
+                fence = messages[0].fence
+                await self._client.ack(self.address, GROUP_DEFAULT, msg_ids, outcome="dead", reason=reason, fence=fence)
+        return [message for message in messages if not _refusal(message)]
 
     async def _return_unread(self, request: asyncio.Future[list[Message]]) -> None:
         """The model has stopped waiting. Messages that arrive nevertheless are for its next call."""
@@ -107,6 +109,13 @@ class Inbox:
         except Mq9Error as failure:
             log.debug("the messages of %s return later: %s", self.address, failure)
         self.unfinished.clear()
+
+
+def _refusal(message: Message) -> str:
+    """Why the model must not get a message; empty if it may."""
+    if message.sender or message.seal_error:  # it would send the content to its provider, and reply in plain form
+        return NO_SEALED
+    return NO_CLEANUP if "mq9-cleanup" in message.headers else ""  # it would take the input for new work
 
 
 def unread_messages(info: MailboxInfo | None) -> int:

@@ -26,10 +26,11 @@ import msgspec
 from mq9.client.client import Client
 from mq9.client.consumer import GROUP_DEFAULT
 from mq9.client.message import Capability, Message, Priority
-from mq9.client.task import ASKING, ENDED, Task
+from mq9.client.task import ASKING, ENDED, Task, TaskEvent
 from mq9.client.task_records import Question
 from mq9.client.wire import send_item
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableError
+from mq9.integrations.answers import answer_in
 from mq9.integrations.inbox import Inbox, UnreadCount
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
@@ -44,6 +45,7 @@ EARLIER_CHARS_MAX: Final = 2000  # of a text that the model should know already
 SETTLE_S: Final = 1.0  # several messages can arrive together, or a call of read_inbox may be waiting for them
 LOOK_S: Final = 5.0  # between two counts of the unread messages, also if the broker reports no new one
 REMIND_S: Final = (30.0, 120.0, 600.0)  # pauses before reminders; each may cost the model a turn
+_WAITS: Final = ("sleep", "signal", "children")  # the codes of a task that waits as planned
 SENDER: Final = "reply-to"  # the header with the address of the sender
 
 # Characters that a person does not see, but that control a terminal, or that a model reads as text.
@@ -106,6 +108,7 @@ class AgentTools:
         self._inbox = Inbox(client, self._agent.address)
         self._opening = asyncio.Lock()
         self._is_open = False
+        self._shown: dict[str, Question] = {}  # by the id of a task: the question that the model has got last
         functions = (
             self.find_agents, self.send_message, self.read_inbox, self.ask_agent, self.check_task, self.finish, self.cancel_task
         )  # fmt: skip
@@ -246,18 +249,17 @@ class AgentTools:
         `to` is the address of the agent, or describes in several words what it must be able to do. If the agent asks a question,
         answer with ask_agent too: `to` is then the `task`. Example: {"to": "reviewer", "text": "Review branch fix-7."}
         """
-        if "/" in to:
-            task = self._client.task(to)
-            question = await _open_question(task)
-            if not await task.answer(_as_answer(text, question), question=question):
-                raise ToolFailed("the task does not wait for an answer; check_task returns its state")
-        else:
-            task = await self._client.submit(_target(to), text, headers={SENDER: self.address})
-        return await _follow(task, wait_s)
+        if "/" not in to:
+            return await self._follow(await self._client.submit(_target(to), text, headers={SENDER: self.address}), wait_s)
+        task = self._client.task(to)
+        question = self._shown.get(task.id) or await _open_question(task)  # other subtasks may have asked meanwhile
+        if not await task.answer(answer_in(text, question), question=question):
+            raise ToolFailed("the task does not wait for an answer to this question; check_task returns its state")
+        return await self._follow(task, wait_s, answered=question.id if question else "")
 
     async def check_task(self, task: str, wait_s: Wait = 0) -> dict[str, Any]:
         """The state of a task that ask_agent returned: its result, question or progress. `wait_s` waits for the result."""
-        return await _follow(self._client.task(task), wait_s)
+        return await self._follow(self._client.task(task), wait_s)
 
     async def finish(self, id: int, result: str = "", question: str = "", failure: str = "") -> dict[str, Any]:  # noqa: A002
         """Reply to a message of your inbox, with exactly one of: its result, a question, or why you failed.
@@ -290,6 +292,22 @@ class AgentTools:
         return {"canceled": task}
 
     # ----------------------------------------------------------------------------------------------------------
+
+    async def _follow(self, task: Task, wait_s: float, answered: str = "") -> dict[str, Any]:
+        """The state of a task for the model. A parent on another broker shows an `answered` question for a moment longer."""
+        event = await _wait(task, wait_s, answered)
+        state = {"task": task.id, "state": event.state}
+        self._shown.pop(task.id, None)
+        if event.state not in ENDED and (question := await _open_question(task, answered)) is not None:
+            self._shown[task.id] = question
+            state |= {"state": event.state if event.state in ASKING else ASKING[0], "question": shown(question.value)}
+            if question.choices or question.type not in ("", "string"):
+                state["answer"] = f"one of {shown(question.choices)}" if question.choices else f"JSON of the type {question.type}"
+        else:
+            state |= await _outcome(task, event)
+        if event.reason:
+            state["reason"] = shown(event.reason)
+        return state
 
     def _unfinished(self, msg_id: int) -> Message:
         if msg_id not in self._inbox.unfinished:
@@ -325,57 +343,47 @@ def _target(to: str) -> str:
     return Capability(to) if " " in to.strip() else to.strip()
 
 
-async def _follow(task: Task, wait_s: float) -> dict[str, Any]:
-    """Wait until the task has ended, or it or a subtask asks a question. Returns the state for the model."""
+async def _wait(task: Task, wait_s: float, answered: str) -> TaskEvent:
+    """Wait until the task has ended, or it or a subtask asks a question. Returns its latest event."""
     status = await task.status()
     events = aiter(task.events(after=status.generation - 1))
     event = await anext(events)  # the latest one, which exists already
     with suppress(TimeoutError):  # the task continues
         async with asyncio.timeout(wait_s) as waiting:
-            watcher = asyncio.create_task(_end_at_question(task, waiting))
+            watcher = asyncio.create_task(_end_at_question(task, waiting, answered))
             try:
                 while wait_s and event.state not in (*ASKING, *ENDED):
                     event = await anext(events)
             finally:
                 watcher.cancel()
-    state = {"task": task.id, "state": event.state}
-    if event.state in ENDED:
-        ended = await task.status()
-        result = "(a large result, which these tools cannot show)" if ended.result_object else ended.result
-        if result is not None:
-            state["result"] = shown(result)
-    elif (question := await _open_question(task)) is not None:
-        state |= {"state": event.state if event.state in ASKING else ASKING[0], "question": shown(question.value)}
-        if question.choices or question.type not in ("", "string"):
-            state["answer"] = f"one of {shown(question.choices)}" if question.choices else f"JSON of the type {question.type}"
-    elif event.value is not None and event.state != "submitted":
-        state["question" if event.state in ASKING else "progress"] = shown(event.value)
-    if event.reason:
-        state["reason"] = shown(event.reason)
-    return state
+    return event
 
 
-async def _end_at_question(task: Task, waiting: asyncio.Timeout) -> None:
+async def _end_at_question(task: Task, waiting: asyncio.Timeout, answered: str) -> None:
     """The question of a subtask is no event of the task."""
     with suppress(Mq9Error):  # the events report it too
         async for part in task._parts(None, questions=True):  # noqa: SLF001  # `stream` would download the result
-            if part.kind == "question" and not waiting.expired():
+            if part.kind == "question" and part.value.id != answered and not waiting.expired():
                 waiting.reschedule(0)
 
 
-async def _open_question(task: Task) -> Question | None:
+async def _open_question(task: Task, answered: str = "") -> Question | None:
     """The first one of the task and its subtasks."""
     with suppress(RequestError):  # an older broker, or another cluster
-        return next((node.question for node in await task.tree() if node.question), None)
+        return next((node.question for node in await task.tree() if node.question and node.question.id != answered), None)
     return None
 
 
-def _as_answer(text: str, question: Question | None) -> Any:
-    """A model writes every answer as text, also `false`."""
-    if question is not None and text not in question.choices and (question.choices or question.type not in ("", "string")):
-        with suppress(ValueError, RecursionError):  # the broker says what it expects
-            return msgspec.json.decode(text)
-    return text
+async def _outcome(task: Task, event: TaskEvent) -> dict[str, str]:
+    """What the model learns about a task without an open question."""
+    status = await task.status()
+    if event.state in ENDED:
+        result = "(a large result, which these tools cannot show)" if status.result_object else status.result
+        return {} if result is None else {"result": shown(result)}
+    fields = {"waiting": shown(status.waiting, SUMMARY_CHARS_MAX)} if status.waiting_code in _WAITS else {}
+    if event.value is not None and event.state != "submitted":
+        fields["question" if event.state in ASKING else "progress"] = shown(event.value)
+    return fields
 
 
 def _text(message: Message) -> str:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import secrets
+from contextlib import aclosing
 
 import anyio
 import pytest
@@ -63,6 +65,35 @@ async def test_question_and_answer(start_model: MakeModel) -> None:
         assert "does not wait for an answer" in await ada.error("ask_agent", to=task, text="Hurry!")
         await bob("finish", id=message["id"], failure="I cannot find it.")
         assert await ada("check_task", task=task) == {"task": task, "state": "failed", "reason": "I cannot find it."}
+
+
+async def test_answer_goes_to_the_subtask_that_the_model_has_heard(start_model: MakeModel, shared_server: ServerProcess) -> None:
+    name, may_ask = f"model.{secrets.token_hex(4)}", asyncio.Event()
+
+    async def approve(amount: int, task: mq9.RunningTask) -> bool:
+        if amount == 1:
+            await may_ask.wait()
+        return bool(await task.ask(f"Pay {amount}?", type=bool))
+
+    async def pay(_: str, task: mq9.RunningTask) -> list[bool]:
+        children = [await task.submit(f"{name}.approve", amount) for amount in (1, 2)]
+        return [await each.result() for each in children]
+
+    async with (
+        start_model() as ada,
+        mq9.connect(shared_server.url) as client,
+        client.agent(name, "Pays") as parent,
+        parent.work(pay),
+        client.agent(f"{name}.approve", "Approves") as child,
+        child.work(approve, concurrency=2),
+    ):
+        asked = await ada("ask_agent", to=name, text="Pay both.")
+        assert (asked["state"], asked["question"]) == ("input-required", "Pay 2?")
+        may_ask.set()
+        async with aclosing(client.task(asked["task"]).stream(questions=True)) as parts:
+            await anext(each async for each in parts if each.value.value == "Pay 1?")
+        assert (await ada("ask_agent", to=asked["task"], text="no"))["question"] == "Pay 1?"
+        assert (await ada("ask_agent", to=asked["task"], text="true"))["result"] == "[true, false]"
 
 
 async def test_messages_and_replies(start_model: MakeModel) -> None:

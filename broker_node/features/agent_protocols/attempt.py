@@ -125,6 +125,8 @@ class Attempt(Deputy):
     async def _run(self) -> None:
         try:
             _check_text(self.message)
+            if "mq9-cleanup" in self.headers:  # the agent would take the input for new work
+                raise Failure("this agent cannot clean up after the steps of another kind of worker", "rejected")
             if not self.hold(len(self.text)):
                 self._worker.release(self.message, LEASE_MS / 1000)
             elif self.task and not await self._load():

@@ -67,8 +67,8 @@ class Caller(Deputy):
         return await self.call(command, body)
 
     async def outcome(self) -> Json:
-        """The reply of TASK.GET without events. A result that is an object is in it as text."""
-        task = await self._follow("GET", {"after": _LAST_EVENT})
+        """The reply of TASK.GET with its open questions, and without events. A result that is an object is in it as text."""
+        task = await self._follow("GET", {"after": _LAST_EVENT, "questions_mark": ""})
         if task.get("result_object"):
             file = task["result"]["$object"]
             if file.get("type") == "bytes" or file["size"] > FOREIGN_RESULT_BYTES_MAX or not self.hold(file["size"]):

@@ -52,6 +52,7 @@ class Progress(msgspec.Struct):
     after: int  # the receiver has all events up to this one
     failures: int = 0  # of the next notification
     paused_s: float = 0.0  # the sum of the pauses after them
+    question: str = ""  # the id of the question of a subtask that the receiver has as the status of the task
 
 
 class Job(msgspec.Struct):

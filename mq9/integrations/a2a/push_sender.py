@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 from a2a.server.events import Event
+from msgspec.structs import replace
 
 from mq9.client.agent_key import VARIABLE, own_key
 from mq9.client.client import Client
@@ -27,7 +28,7 @@ from mq9.errors import Forbidden, Mq9Error, NotFound
 from mq9.http_post import Outcome, post
 from mq9.integrations.a2a.push_configs import Job, Progress, PushConfigs, Subscription
 from mq9.integrations.a2a.records import encode
-from mq9.integrations.a2a.task_log import WAIT_S, next_events
+from mq9.integrations.a2a.task_log import WAIT_S, Position, next_events
 from mq9.limits import A2A_PUSH_ACTIVE_MAX, A2A_PUSH_RETRY_S, WEBHOOK_CALLS_PER_USER_MAX, WEBHOOK_PAUSE_S_MAX
 from mq9.networks import Networks
 from mq9.shares import Shares
@@ -116,19 +117,21 @@ class _Sender:
         progress = await self._configs.progress(job.task_id, job.config_id, subscription)
         now_s = asyncio.get_running_loop().time
         end_s = now_s() + TURN_S
+        position = Position(progress.after, progress.question)
         while (left_s := end_s - now_s()) > 0:
-            found = await next_events(self._client, self._configs.mail_address, job.task_id, progress.after, left_s)
+            found = await next_events(self._client, self._configs.mail_address, job.task_id, position, left_s)
+            position = found.position
             for generation, events in groupby(found.events, itemgetter(0)):
                 if now_s() > end_s + TURN_S:  # the receiver is slow
                     raise RetryLater(RETURN_S)
                 for _, event in events:
                     if not await self._notify(job, progress, event):
                         return
-                progress = Progress(job.version, generation)
+                progress = Progress(job.version, generation, question=position.question if generation == position.after else "")
                 await self._configs.save(job, progress)
             if found.has_ended:
                 return
-            progress.after = found.after
+            progress.after = position.after
         raise RetryLater(RETURN_S)
 
     async def _notify(self, job: Job, progress: Progress, event: Event) -> bool:
@@ -141,7 +144,7 @@ class _Sender:
         if not outcome.problem:
             return True
         pause_s = max(min(2.0 ** min(progress.failures, 20), WEBHOOK_PAUSE_S_MAX), outcome.retry_after_s)
-        await self._configs.save(job, Progress(job.version, progress.after, progress.failures + 1, progress.paused_s + pause_s))
+        await self._configs.save(job, replace(progress, failures=progress.failures + 1, paused_s=progress.paused_s + pause_s))
         if outcome.is_gone or progress.paused_s >= A2A_PUSH_RETRY_S:
             log.warning("a receiver gets no more push notifications of %s: %s", self._configs.mail_address, outcome.problem)
             return False

@@ -156,17 +156,56 @@ def read_task(task_id: str, fields: dict[str, Any]) -> Task:
             task.status.message.CopyFrom(found)
         elif fields.get("result") is not None:  # a function that returns nothing has no artifact
             task.artifacts.append(_artifact(fields["result"]))
-    state = state_value(fields["state"])
+    state = state_value(a2a_state(fields))
     # The broker knows more than the latest event of the agent: somebody has cancelled the task, or sent an answer.
     # But an agent can continue to work while it waits for an authorisation.
-    if task.status.state != state and (task.status.state, state) != (
-        TaskState.TASK_STATE_AUTH_REQUIRED, TaskState.TASK_STATE_WORKING,
-    ):  # fmt: skip
+    works_without_login = task.status.state == TaskState.TASK_STATE_AUTH_REQUIRED and fields["state"] == "working"
+    if task.status.state != state and not works_without_login:
         if isinstance(found, Message):
             task.status.state = state
         else:
             set_status(task, _status(task, state, fields["updated_ms"], fields.get("reason")))
+    if (question := subtask_question(fields)) is not None:
+        set_status(task, _question_status(task, question, fields["updated_ms"]))
     return task
+
+
+def a2a_state(fields: dict[str, Any]) -> str:
+    """The state of an mq9 task for A2A. One that has begun is `working`, also while it waits for its next run."""
+    return "working" if fields["state"] == "submitted" and fields["attempt"] else str(fields["state"])
+
+
+def open_question(fields: dict[str, Any]) -> dict[str, Any] | None:
+    """The question in the reply of a TASK.GET that the next message answers: that of the task, or the oldest one of a subtask.
+
+    A2A has one status for a task, so a caller gets several questions one after the other.
+    """
+    questions: list[dict[str, Any]] = fields.get("questions") or []
+    return min(questions, key=lambda each: bool(each["node"]), default=None)
+
+
+def subtask_question(fields: dict[str, Any]) -> dict[str, Any] | None:
+    """`open_question`, unless it is that of the task itself."""
+    question = open_question(fields)
+    return question if question is not None and question["node"] else None
+
+
+def question_event(task_id: str, fields: dict[str, Any]) -> Event:
+    """The question of a subtask, as if the task itself asked it. Without one, the task works again."""
+    task, question = Task(id=task_id, context_id=context_of(fields)), subtask_question(fields)
+    if question is None:
+        status = _status(task, TaskState.TASK_STATE_WORKING, fields["updated_ms"], None)
+    else:
+        status = _question_status(task, question, fields["updated_ms"])
+    return TaskStatusUpdateEvent(task_id=task_id, context_id=task.context_id, status=status)
+
+
+def _question_status(task: Task, question: dict[str, Any], time_ms: int) -> TaskStatus:
+    value = question.get("question")
+    status = _status(task, state_value(question["state"]), time_ms, "a subtask waits for an answer" if value is None else value)
+    status.message.message_id = f"{task.id}-{question['id']}"
+    status.message.metadata.update({name: question[name] for name in ("agent", "choices", "type") if name in question})
+    return status
 
 
 def read_events(task_id: str, each: dict[str, Any], fields: dict[str, Any]) -> list[Event]:

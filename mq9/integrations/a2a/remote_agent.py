@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from a2a.server.events import Event
 from a2a.types import (
     ListTasksRequest,
@@ -23,10 +24,12 @@ from a2a.types import (
     SendMessageRequest,
     Task,
     TaskState,
+    TaskStatus,
 )
 from a2a.utils.constants import TERMINAL_TASK_STATES
 from a2a.utils.errors import (
     A2AError,
+    ContentTypeNotSupportedError,
     InternalError,
     InvalidParamsError,
     TaskNotCancelableError,
@@ -40,19 +43,24 @@ from mq9.client.agent_addresses import open_with_key
 from mq9.client.agent_key import VARIABLE
 from mq9.client.commands import CommandClient
 from mq9.client.task import ENDED
+from mq9.client.task_records import Question
+from mq9.client.values import encode_json
 from mq9.client.wire import SendOptions
-from mq9.errors import CapacityError, Forbidden, Mq9Error, NotFound, TaskEnded
+from mq9.errors import CapacityError, Forbidden, Mq9Error, NotFound, RequestError, TaskEnded
 from mq9.integrations.a2a.records import (
     as_updates,
     decode,
     has_stopped,
+    open_question,
     plain_payload,
     read_task,
     sender_header,
     session_address,
     session_prefix,
+    set_status,
 )
-from mq9.integrations.a2a.task_log import WAIT_S, follow, list_tasks
+from mq9.integrations.a2a.task_log import WAIT_S, Position, follow, list_tasks
+from mq9.integrations.answers import answer_in
 from mq9.limits import A2A_CONTEXT_BYTES_MAX, A2A_STREAM_S_MAX, A2A_WAIT_S_MAX
 from mq9.protocol.headers import is_task_id
 
@@ -61,6 +69,7 @@ log = logging.getLogger("mq9.client")
 SHOW_TASK_AFTER_S: Final = 1.0  # an agent that answers without a task does so faster, or its message becomes that of a task
 SESSION_KEEP_S: Final = 7 * 86_400  # longer than a task runs; the copies of messages in the session need disk space
 HISTORY_EVENTS_MAX: Final = 100
+_CLOSED_PAUSES_S: Final = (0.01, 0.03, 0.1, 0.3, 1.0)  # between the looks at a question that has just been answered
 
 # Gets the id of the task when the message is stored, and the generation after which the events of the message come.
 OnSent = Callable[[str, int], Awaitable[None]]
@@ -71,11 +80,15 @@ class _Sent(NamedTuple):
 
     task: Task  # before the agent has processed the request
     after: int  # the latest event in `task`
-    generation: int  # the event of the request; 0: the client has repeated its request
+    generation: int  # the event of the request, or else the latest one; 0: the client has repeated its request
 
     @property
     def is_processed(self) -> bool:
         return not self.generation and has_stopped(self.task)
+
+    def is_ended_by(self, generation: int, event: Event | None) -> bool:
+        """Whether the caller has to act after this event. The question of a subtask has the generation of the latest event."""
+        return event is not None and generation >= self.generation and has_stopped(event)
 
     async def report(self, on_sent: OnSent | None) -> None:
         """The first attempt of a repeated request may have ended before this call, so all events count."""
@@ -109,8 +122,8 @@ class RemoteAgent:
     async def _wait(self, sent: _Sent) -> None:
         try:
             async with asyncio.timeout(A2A_WAIT_S_MAX):
-                async for generation, event in follow(self._client, self._mail_address, sent.task.id, sent.after):
-                    if event is not None and generation > sent.generation and has_stopped(event):
+                async for generation, event in follow(self._client, self._mail_address, sent.task.id, Position(sent.after)):
+                    if sent.is_ended_by(generation, event):
                         return
         except TimeoutError:
             return
@@ -127,7 +140,7 @@ class RemoteAgent:
                 yield apply_history_length(sent.task, request.configuration)
                 return
             is_task_shown = False
-            async for generation, event in self._follow(sent.task.id, sent.after, SHOW_TASK_AFTER_S):
+            async for generation, event in self._follow(sent.task.id, Position(sent.after), SHOW_TASK_AFTER_S):
                 if not is_task_shown and isinstance(event, Message):
                     event.ClearField("task_id")  # the task has ended, so the next message of the client must not name it
                     yield event
@@ -138,7 +151,7 @@ class RemoteAgent:
                     for update in as_updates(event):
                         yield update
                 is_task_shown = True
-                if event is not None and generation > sent.generation and has_stopped(event):
+                if sent.is_ended_by(generation, event):
                     return
 
     async def subscribe(self, task_id: str, caller: str | None) -> AsyncGenerator[Event, None]:
@@ -149,13 +162,15 @@ class RemoteAgent:
             if task.status.state in TERMINAL_TASK_STATES:
                 raise UnsupportedOperationError("the task has ended")
             yield task
-            async for _, event in self._follow(task_id, reply["generation"]):
+            async for _, event in self._follow(task_id, Position.at(reply)):
                 for update in as_updates(event):
                     yield update
 
-    async def _follow(self, task_id: str, after: int, quiet_s: float = WAIT_S) -> AsyncGenerator[tuple[int, Event | None], None]:
+    async def _follow(
+        self, task_id: str, position: Position, quiet_s: float = WAIT_S
+    ) -> AsyncGenerator[tuple[int, Event | None], None]:
         end_s = asyncio.get_running_loop().time() + A2A_STREAM_S_MAX
-        async for change in follow(self._client, self._mail_address, task_id, after, quiet_s=quiet_s):
+        async for change in follow(self._client, self._mail_address, task_id, position, quiet_s=quiet_s):
             yield change
             if asyncio.get_running_loop().time() > end_s:
                 return
@@ -218,7 +233,8 @@ class RemoteAgent:
         reply: dict[str, Any] = {}
         for limit in (0, HISTORY_EVENTS_MAX):
             try:
-                reply = await self._client.command("TASK.GET", self._mail_address, task_id, fields={"limit": limit})
+                fields = {"limit": limit, "questions_mark": ""}
+                reply = await self._client.command("TASK.GET", self._mail_address, task_id, fields=fields)
             except NotFound:
                 raise TaskNotFoundError from None
             if caller is not None and not reply.get("session", "").startswith(session_prefix(caller)):
@@ -239,8 +255,8 @@ class RemoteAgent:
                 raise InvalidParamsError(f"the id of a context has at most {A2A_CONTEXT_BYTES_MAX} bytes")
             options["session"] = session_address(caller, message.context_id)
             await self._client.mailbox_create(options["session"], exist_ok=True, ttl_s=SESSION_KEEP_S)
-        if _is_uuid(message.message_id):  # a client that repeats its request gets the same task
-            options["msg_id"] = hashlib.sha256(f"{caller}/{message.message_id}".encode()).hexdigest()
+        if msg_id := _idempotency_id(message, caller):  # a client that repeats its request gets the same task
+            options["msg_id"] = msg_id
         reply = await self._post(request, options, "new")
         if "task" not in reply:
             raise InvalidParamsError("this message was sent before, and its task does not exist any more")
@@ -261,19 +277,61 @@ class RemoteAgent:
         if message.context_id not in ("", task.context_id):
             raise InvalidParamsError("the task belongs to another context")
         message.context_id = task.context_id
+        question, generation = open_question(known), known["generation"]
         try:
-            reply = await self._post(request, {}, message.task_id)
+            if question is not None and question["node"]:
+                await self._answer_subtask(message, question, caller)
+                set_status(task, TaskStatus(state=TaskState.TASK_STATE_WORKING))
+                task.status.timestamp.GetCurrentTime()
+                return _Sent(task, generation, generation)
+            reply = await self._post(request, {}, message.task_id, question)
         except TaskEnded:
             raise UnsupportedOperationError("the task has ended") from None
-        return _Sent(task, known["generation"], reply["generation"])
+        except RequestError as failure:
+            if question is None or failure.code not in ("INVALID_REQUEST", "TASK_CHANGED"):
+                raise
+            raise InvalidParamsError(failure.text) from None
+        return _Sent(task, generation, reply["generation"])
 
-    async def _post(self, request: SendMessageRequest, options: SendOptions, task: str) -> dict[str, Any]:
+    async def _answer_subtask(self, message: Message, question: dict[str, Any], caller: str | None) -> None:
+        """Returns when the task shows the question no more: its subtask can be on another broker."""
+        answer = _plain_value(message, question)
+        if isinstance(answer, bytes):
+            raise ContentTypeNotSupportedError("the answer to a subtask is text or data")
+        # Without the id of the question, the broker recognizes a repeated message, which must not answer the next question.
+        msg_id = _idempotency_id(message, caller)
+        fields = {"answer": msgspec.Raw(encode_json(answer, "answer")), "id": None if msg_id else question["id"]}
+        task_id = message.task_id
+        await self._client.command(
+            "TASK.ANSWER", self._mail_address, task_id, fields=fields, msg_id=msg_id or self._client.next_id()
+        )
+        for pause_s in _CLOSED_PAUSES_S:
+            reply = await self._client.command("TASK.GET", self._mail_address, task_id, fields={"limit": 0, "questions_mark": ""})
+            if all(each["id"] != question["id"] for each in reply["questions"]):
+                return
+            await asyncio.sleep(pause_s)
+
+    async def _post(
+        self, request: SendMessageRequest, options: SendOptions, task: str, question: dict[str, Any] | None = None
+    ) -> dict[str, Any]:
         headers = {"mq9-task": task}
         if self._is_plain:
-            return await self._client.post(
-                self._mail_address, plain_payload(request.message), options, {**headers, **sender_header(request.message)}
-            )
+            value = _plain_value(request.message, question)
+            return await self._client.post(self._mail_address, value, options, {**headers, **sender_header(request.message)})
         return await self._client.post(self._mail_address, MessageToDict(request), options, headers)
+
+
+def _plain_value(message: Message, question: dict[str, Any] | None) -> Any:
+    """What a function gets for a message. A text that answers a question becomes the value that it means."""
+    value = plain_payload(message)
+    if question is None or not isinstance(value, str):
+        return value
+    return answer_in(value, Question(question["id"], choices=question.get("choices", []), type=question.get("type", "")))
+
+
+def _idempotency_id(message: Message, caller: str | None) -> str:
+    """Empty unless the id of the message is random: another message could have the same one."""
+    return hashlib.sha256(f"{caller}/{message.message_id}".encode()).hexdigest() if _is_uuid(message.message_id) else ""
 
 
 def _is_uuid(text: str) -> bool:

@@ -22,32 +22,61 @@ from a2a.utils.task import (
 
 from mq9.client.commands import CommandClient
 from mq9.client.task import ENDED
-from mq9.integrations.a2a.records import SHORTENED, as_events, read_events, read_task, state_name
+from mq9.integrations.a2a.records import (
+    SHORTENED,
+    a2a_state,
+    as_events,
+    question_event,
+    read_events,
+    read_task,
+    state_name,
+    subtask_question,
+)
 
 WAIT_S: Final = 30.0  # one TASK.GET waits this long
 EVENTS_MAX: Final = 100  # in one reply
 SCAN_PAGES_MAX: Final = 10  # one page contains 1000 tasks; ListTasks does not find older ones
 
 
+class Position(NamedTuple):
+    """What the reader of a task knows."""
+
+    after: int  # the latest generation
+    question: str = ""  # the id of the question of a subtask that is the status of the task
+    questions_mark: str = ""  # for TASK.GET
+
+    @classmethod
+    def at(cls, reply: dict[str, Any]) -> Position:
+        """That of a reader of this reply of TASK.GET."""
+        question = subtask_question(reply)
+        return cls(reply["generation"], question["id"] if question else "", reply.get("questions_mark", ""))
+
+
 class NewEvents(NamedTuple):
     """The next events of a task."""
 
-    after: int  # the latest generation that the reader knows now
-    events: list[tuple[int, Event]]  # with their generations
+    position: Position  # after them
+    events: list[tuple[int, Event]]  # with their generations; the question of a subtask has that of the latest event
     has_ended: bool  # no more will come
 
 
-async def next_events(client: CommandClient, mail_address: str, task_id: str, after: int, wait_s: float) -> NewEvents:
-    """The events after a generation. Waits up to `wait_s` if the task has not changed."""
+async def next_events(client: CommandClient, mail_address: str, task_id: str, known: Position, wait_s: float) -> NewEvents:
+    """The events after a position. Waits up to `wait_s` if neither the task nor the questions of its subtasks have changed."""
     wait_ms = max(0, math.ceil(wait_s * 1000))
-    request = {"after": after, "limit": EVENTS_MAX, "max_wait_ms": wait_ms}
+    request = {"after": known.after, "limit": EVENTS_MAX, "max_wait_ms": wait_ms, "questions_mark": known.questions_mark}
     reply = await client.command("TASK.GET", mail_address, task_id, fields=request, wait_s=wait_ms / 1000)
-    after, events = _new_events(task_id, after, reply)
-    return NewEvents(after, events, reply["state"] in ENDED and after >= reply["generation"])
+    after, events = _new_events(task_id, known.after, reply)
+    if after < reply["generation"]:  # a question must follow all events
+        return NewEvents(Position(after), events, has_ended=False)
+    position = Position.at(reply)._replace(after=after)
+    status_is_outdated = bool(position.question) if events else position.question != known.question
+    if status_is_outdated and a2a_state(reply) == "working":
+        events.append((after, question_event(task_id, reply)))
+    return NewEvents(position, events, reply["state"] in ENDED)
 
 
 async def follow(
-    client: CommandClient, mail_address: str, task_id: str, after: int, *, quiet_s: float = WAIT_S
+    client: CommandClient, mail_address: str, task_id: str, position: Position, *, quiet_s: float = WAIT_S
 ) -> AsyncIterator[tuple[int, Event | None]]:
     """The events of a task with their generations, until it has ended.
 
@@ -56,7 +85,7 @@ async def follow(
     now_s = asyncio.get_running_loop().time
     quiet_until_s = now_s() + quiet_s
     while True:
-        after, events, has_ended = await next_events(client, mail_address, task_id, after, quiet_until_s - now_s())
+        position, events, has_ended = await next_events(client, mail_address, task_id, position, quiet_until_s - now_s())
         for change in events:
             yield change
         if has_ended:
@@ -64,7 +93,7 @@ async def follow(
         if events or now_s() >= quiet_until_s:
             quiet_until_s = now_s() + WAIT_S
             if not events:
-                yield after, None
+                yield position.after, None
 
 
 def _new_events(task_id: str, after: int, reply: dict[str, Any]) -> tuple[int, list[tuple[int, Event]]]:
@@ -114,15 +143,23 @@ async def _scan(
 ) -> list[ListTasksCursor]:
     """The positions of all matching tasks, the latest change first."""
     fields: dict[str, Any] = {"limit": 1000}
-    if request.status:
-        fields["state"] = state_name(request.status)
+    state = state_name(request.status) if request.status else ""
+    if state:
+        fields |= {"state": state} if state in ENDED else {"state": "open", "why": True}
     if request.HasField("status_timestamp_after"):
         fields["since"] = request.status_timestamp_after.ToMilliseconds()
     found: list[ListTasksCursor] = []
     for _ in range(SCAN_PAGES_MAX):
         reply = await client.command("TASK.LIST", mail_address, fields=fields)
-        found += [ListTasksCursor(each["updated_ms"], each["task"]) for each in reply["tasks"] if is_match(each)]
+        tasks = [each for each in reply["tasks"] if is_match(each) and state in ("", _listed_state(each))]
+        found += [ListTasksCursor(each["updated_ms"], each["task"]) for each in tasks]
         if "next" not in reply:
             break
         fields["after"] = reply["next"]
     return sorted(found, key=ListTasksCursor.sort_key, reverse=True)
+
+
+def _listed_state(fields: dict[str, Any]) -> str:
+    """The state that `read_task` gives to a task of a list, which has no questions."""
+    state, has_question = a2a_state(fields), fields.get("waiting", {}).get("code") == "answer"
+    return "input-required" if state == "working" and has_question else state

@@ -31,7 +31,7 @@ from a2a.types import ListTasksRequest, ListTasksResponse, Task, TaskState
 from mq9.client.commands import CommandClient
 from mq9.errors import NotFound, TaskChanged, TaskEnded
 from mq9.integrations.a2a.records import read_task, state_name, update_fields
-from mq9.integrations.a2a.task_log import follow, list_tasks
+from mq9.integrations.a2a.task_log import Position, follow, list_tasks
 from mq9.protocol.headers import is_task_id
 
 TASK_KEEP_S: Final = 30 * 86_400  # how long an ended task stays readable
@@ -158,7 +158,8 @@ class MailboxEventStream(TaskEventStream):
     ) -> AsyncGenerator[VersionedEvent, None]:
         """The events of a task after a version, until it has ended."""
         generation = after.number if isinstance(after, Generation) else 0
-        async for number, event in follow(self._mailboxes.client, self._mailboxes.address(context), task_id, generation):
+        address = self._mailboxes.address(context)
+        async for number, event in follow(self._mailboxes.client, address, task_id, Position(generation)):
             if event is not None:
                 yield VersionedEvent(event, Generation(number))
 

@@ -234,3 +234,22 @@ async def test_configurations_belong_to_their_caller(start_server: MakeServer, r
         with _gateway(server, "tck", tmp_path / "old", MQ9_TOKEN=keys["old"][0]) as (url, process):
             assert "offers no push notifications" in process.log
             await _check_not_supported(url, keys["anna"][0], config)
+
+
+async def test_question_of_a_subtask_is_a_notification(
+    shared_server: ServerProcess, client: mq9.Client, name: str, receiver: Receiver, tmp_path: Path
+) -> None:
+    async def pay(text: str, task: mq9.RunningTask) -> object:
+        return await task.ask("Pay?", type=bool) if text == "approve" else await task.call(name, "approve")
+
+    message = request("", "pay")
+    message.configuration.task_push_notification_config.url = receiver.url
+    async with client.agent(name, "Pays") as me, me.work(pay):
+        with _gateway(shared_server, name, tmp_path / "gateway.log") as (url, _):
+            async with _client(url) as caller:
+                task_id = await _send(caller, message)
+                asked = await _until(receiver, TaskState.TASK_STATE_INPUT_REQUIRED)
+                assert _event(asked[-1]).status_update.status.message.parts[0].text == "Pay?"
+                await _send(caller, request("", "yes", task_id=task_id))
+                *_, result, _ = await _until(receiver, TaskState.TASK_STATE_COMPLETED)
+    assert _event(result).artifact_update.artifact.parts[0].data.bool_value

@@ -12,6 +12,7 @@ import pytest
 from broker_node.protocols.mqtt.wire.packets import Properties, Publish, Reason
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker
 from tests.protocols.mqtt.simulated import SimulatedDevice
+from tests.support.asking import Family
 from tests.support.later import Scene
 
 pytest.importorskip("broker_node.features.agent_protocols.a2a_mqtt", reason="the feature can be removed")
@@ -260,6 +261,21 @@ def test_request_is_one_task_with_a_question(scene: Scene) -> None:
     artifact, end = responses(app)
     assert (artifact["result"]["artifactUpdate"]["artifact"]["parts"], states_in([end])) == ([{"text": "sunny"}], ["COMPLETED"])
     assert ask(app, "GetTask", id=message["taskId"])[0]["result"]["contextId"] == "talk 1"
+
+
+@pytest.mark.parametrize("binding", ["JSONRPC", "urn:mq9:a2a:v1"])
+def test_question_of_a_subtask_is_one_of_the_task(scene: Scene, binding: str) -> None:
+    offer(scene, agent_card={"supportedInterfaces": [{"url": f"mq9://broker/{NAME}", "protocolBinding": binding}]})
+    app, message = device(scene, "app", REPLIES), new_message()
+    ask(app, "SendMessage", message=message)
+    family = Family(scene.host.client().command, NAME)
+    family.ask({"unit": "Celsius?"}, type="boolean")
+    assert states_in(responses(app)) == ["INPUT_REQUIRED"]
+    status = ask(app, "GetTask", id=message["taskId"])[0]["result"]["status"]
+    assert (status["state"], status["message"]["parts"]) == ("TASK_STATE_INPUT_REQUIRED", [{"data": {"unit": "Celsius?"}}])
+    ask(app, "SendMessage", message=new_message("yes", taskId=message["taskId"]))
+    assert family.answers() == ["true"]
+    assert ask(app, "GetTask", id=message["taskId"])[0]["result"]["status"]["state"] == "TASK_STATE_WORKING"
 
 
 @pytest.mark.slow

@@ -124,29 +124,31 @@ class Responder(Caller):
         if not message.parts:
             raise _RpcError(wire.INVALID_PARAMS, "the message has no parts")
         value, message_id = wire.value_of(message.parts), _once_id(self._id + (message.message_id or str(message.parts)))
+        for_agent = value
         if self._is_executor:
-            value = {"message": {**msgspec.to_builtins(message), "role": "ROLE_USER", "contextId": self._context}}
+            for_agent = {"message": {**msgspec.to_builtins(message), "role": "ROLE_USER", "contextId": self._context}}
         lines = f"a2a-context-id: {quote(self._context)}\r\na2a-message-id: {message_id}\r\n".encode()
         items: list[Json] = []
-        if not await self.submit(self.address, value, _once_id(self._id), lines):
+        if not await self.submit(self.address, for_agent, _once_id(self._id), lines):
             await self._load()
             if message.context_id and message.context_id != self._context:
                 raise _RpcError(wire.INVALID_PARAMS, "the task has another contextId")
             if message_id != self._first_message:
-                items = await self._continue(value, message_id)
+                items = await self._continue(for_agent, value, message_id)
         if (params.configuration or {}).get("returnImmediately"):
             self._respond(result={"task": await self._as_task()})
         else:
             self._event("statusUpdate", status=wire.status_of("submitted"))
             await self._stream(items)
 
-    async def _continue(self, value: object, message_id: str) -> list[Json]:
+    async def _continue(self, for_agent: object, for_subtask: object, message_id: str) -> list[Json]:
         """Answer the open question, if there is one. Returns the items that the requester still needs."""
         items = await self.read(0)
         questions = [item for item in items if item["kind"] == "question"]
         if not questions:
             return items
-        await self.answer(value, questions[0]["value"]["id"], message_id)
+        question = questions[0]["value"]
+        await self.answer(for_subtask if question["node"] else for_agent, question["id"], message_id)
         return questions[1:]
 
     async def _find_task(self, task_id: str) -> None:
@@ -166,7 +168,7 @@ class Responder(Caller):
         while True:
             for item in items:
                 if item["kind"] == "question":
-                    self._event("statusUpdate", status=self._question(item))
+                    self._event("statusUpdate", status=self._question(item["value"]))
                     return
                 if item["kind"] != "restart":
                     self._event("statusUpdate", status=wire.status_of("working", item["value"]))
@@ -174,10 +176,10 @@ class Responder(Caller):
                 break
             items = await self.read()
             if not items and not self.has_ended:  # a requester gives up after 30 silent seconds
-                state = (await self.outcome())["state"]
-                if state in wire.QUESTIONS:  # the request has repeated an earlier answer
+                task = await self.outcome()
+                if task.get("questions") or task["state"] in wire.QUESTIONS:  # the request has repeated an earlier answer
                     break
-                self._event("statusUpdate", status=wire.status_of("submitted" if state == "submitted" else "working"))
+                self._event("statusUpdate", status=wire.status_of("submitted" if _is_new(task) else "working"))
         task = await self._as_task()
         for artifact in task["artifacts"]:
             self._event("artifactUpdate", artifact=artifact, lastChunk=True)
@@ -185,22 +187,26 @@ class Responder(Caller):
 
     async def _as_task(self) -> Json:
         task = await self.outcome()
-        status, result = wire.status_of(task["state"], task.get("reason") or ""), task.get("result")
-        if task["state"] in wire.QUESTIONS:
+        state = "working" if task["state"] == "submitted" and not _is_new(task) else task["state"]
+        status, result = wire.status_of(state, task.get("reason") or ""), task.get("result")
+        if task.get("questions"):
+            status = self._question(task["questions"][0])
+        elif state in wire.QUESTIONS:  # the leader of the task has an earlier release
             items = (await self._follow("STREAM", {"questions": True}))["parts"]
-            status = next((self._question(item) for item in items if item["kind"] == "question"), status)
+            status = next((self._question(item["value"]) for item in items if item["kind"] == "question"), status)
         artifacts = [] if result is None else [{"artifactId": "result", "parts": wire.parts_of(result)}]
         if self._is_executor and isinstance(result, dict):
             update = wire.update_in(result)
             artifacts = msgspec.to_builtins(update.artifacts or [])
-            status = wire.status_of(task["state"], update.status.value or task.get("reason") or "")
+            if state in wire.QUESTIONS or not task.get("questions"):  # else a subtask asks
+                status = wire.status_of(state, update.status.value or task.get("reason") or "")
         return {"id": self._id, "contextId": self._context, "status": status, "artifacts": artifacts}
 
-    def _question(self, item: Json) -> Json:
-        question = item["value"].get("question", "")
-        if self._is_executor and isinstance(question, dict):
+    def _question(self, fields: Json) -> Json:
+        question, is_of_executor = fields.get("question", ""), self._is_executor and not fields["node"]
+        if is_of_executor and isinstance(question, dict):
             question = wire.update_in(question).status.value
-        return wire.status_of(item["value"]["state"], question)
+        return wire.status_of(fields["state"], question)
 
     def _event(self, kind: str, **fields: object) -> None:
         self._respond(result={kind: {"taskId": self._id, "contextId": self._context, **fields}})
@@ -212,6 +218,11 @@ class Responder(Caller):
         self._confirm()
         correlation = self._properties.get(wire.CORRELATION, b"")
         wire.deliver(self.broker, self.client, wire.rpc(self._request.reply, correlation, {"id": self._rpc_id, **fields}))
+
+
+def _is_new(task: Json) -> bool:
+    """A task that has begun is `working` for A2A, also while it waits for its next run."""
+    return task["state"] == "submitted" and not task["attempt"]
 
 
 def _once_id(text: str) -> str:

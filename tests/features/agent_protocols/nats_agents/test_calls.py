@@ -9,6 +9,7 @@ import pytest
 
 from broker_node.features.agent_protocols.nats_agents.wire import name_of, token_of
 from tests.features.agent_protocols.nats_agents.site import NAME, Site, chunks
+from tests.support.asking import Family
 from tests.support.nats_in_process import NatsClient
 
 PROMPT: Final = "agents.prompt.mq9.default.demo_acme_one"
@@ -69,6 +70,20 @@ def test_question_comes_again_until_the_answer_fits(site: Site) -> None:
         caller.publish(query["reply_subject"], answer)
         site.advance(1)
     fetch(site, "true")
+
+
+def test_questions_of_subtasks_get_their_own_answers(site: Site) -> None:
+    caller = call(site)
+    family = Family(site.boss.command, NAME)
+    family.ask("Formal?", type="boolean")
+    family.ask("Which dialect?")
+    site.advance()
+    first, second = chunks(caller)[-2:]
+    assert (first["prompt"], second["prompt"]) == ("Formal?", "Which dialect?")
+    caller.publish(second["reply_subject"], b"Swiss")
+    caller.publish(first["reply_subject"], b"no")
+    site.advance()
+    assert family.answers() == ['"Swiss"', "false"]
 
 
 def test_end_of_the_subscription_cancels(site: Site) -> None:
