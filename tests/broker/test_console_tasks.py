@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from mq9.testing.server import MemoryServer
 from tests.broker.test_console import DOCUMENT as USERS
 from tests.broker.test_console import _click, _command, _confirm, _fill, _log_in, _text_has, chromium  # noqa: F401  # a fixture
 from tests.support.browser import Browser
@@ -44,7 +45,8 @@ def _submit(boss: RawClient, body: Any = b"x", **headers: str) -> str:
 
 
 def _take(boss: RawClient, address: str = BOX) -> Any:
-    request = {"group_name": "g", "deliver": "earliest", "encoding": "text", "config": {"fence": True, "worker": "host:7"}}
+    config = {"fence": True, "worker": "host:7", "num_msgs": 1}
+    request = {"group_name": "g", "deliver": "earliest", "encoding": "text", "config": config}
     (message,) = _command(boss, f"MSG.FETCH.{address}", request)["messages"]
     return message
 
@@ -136,11 +138,17 @@ def test_caller_answers_a_subtask_without_a_grant(tab: Browser, boss: RawClient,
 
 def test_sealed_task_shows_no_content_and_takes_no_answer(tab: Browser, boss: RawClient) -> None:
     task = _submit(boss, b"CIPHER", mq9_sealed="1 key")
-    _update(boss, _take(boss), "input-required", event={"$sealed": "CIPHER"})
-    for page, text in ((f"task/{BOX}/{task}", "Input"), ("tasks", "Tasks of all")):
+    _update(
+        boss,
+        _take(boss),
+        "input-required",
+        event={"$sealed": "CIPHER"},
+        steps=[{"kind": "step", "name": "CIPHER", "value": {"$sealed": "CIPHER"}}],
+    )
+    for page, text in ((f"task/{BOX}/{task}", "Steps"), ("tasks", "Tasks of all")):
         tab.run(f"location.hash = '#/{page}'")
         _see(tab, text, "Sealed: only the caller")
-        assert not tab.run(f"{_text_has('CIPHER')} || {_click('Answer')}")
+        assert not tab.run(f"{_text_has('CIPHER')} || {_click('Answer')} || {_click('Send a signal')}")
 
 
 def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClient) -> None:
@@ -163,3 +171,72 @@ def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClie
         tab.run("document.querySelector('.filters form').requestSubmit()")
         shown = "[...document.querySelectorAll('.selectable a')].map(each => each.hash.split('/').at(-1)).sort().join()"
         tab.wait_for(f"document.querySelector('.filters') && {shown} === {json.dumps(','.join(sorted(expected)))}")
+
+
+def _step_lines(tab: Browser) -> list[str]:
+    return [" ".join(each.split()) for each in tab.run("[...document.querySelectorAll('.steps li')].map(each => each.innerText)")]
+
+
+def test_page_has_steps_takes_a_signal_and_runs_again_from_a_step(tab: Browser, boss: RawClient, server: ServerProcess) -> None:
+    task = _submit(boss)
+    steps = [
+        {"kind": "failure", "name": "draft", "error": f"busy {MARKUP}", "duration_ms": 30},
+        {"kind": "step", "name": "draft", "value": {"result": "Dear Ada"}, "duration_ms": 1200},
+        {"kind": "step", "name": MARKUP, "value": {"result": "word " * 100 + "END"}},
+    ]
+    _update(boss, _take(boss), "working", steps=steps, wait={"signals": ["paid"]})
+    _log_in(tab, server, "rita", f"task/{BOX}/{task}")
+    _see(tab, "took 1.2 s, 2 attempts")
+    assert not tab.run(_text_has("Dear Ada"))
+
+    _log_in(tab, server, "boss", f"task/{BOX}/{task}")
+    _see(tab, "Dear Ada", "paid", f"busy {MARKUP}")
+    assert not tab.run(f"document.querySelector('main img, .verdict.bad, .verdict.warn') !== null || {_text_has('END')}")
+    tab.run(_click("word word", ".steps"))
+    _see(tab, "END")
+    tab.run(f"{_click('Send a signal')}; {_fill('answer', '[350]')}; {_confirm()}")
+    (signal,) = _command(boss, f"TASK.SIGNALS.{BOX}.{task}", {"max_wait_ms": 20_000})["signals"]
+    assert (signal["name"], signal["value"]) == ("paid", [350])
+
+    _update(boss, _take(boss), "failed", reason="no stamps")
+    _see(tab, "no stamps")
+    tab.run(f"{_click('Run again')}; {_fill('from_step', json.dumps(MARKUP))}; {_confirm()}")
+    tab.wait_for("document.querySelectorAll('.steps li').length === 2")
+    _update(boss, _take(boss), "failed", steps=[{"kind": "cleanup", "name": "shred"}])
+    _see(tab, "prepares the clean-up", "Clean-up")
+    tab.run(_click("…", ".facts"))
+    _see(tab, "Clean-up of")
+
+
+def test_page_draws_the_latest_of_many_steps(tab: Browser, boss: RawClient) -> None:
+    task, message = _submit(boss), _take(boss)
+    for first in range(0, 10_000, 100):
+        steps = [{"kind": "step", "name": f"page {each}", "value": f"text {each}"} for each in range(first, first + 100)]
+        _update(boss, message, "working", steps=steps)
+    tab.run(f"location.hash = '#/task/{BOX}/{task}'")
+    _see(tab, "the latest 100 of 10,000")
+    tab.run(_click("Show earlier steps"))
+    _see(tab, "the latest 200 of 10,000")
+    assert _step_lines(tab)[0] == "step page 9800 took 0 ms text 9800"
+    _update(boss, message, "completed", steps=[{"kind": "step", "name": "last"}])
+    _see(tab, "of 10,001", "last")
+
+
+def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path: Path) -> None:  # noqa: F811
+    pairs = ((BOX, "stamps"), ("stamps", BOX))
+    with (
+        MemoryServer(storage="lmdb", data_dir=str(tmp_path), monitor_port=0) as server,
+        RawClient("127.0.0.1", server.port) as client,
+    ):
+        for address, _ in pairs:
+            _command(client, "MAILBOX.CREATE", {"name": address, "public": True})
+            _command(client, f"MSG.SEND.{address}", b"x", mq9_task="new")
+        for address, other in pairs:
+            message = _take(client, address)
+            child = {"fence": message["fence"], "key": "k", "sends": [{"to": other, "payload": "x"}]}
+            _command(client, f"TASK.SUBMIT.{address}.{message['task']}", child)
+            _update(client, message, "working", address, ack_wait_ms=600_000)
+        server.advance(10)
+        chromium.open(f"http://127.0.0.1:{server.server.monitor_port}/console/")
+        _see(chromium, " block each other", BOX, "stamps", "Start more workers")
+        chromium.open("about:blank")

@@ -16,6 +16,7 @@ const STUCK = {
   retry: "attempts keep failing",
   webhook_failing: "its webhook fails",
   missing_grant: "a grant is missing",
+  repeated_question: "the agent asks the same question again after each answer. Put the work before the question into steps",
 };
 const SPANS = { 600: "10 minutes", 3600: "1 hour", 21600: "6 hours", 86400: "24 hours" }; // by their seconds
 const NONE = { total: 0, mailboxes: [] };
@@ -55,6 +56,17 @@ function stops({ brokers = [] }) {
   return [...new Set(texts)].map(text => [text, ""]);
 }
 
+/** Agents whose workers all wait for subtasks that need a worker of the others. */
+function deadlockItem({ mailboxes }) {
+  const names = mailboxes.map((each, index) => [index > 0 && (index + 1 < mailboxes.length ? ", " : " and "), mailboxLink(each)]);
+  const cause = mailboxes.length > 1 ? " block each other" : " blocks itself";
+  const text = [
+    [names, cause, ": all workers wait for subtasks that need one of these workers. "],
+    "Start more workers, remove their limit for concurrency, or give the subtasks names, so that the parents wait without a worker.",
+  ];
+  return [text, mailboxLink(mailboxes[0], "open", "See the tasks")];
+}
+
 export async function overview({ state: newest, parts: [span], refresh }) {
   // The first reply can be missing, if the broker does not answer.
   const {
@@ -64,6 +76,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     failed = NONE,
     stuck = NONE,
     review = NONE,
+    deadlocks = [],
     groups = [],
     ...state
   } = newest;
@@ -72,6 +85,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
   const problems = [...brokerProblems(state), ...peerProblems(state)];
   const kinds = [
     stops(state),
+    deadlocks.map(deadlockItem),
     stuck.mailboxes.map(each => {
       const text = [waiting(each.count, "task"), " in ", mailboxLink(each), ": ", STUCK[each.code] ?? each.code];
       return [text, mailboxLink(each, "open", "See why")];
@@ -119,7 +133,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
       !items.length && h("p", "No message waits too long, no message has failed, and no task waits for a person."),
       h("ul.todo", todo),
       more,
-      namesHint([...groups, ...[review, questions, letters, unread, failed, stuck].flatMap(kind => kind.mailboxes)]),
+      namesHint([...groups, ...[review, questions, letters, unread, failed, stuck, ...deadlocks].flatMap(kind => kind.mailboxes)]),
     ),
     h(
       "section.tiles",

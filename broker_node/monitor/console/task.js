@@ -1,12 +1,13 @@
 // The page of one task: why it waits or has failed, what it got and returned, and what its workers did.
-import { answerSubtask, answerTask, isAsking, questionIn, questionView } from "./questions.js";
+import { answerFields, answerIn, answerSubtask, answerTask, isAsking, questionIn, questionView } from "./questions.js";
 import { askButton, client, notify, unless } from "./session.js";
-import { ACTIONS, isOpen, waitingView } from "./tasks.js";
+import { Steps } from "./steps.js";
+import { ACTIONS, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
 import { treeView } from "./tree.js";
 import { badge, elapsed, facts, h, link, plural, section, set } from "./ui.js";
-import { isSealed, messageValueView, SEALED, valueView } from "./values.js";
+import { isSealed, isSealedMessage, messageValueView, SEALED, valueView } from "./values.js";
 
-const POLL_MS = 3000; // subtasks and the reason to wait change without an event of the task
+const POLL_MS = 3000; // steps, subtasks and the reason to wait change without an event of the task
 const PAUSE_MS = 200; // between two requests, so that a busy task does not keep the browser busy
 const EVENTS_MAX = 1000;
 const REASONS_MAX = 10; // subtasks for which the page asks why they wait
@@ -14,16 +15,21 @@ const OUTPUT_CHARS = 100_000;
 
 const pause = milliseconds => new Promise(resolve => setTimeout(resolve, milliseconds));
 const timeOf = milliseconds => milliseconds && new Date(milliseconds).toLocaleString();
+const isSealedTask = ({ input }) => Boolean(input) && isSealedMessage(input);
 
 export async function task({ parts: [address, id], refresh, isShown }) {
   let found = await read(address, id, []);
   if (found.moved_to) return task({ parts: [found.moved_to, id], refresh, isShown });
+  const steps = new Steps(address, id);
+  await steps.read();
   const output = h("div");
+  const redraw = () => views().forEach((view, index) => places[index].update(view));
   const views = () => [
-    headView(address, found, refresh),
+    headView(address, found, steps, refresh),
     causeView(address, found),
     questionViews(address, found, refresh),
-    found.tree.length > 0 && section("Timeline", treeView(found.tree, Date.now())),
+    found.tree.length > 0 && section("Timeline", treeView(withWaits(found), Date.now())),
+    steps.rows.length > 0 && section("Steps", steps.view(isSealedTask(found), redraw)),
     found.attempts?.length > 0 && section("Attempts", found.attempts.toReversed().map(attemptView)),
     found.input && section("Input", messageValueView(found.input)),
     found.result !== undefined && section("Result", valueView(found.result, found.result_object || found.result_files)),
@@ -40,13 +46,16 @@ export async function task({ parts: [address, id], refresh, isShown }) {
     while (isOpen(found) && isShown()) {
       try {
         await client.request(`TASK.GET.${address}.${id}`, { after: found.generation, limit: 1, max_wait_ms: POLL_MS });
-        if (isShown() && !document.hidden) found = await read(address, id, found.events);
+        if (isShown() && !document.hidden) {
+          found = await read(address, id, found.events);
+          await steps.read();
+        }
       } catch {
         await pause(POLL_MS); // the broker restarts, or the task is gone: the new page tells
         return isShown() && refresh();
       }
       if (found.moved_to) return isShown() && refresh();
-      views().forEach((view, index) => places[index].update(view));
+      redraw();
       await pause(document.hidden ? POLL_MS : PAUSE_MS);
     }
   };
@@ -93,8 +102,44 @@ async function read(address, id, known) {
   return { ...found, tree, events: [...known, ...found.events].slice(-EVENTS_MAX) };
 }
 
-function headView(address, found, refresh) {
-  const { agent, key, parent, dead_letter: letter } = found;
+/** The tree, in which the task itself waits from the end of each attempt that has ended with a wait. */
+function withWaits({ tree: [own, ...others], attempts = [] }) {
+  const waits = attempts.filter(each => each.outcome === "waiting").map(each => ({ state: "submitted", time_ms: each.ended_ms }));
+  return [{ ...own, times: [...own.times, ...waits].sort((one, other) => one.time_ms - other.time_ms) }, ...others];
+}
+
+/** Where a task that runs again begins. The values are JSON for `from_step`. */
+function startField(found, steps) {
+  const names = isSealedTask(found) ? [] : [...new Set(steps.rows.map(each => each.name))];
+  const options = [
+    ...(found.cleanup ? [] : [["Where it has stopped", "null"]]), // a clean-up has undone the steps
+    ["At the beginning", '""'],
+    ...names.map(name => [`At ${name}`, JSON.stringify(name)]),
+  ];
+  return { label: "Begin", name: "from_step", kind: "select", options };
+}
+
+/** Its id changes with the signal that the task waits for, so that `Place` replaces it. */
+function signalButton(address, { task, waiting }, refresh) {
+  const [awaited = ""] = waiting?.signals ?? [];
+  const [value, format] = answerFields([{}]);
+  const fields = [
+    { label: "Name", name: "name", value: awaited, required: true },
+    { ...value, label: "Value (true if it is empty)", rows: 3, required: false },
+    format,
+  ];
+  const send = async values => {
+    const json = values.answer ? answerIn(values) : "true";
+    await client.request(`TASK.SIGNAL.${address}.${task}`, `{"name":${JSON.stringify(values.name)},"value":${json}}`);
+    notify("The signal is sent.");
+    refresh();
+  };
+  const text = "The task keeps the signal until it needs it.";
+  return set(askButton("Send a signal", text, "Send the signal", send, { fields }), { id: `signal-${awaited}` });
+}
+
+function headView(address, found, steps, refresh) {
+  const { agent, key, parent, cleanup, cleanup_of: cleanupOf, dead_letter: letter } = found;
   const [name, ...token] = address.split("~");
   const buttons = ACTIONS.filter(each => each.one && each.suitable(found)).map(({ one, text, participle, run, ...options }) => {
     const action = async values => {
@@ -102,14 +147,18 @@ function headView(address, found, refresh) {
       notify(`The task is ${participle}.`);
       refresh();
     };
-    return askButton(one, text, one, action, options);
+    const hasStart = options.canBeginAtStep && steps.rows.length > 0;
+    return askButton(one, text, one, action, hasStart ? { ...options, fields: [startField(found, steps)] } : options);
   });
+  if (isOpen(found) && !isSealedTask(found)) buttons.unshift(signalButton(address, found, refresh));
   return [
-    h("div.bar.heading", h("h1", "Task of ", agent || name, " ", badge(found.state)), buttons),
+    h("div.bar.heading", h("h1", "Task of ", agent || name, " ", stateBadge(found)), h("div.actions", buttons)),
     facts([
       ["Id", found.task],
       ["Mailbox", link(name, ["mailbox", address])],
       ["Subtask of", parent && link(parent.mail_address, ["task", parent.mail_address, parent.task])],
+      ["Clean-up", cleanup && link(`${cleanup.slice(0, 8)}…`, ["task", address, cleanup])],
+      ["Clean-up of", cleanupOf && link(`${cleanupOf.slice(0, 8)}…`, ["task", address, cleanupOf])],
       ["Fair key", key && link(key, ["tasks", address, "all", new URLSearchParams({ key })])],
       ["Submitted", timeOf(found.created_ms)],
       ["Deadline", timeOf(found.deadline_ms)],
@@ -125,11 +174,9 @@ function causeView(address, { state, reason, waiting }) {
       h("h2", state === "failed" ? "Why it has failed" : `Why it was ${state}`),
       h("p", reason || "No reason was given."),
     );
-  return (
-    waiting &&
-    waiting.code !== "answer" &&
-    h("section.verdict.warn", h("h2", "Why it waits"), h("p", waitingView(address, waiting)))
-  );
+  if (!waiting || (waiting.code === "answer" && !waiting.repeated)) return null;
+  const kind = isPlannedWait(waiting) ? "ok" : "warn";
+  return h(`section.verdict.${kind}`, h("h2", "Why it waits"), h("p", waitingView(address, waiting)));
 }
 
 /** Each has its own id, so that `Place` replaces the buttons if the agent asks the same again. */

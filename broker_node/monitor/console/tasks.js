@@ -28,6 +28,9 @@ const FILTERS = {
 };
 
 export const isOpen = ({ state }) => !ENDED.includes(state);
+export const isPlannedWait = waiting => ["sleep", "signal", "children"].includes(waiting?.code);
+/** A task that waits for a time or for a signal has the state `working`, but no worker. */
+export const stateBadge = ({ state, waiting }) => badge(["sleep", "signal"].includes(waiting?.code) ? "waiting" : state);
 
 // `verb` is the button for the selected tasks of a list, and `one` that on the page of a task.
 export const ACTIONS = [
@@ -36,9 +39,11 @@ export const ACTIONS = [
     one: "Run again",
     participle: "submitted again",
     kind: "primary",
-    text: "A task starts again with its id and its input, and its dead letter is removed. Subtasks that have completed do not run again.",
+    text: "A task starts again with its id and its input, and its dead letter is removed. Its stored steps and completed subtasks do not run again.",
+    canBeginAtStep: true,
     suitable: each => !isOpen(each) && each.state !== "completed" && !each.moved_to,
-    run: (address, { task, generation }) => client.request(`TASK.RETRY.${address}.${task}`, { if_generation: generation }),
+    run: (address, { task, generation }, { from_step: start = "null" }) =>
+      client.request(`TASK.RETRY.${address}.${task}`, { if_generation: generation, from_step: JSON.parse(start) }),
   },
   {
     verb: "Cancel",
@@ -142,6 +147,7 @@ function explanation(task, refresh) {
   const hasChoices = question.choices?.length <= BUTTONS_MAX || question.type === "boolean";
   return [
     questionText(question).slice(0, 300),
+    waiting?.repeated && h("p.hint", waiting.text),
     hasChoices && answerButtons(question, answer => answerTask(address, task, answer), refresh),
   ];
 }
@@ -161,7 +167,7 @@ async function taskTable(list, withMailbox, empty, refresh) {
     ),
     ...(withMailbox ? [link(each.agent || each.mail_address, ["mailbox", each.mail_address], "name")] : []),
     ...(withKey ? [h("span.name", each.key || "–")] : []),
-    badge(each.state),
+    stateBadge(each),
     h("div.explanation", explanation(each, refresh)),
     count(each.attempt),
     ago(each.updated_ms),

@@ -42,6 +42,7 @@ export function choice(label, current, options) {
 const WORDS = {
   __proto__: null,
   submitted: "waits",
+  waiting: "waits",
   "input-required": "waits for an answer",
   "auth-required": "waits for a login",
   review: "waits for a review",

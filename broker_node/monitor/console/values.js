@@ -6,6 +6,8 @@ export const SEALED = "Sealed: only the caller and the agent can read this.";
 const URL_KEEP_MS = 60_000; // the browser begins the download within this time
 
 export const isSealed = value => value?.$sealed !== undefined;
+const hasHeader = (message, name) => Object.keys(message.headers ?? {}).some(each => each.toLowerCase() === name);
+export const isSealedMessage = message => hasHeader(message, "mq9-sealed");
 
 /** `hasFiles`: the broker says that references in this value are files. Otherwise they are ordinary data. */
 export function valueView(value, hasFiles = false) {
@@ -14,8 +16,7 @@ export function valueView(value, hasFiles = false) {
 }
 
 export function messageValueView(message) {
-  const has = name => Object.keys(message.headers ?? {}).some(each => each.toLowerCase() === name);
-  if (has("mq9-sealed")) return h("p.empty", SEALED);
+  if (isSealedMessage(message)) return h("p.empty", SEALED);
   const bytes = bytesOf(message);
   let text;
   try {
@@ -29,7 +30,7 @@ export function messageValueView(message) {
       ),
     ];
   }
-  return has("mq9-object") || has("mq9-files") ? withFiles(text) : json(text);
+  return hasHeader(message, "mq9-object") || hasHeader(message, "mq9-files") ? withFiles(text) : json(text);
 }
 
 /** The fields of JSON text, with the name of each file in place of its reference, and a button for each file. */

@@ -1,0 +1,133 @@
+// The steps of a task on one time axis. The page knows all of them, but draws only the latest ones, and reads only their results.
+import { client, unless } from "./session.js";
+import { button, count, elapsed, h, json, set } from "./ui.js";
+import { isSealed } from "./values.js";
+
+const PAGE = 100; // steps that the page draws at first, and then in addition
+const PREVIEW_CHARS = 120;
+const CLIENT_FIELDS = ["result", "parts", "bytes", "default"]; // of the value of a row
+// For each kind of row: its word, and the class of its bar.
+const KINDS = {
+  __proto__: null,
+  step: ["step", "works"],
+  failure: ["failed try", "fails"],
+  sleep: ["sleep", "waits"],
+  wait: ["waits for the signal", "waits"],
+  signal: ["signal", "asks"],
+  answer: ["answer", "asks"],
+  subtask: ["subtask", "works"],
+  result: ["result of the subtask", "works"],
+  send: ["message", "works"],
+  cleanup: ["prepares the clean-up", "works"],
+};
+
+/** The rows of TASK.STEPS of one task. */
+export class Steps {
+  rows = [];
+  #subject;
+  #round;
+  #shown = PAGE;
+  #failures = new Map(); // by name: the failed tries of a step that has no result yet
+  #opened = new Set(); // the numbers of the rows whose whole result is visible
+
+  constructor(address, id) {
+    this.#subject = `TASK.STEPS.${address}.${id}`;
+  }
+
+  /** Read the new rows. A broker of an earlier release has none. */
+  async read() {
+    await this.#readRows()
+      .then(() => this.#readValues())
+      .catch(unless("UNAVAILABLE", "UNKNOWN_COMMAND"));
+  }
+
+  async #readRows() {
+    for (let hasMore = true; hasMore; ) {
+      const reply = await client.request(this.#subject, { after: this.rows.at(-1)?.number });
+      const isOutdated = this.rows.length > 0 && reply.round !== this.#round; // a retry has dropped rows
+      this.#round = reply.round;
+      if (isOutdated) [this.rows, this.#failures] = [[], new Map()];
+      else for (const row of reply.steps ?? []) this.#add(row);
+      hasMore = isOutdated || Boolean(reply.next);
+    }
+  }
+
+  #add(row) {
+    const failures = this.#failures.get(row.name) ?? 0;
+    if (row.kind === "failure") this.#failures.set(row.name, failures + 1);
+    if (row.kind === "step") this.#failures.delete(row.name);
+    this.rows.push({ ...row, tries: ["step", "failure"].includes(row.kind) ? failures + 1 : 0 });
+  }
+
+  async #readValues() {
+    const missing = this.rows.slice(-this.#shown).filter(each => !each.isRead);
+    while (missing.length) {
+      const request = { after: missing[0].number - 1, limit: Math.min(missing.length, PAGE), values: true };
+      const found = new Map(((await client.request(this.#subject, request)).steps ?? []).map(each => [each.number, each]));
+      if (!found.has(missing[0].number)) return; // a retry has dropped it
+      while (found.has(missing[0]?.number)) Object.assign(missing[0], found.get(missing.shift().number), { isRead: true });
+    }
+  }
+
+  /** `redraw` is called when more rows have to be drawn. */
+  view(isSealedTask, redraw) {
+    const rows = this.rows.slice(-this.#shown);
+    if (!rows.length) return null;
+    const startMs = rows.reduce((first, each) => Math.min(first, beginOf(each)), Infinity);
+    const spanMs = Math.max(1, rows.at(-1).time_ms - startMs);
+    const percent = timeMs => (100 * Math.min(timeMs - startMs, spanMs)) / spanMs;
+    const showMore = async () => {
+      this.#shown *= 2;
+      await this.#readValues().catch(() => {}); // the rows appear without results
+      redraw();
+    };
+    const hidden = this.rows.length - rows.length;
+    const rowView = row => {
+      const [word, kind] = KINDS[row.kind] ?? [row.kind, "works"];
+      const bar = h(`span.${kind}`);
+      const [left, right] = [beginOf(row), kind === "waits" ? (row.due_ms ?? row.time_ms) : row.time_ms].map(percent);
+      Object.assign(bar.style, { left: `${left}%`, width: `${Math.max(0, right - left)}%` });
+      const label = h("div", h(row.kind === "failure" ? "span.badge.failed" : "span.badge", word), " ", !isSealedTask && h("b", row.name));
+      const times = set(h("span.hint", timesOf(row)), { title: new Date(row.time_ms).toLocaleString() });
+      return h("li", label, h("div.track", bar), times, !isSealedTask && [row.error && h("p.problem", row.error), this.#resultView(row)]);
+    };
+    return h(
+      "figure.steps",
+      h("figcaption.legend", h("span", hidden ? `the latest ${count(rows.length)} of ` : "", h("b", count(this.rows.length)), " in total")),
+      hidden > 0 && h("div.bar", button("Show earlier steps", showMore)),
+      h("ul.tree", rows.map(rowView)),
+    );
+  }
+
+  /** A long result has one line, and is drawn completely only if a person opens it. */
+  #resultView(row) {
+    const result = resultOf(row);
+    if (row.object) return h("p.hint", "The result is large. Programs read it with task.steps().");
+    if (result === undefined || isSealed(result)) return null;
+    const text = typeof result === "string" ? result : JSON.stringify(result);
+    if (text.length <= PREVIEW_CHARS && !text.includes("\n")) return h("p.result", text);
+    const isOpen = this.#opened.has(row.number);
+    const view = h("details", h("summary.result", `${text.slice(0, PREVIEW_CHARS)}…`), isOpen && json(result));
+    const ontoggle = () => {
+      this.#opened[view.open ? "add" : "delete"](row.number);
+      if (view.open && view.children.length === 1) view.append(json(result));
+    };
+    return set(view, { open: isOpen, ontoggle });
+  }
+}
+
+const beginOf = row => row.time_ms - (row.duration_ms ?? 0);
+
+/** The clients store an object with `result`. Workers that use HTTP can store the result itself. */
+function resultOf({ kind, value }) {
+  if (!["step", "answer", "result"].includes(kind)) return undefined;
+  const isOfClient = value?.constructor === Object && Object.keys(value).every(each => CLIENT_FIELDS.includes(each));
+  return isOfClient ? value.result : value;
+}
+
+function timesOf({ kind, tries, duration_ms: durationMs = 0, due_ms: dueMs, time_ms: timeMs }) {
+  const due = dueMs && new Date(dueMs).toLocaleString();
+  if (kind === "step") return `took ${elapsed(durationMs)}${tries > 1 ? `, ${tries} attempts` : ""}`;
+  if (kind === "failure") return `attempt ${tries} took ${elapsed(durationMs)}${due ? `; pause of ${elapsed(dueMs - timeMs)}` : ""}`;
+  return due ? `until ${due}` : new Date(timeMs).toLocaleTimeString();
+}
