@@ -177,7 +177,7 @@ def _step_lines(tab: Browser) -> list[str]:
     return [" ".join(each.split()) for each in tab.run("[...document.querySelectorAll('.steps li')].map(each => each.innerText)")]
 
 
-def test_page_has_steps_takes_a_signal_and_runs_again_from_a_step(tab: Browser, boss: RawClient, server: ServerProcess) -> None:
+def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: RawClient, server: ServerProcess) -> None:
     task = _submit(boss)
     steps = [
         {"kind": "failure", "name": "draft", "error": f"busy {MARKUP}", "duration_ms": 30},
@@ -228,6 +228,7 @@ def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path
         MemoryServer(storage="lmdb", data_dir=str(tmp_path), monitor_port=0) as server,
         RawClient("127.0.0.1", server.port) as client,
     ):
+        client.connect()
         for address, _ in pairs:
             _command(client, "MAILBOX.CREATE", {"name": address, "public": True})
             _command(client, f"MSG.SEND.{address}", b"x", mq9_task="new")
