@@ -22,15 +22,17 @@ if TYPE_CHECKING:
     from mq9.client.consumer import Consumer
     from mq9.client.content import Content
     from mq9.client.files import File
+    from mq9.client.functions import current_task
     from mq9.client.live_output import Part
     from mq9.client.message import Agents, Capability, GroupInfo, Mailbox, MailboxInfo, MailboxPage, Message, Priority, Receipt
-    from mq9.client.running_task import RunningTask, SyncRunningTask
+    from mq9.client.running_task import RunningTask
     from mq9.client.schedules import Schedule
     from mq9.client.sync import SyncClient, SyncConsumer, SyncTaskGroup, connect_sync
+    from mq9.client.sync_running_task import SyncRunningTask
     from mq9.client.sync_task import SyncTask
     from mq9.client.task import RetryLater, Task, TaskEvent, TaskFailed, TaskPage, TaskStatus
     from mq9.client.task_group import TaskGroup, TaskGroupStatus
-    from mq9.client.task_records import Attempt, Question, TaskNode
+    from mq9.client.task_records import Attempt, Question, Step, TaskNode
     from mq9.client.webhooks import Webhook
     from mq9.errors import (
         AlreadyExists,
@@ -81,6 +83,7 @@ __all__ = [
     "RetryLater",
     "RunningTask",
     "Schedule",
+    "Step",
     "StorageError",
     "SyncClient",
     "SyncConsumer",
@@ -102,11 +105,12 @@ __all__ = [
     "__version__",
     "connect",
     "connect_sync",
+    "current_task",
 ]
 
 # Searched in this order, because the last ones take longest to import.
 _MODULES: Final = (
-    "mq9.errors", "mq9.client.message", "mq9.client.client", "mq9.client.task", "mq9.client.running_task", "mq9.client.sync",
+    "mq9.errors", "mq9.client.message", "mq9.client.client", "mq9.client.task", "mq9.client.functions", "mq9.client.sync",
     "mq9.client.schedules", "mq9.client.webhooks", "mq9.client.compat",
 )  # fmt: skip
 

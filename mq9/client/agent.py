@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 from mq9.client.agent_mailbox import AgentMailbox
 from mq9.client.calls import Call
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
+from mq9.client.functions import ONE_AT_A_TIME
 from mq9.client.message import AgentAddress, MailboxInfo, Message
 from mq9.client.wire import MailboxSettings, check_options
 from mq9.errors import Mq9Error, NotFound, error
@@ -160,6 +161,8 @@ class Agent:
         """The messages of the agent; see `Client.consume`."""
         return self._client.consume(self.address, **options)
 
-    def work(self, function: Callable[..., Any], *, concurrency: int = 1, **options: Unpack[ConsumeOptions]) -> Consumer:
+    def work(
+        self, function: Callable[..., Any], *, concurrency: int = ONE_AT_A_TIME, **options: Unpack[ConsumeOptions]
+    ) -> Consumer:
         """Run `function` for each message of the agent; see `Client.work`."""
         return self._client.work(self.address, function, concurrency=concurrency, **options)

@@ -16,7 +16,7 @@ from mq9.client.connection import DEFAULT_URL, ConnectOptions, server_list
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
 from mq9.client.delays import DelayCommands
 from mq9.client.environment import with_environment
-from mq9.client.functions import Function
+from mq9.client.functions import ONE_AT_A_TIME, Function
 from mq9.client.message import Message
 from mq9.client.older_forms import accepts_handler, accepts_older
 from mq9.client.patterns import PatternConsumer
@@ -181,13 +181,18 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         return Consumer(self, self._read, address, options, new_function())
 
     def work(
-        self, mail_address: str, function: Callable[..., Any], *, concurrency: int = 1, **options: Unpack[ConsumeOptions]
+        self,
+        mail_address: str,
+        function: Callable[..., Any],
+        *,
+        concurrency: int = ONE_AT_A_TIME,
+        **options: Unpack[ConsumeOptions],
     ) -> Consumer:
         """Run `function` for each message, up to `concurrency` at the same time: `await client.work(address, function)`.
 
         The function gets what the sender sent, in the type of its first parameter. What it returns is the result of the
         task. If it raises an exception, the group gets the message again, after a pause that grows with each attempt;
-        TaskFailed ends the task. A second parameter gets a RunningTask, for progress, snapshots and questions.
+        TaskFailed ends the task. A second parameter gets a RunningTask, for steps, waits and questions.
         The result can be a file: a `Path`, or a binary file object, which the client closes.
 
         A function without `async` runs in a thread. `await` returns only when the work ends, for example with an error

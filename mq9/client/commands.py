@@ -113,6 +113,8 @@ class Leased(list[Message]):
 class CommandClient:
     """The commands over one connection. `Client` adds connecting, closing and consumers."""
 
+    linger_s = 1.0  # a worker waits so long for a task, because that is cheaper than a new run
+
     def __init__(
         self, servers: str | Iterable[str], timeout_s: float, options: ConnectOptions, sealer: Sealer | None = None
     ) -> None:

@@ -14,13 +14,17 @@ import contextvars
 import inspect
 import logging
 import math
+import threading
 import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from mq9.client.background import running_loop
 from mq9.client.inputs import as_file, converter, itself
-from mq9.client.running_task import RunningTask, Suspended, SyncRunningTask
+from mq9.client.running_task import RunningTask
+from mq9.client.sync_running_task import SyncRunningTask
 from mq9.client.threads import FunctionThreads
+from mq9.client.waits import Suspended
 from mq9.errors import error
 from mq9.protocol.reason import describe
 
@@ -28,6 +32,28 @@ log = logging.getLogger("mq9.client")
 
 LEFT_THREADS_MAX: Final = 16  # threads that still run after their time limit; with more, the worker waits for its thread
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+
+
+class _Default(int):
+    """A number that the program has not chosen."""
+
+
+# The default of `concurrency`. Unlike the number 1, it lets a parent give up its place while its subtasks are blocked.
+ONE_AT_A_TIME: Final[int] = _Default(1)
+
+_running: contextvars.ContextVar[RunningTask] = contextvars.ContextVar("running")
+
+
+def current_task() -> Any:
+    """The running task, for code that the function of a worker calls, for example a tool.
+
+    Code on the event loop of the worker gets a `RunningTask`, and code in a thread a `SyncRunningTask`.
+    """
+    task = _running.get(None)
+    if task is None:
+        reason = "`current_task` needs the function of a worker; a new thread needs its context: `contextvars.copy_context().run`"
+        raise error("INVALID_REQUEST", reason=reason)
+    return task if running_loop() is task._link.loop else SyncRunningTask(task)  # noqa: SLF001  # for this package
 
 
 class Function:
@@ -41,7 +67,8 @@ class Function:
         """`concurrency` is the number of calls that run at the same time."""
         if concurrency < 1:
             raise error("INVALID_REQUEST", reason="concurrency must be at least 1")
-        self.concurrency = concurrency
+        self.concurrency = int(concurrency)
+        self.is_limit = concurrency is not ONE_AT_A_TIME
         self._function = function
         kind, self._has_task = _parameters(function)
         self._convert = converter(kind)
@@ -51,6 +78,13 @@ class Function:
 
     async def __call__(self, task: RunningTask) -> Any:
         """Run the function for the message of a task, and return its result."""
+        token = _running.set(task)
+        try:
+            return await task._execute(self._call_with)  # noqa: SLF001  # for this package
+        finally:
+            _running.reset(token)
+
+    async def _call_with(self, task: RunningTask) -> Any:
         message = task.message
         if message.is_reference and self._convert not in (itself, as_file):
             message = await message.loaded()
@@ -60,7 +94,7 @@ class Function:
         if self._threads is None:
             return await self._function(*arguments)
         context = contextvars.copy_context()
-        running = asyncio.get_running_loop().run_in_executor(self._threads, context.run, self._call, *arguments)
+        running = asyncio.get_running_loop().run_in_executor(self._threads, context.run, self._call, task, arguments)
         while not running.done():
             can_leave = task.stopped_by is not None and task.limit_end_s < math.inf and len(self._left) < LEFT_THREADS_MAX
             if can_leave and time.monotonic() >= task.limit_end_s:
@@ -91,8 +125,9 @@ class Function:
         if not running.cancelled():
             running.exception()  # marks it as retrieved
 
-    def _call(self, *arguments: Any) -> tuple[Any, BaseException | None]:
+    def _call(self, task: RunningTask, arguments: list[Any]) -> tuple[Any, BaseException | None]:
         """Run the function in a thread. A future could not contain every exception, for example StopIteration."""
+        task._link.function_thread = threading.get_ident()  # noqa: SLF001  # for this package
         try:
             return self._function(*arguments), None
         except StopIteration as failure:

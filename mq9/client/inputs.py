@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from types import UnionType
 from typing import Annotated, Any, Final, TypeVar, Union, get_args, get_origin
@@ -68,6 +69,24 @@ def value_converter(kind: Any) -> Callable[[Any], Any]:
     return _Typed(kind, []).from_value
 
 
+def json_converter(kind: Any) -> Callable[[bytes], Any]:
+    """The function that converts JSON to `kind`, or raises ValueError. Raises TypeError if that is never possible."""
+    try:
+        return _Typed(kind, []).from_json
+    except TypeError:
+        members = list(_members(kind))
+        if len(members) == 1:
+            raise
+    return partial(_first_json_that_fits, [json_converter(member) for member in members])  # msgspec cannot combine these types
+
+
+def _first_json_that_fits(converters: list[Callable[[bytes], Any]], json: bytes) -> Any:
+    for convert in converters[:-1]:
+        with suppress(ValueError):
+            return convert(json)
+    return converters[-1](json)
+
+
 def _first_that_fits(members: list[Any], converters: list[Convert], message: Message) -> Any:
     if str in members and isinstance(message.value, str):
         return message.value
@@ -115,15 +134,15 @@ class _Typed:
     def __init__(self, kind: Any, members: list[Any]) -> None:
         self._accepts_bytes = bytes in members
         self._accepts_text = str in members
-        self._from_json: Callable[[bytes], Any]
+        self.from_json: Callable[[bytes], Any]
         self.from_value: Callable[[Any], Any]
         if _is_pydantic(kind):
             from pydantic import TypeAdapter  # noqa: PLC0415  # an optional library, which the program has imported
 
             adapter = TypeAdapter(kind)
-            self._from_json, self.from_value = adapter.validate_json, adapter.validate_python
+            self.from_json, self.from_value = adapter.validate_json, adapter.validate_python
             return
-        self._from_json = msgspec.json.Decoder(kind, dec_hook=_validate).decode
+        self.from_json = msgspec.json.Decoder(kind, dec_hook=_validate).decode
         self.from_value = lambda value: msgspec.convert(value, kind, dec_hook=_validate)
 
     def __call__(self, message: Message) -> Any:
@@ -134,11 +153,11 @@ class _Typed:
         if isinstance(value, bytes):
             raise TaskFailed("invalid input: the payload is neither text nor JSON")
         try:
-            return self.from_value(value) if is_text or message.has_files else self._from_json(message.payload)
+            return self.from_value(value) if is_text or message.has_files else self.from_json(message.payload)
         except ValueError as failure:
             problem = failure
         try:
-            return self._from_json(message.payload) if is_text else self.from_value(message.text)
+            return self.from_json(message.payload) if is_text else self.from_value(message.text)
         except ValueError as failure:
             reason = failure if is_text and _looks_like_json(message.payload) else problem
             raise TaskFailed(f"invalid input: {reason}") from failure

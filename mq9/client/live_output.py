@@ -23,7 +23,7 @@ from mq9.client.background import Signal, call_on
 from mq9.client.commands import CommandClient
 from mq9.client.leases import Lease
 from mq9.client.retry import Closed
-from mq9.errors import DeliveryLost, Mq9Error, TaskEnded, UnavailableError, error
+from mq9.errors import DeliveryLost, Mq9Error, TaskEnded, UnavailableError
 
 log = logging.getLogger("mq9.client")
 
@@ -39,7 +39,7 @@ class Part(msgspec.Struct, frozen=True):
     kind      value
     part      what the function has emitted
     summary   the joined text of older parts; `omitted` counts those that are not in it
-    restart   None: a new attempt has begun, and the earlier parts are void
+    restart   None: the earlier parts are void, for example because a new attempt has begun
     question  a `Question`, if the reader has asked for them
     result    the result of the task; this is the last item
     """
@@ -86,6 +86,8 @@ class PartSender:
         self._unsent: deque[bytes] = deque()
         self._unsent_bytes = 0
         self._number = 1  # of the first unsent part
+        self._first = 0  # the parts before this number are void
+        self._is_restart_unsent = False
         self._idle = Signal()  # no request is in flight, and no part is unsent
         self._idle.set()
         self._sending: asyncio.Task[None] | None = None
@@ -95,8 +97,6 @@ class PartSender:
 
     def add(self, part: bytes) -> None:
         """Send a part, which is JSON. Any thread can call this."""
-        if len(part) > PART_BYTES_MAX:
-            raise error("PAYLOAD_TOO_LARGE", size=len(part), limit=PART_BYTES_MAX)
         with self._lock:
             if self._is_closed:
                 return
@@ -109,6 +109,19 @@ class PartSender:
             self._idle.clear()
         if is_full:
             self._warn("the function emits them faster than the broker takes them")
+        if was_idle:
+            call_on(self._loop, self._start)
+
+    def restart(self) -> None:
+        """Make all earlier parts void. Any thread can call this."""
+        with self._lock:
+            if self._is_closed:
+                return
+            while self._unsent:
+                self._take_oldest()
+            self._first, self._is_restart_unsent = self._number, True
+            was_idle = self._idle.is_set()
+            self._idle.clear()
         if was_idle:
             call_on(self._loop, self._start)
 
@@ -129,6 +142,7 @@ class PartSender:
         """The attempt has ended: drop all parts."""
         with self._lock:
             self._is_closed = True
+            self._is_restart_unsent = False
             self._unsent.clear()
 
     def _start(self) -> None:
@@ -136,12 +150,12 @@ class PartSender:
 
     async def _send_all(self) -> None:
         while (batch := self._next_batch()) is not None:
-            await self._send(*batch)
+            await self._send(batch)
 
-    def _next_batch(self) -> tuple[int, list[bytes]] | None:
-        """The parts of the next request, and the number of the first one."""
+    def _next_batch(self) -> dict[str, Any] | None:
+        """The fields of the next request."""
         with self._lock:
-            if not self._unsent:
+            if not (self._unsent or self._is_restart_unsent):
                 self._idle.set()
                 return None
             number, size_bytes = self._number, 0
@@ -149,7 +163,8 @@ class PartSender:
             while self._unsent and len(parts) < REQUEST_PARTS_MAX and size_bytes + len(self._unsent[0]) <= REQUEST_BYTES_MAX:
                 parts.append(self._take_oldest())
                 size_bytes += len(parts[-1])
-            return number, parts
+            self._is_restart_unsent = False
+            return {"number": number, "parts": list(map(msgspec.Raw, parts)), "first": self._first or None}
 
     def _take_oldest(self) -> bytes:
         part = self._unsent.popleft()
@@ -157,10 +172,10 @@ class PartSender:
         self._number += 1
         return part
 
-    async def _send(self, number: int, parts: list[bytes]) -> None:
+    async def _send(self, batch: dict[str, Any]) -> None:
         """Send one request. Repeat it while the function runs and no broker is available: the broker ignores known numbers."""
         while not self._is_closed and (lease := self._lease()) is not None:
-            fields = {"fence": lease.fence, "number": number, "parts": list(map(msgspec.Raw, parts))}
+            fields = {"fence": lease.fence, **batch}
             try:
                 await self._client.command("TASK.EMIT", lease.mail_address, self._task, fields=fields)
             except (Closed, DeliveryLost, TaskEnded):

@@ -1,60 +1,55 @@
-"""What a function can do while it processes a message: save its state, report progress, emit output, ask, and pass work on.
+"""What a function can call while it processes a message, and what its worker calls before and after it.
 
-**Questions free the worker.** `ask` stores the question and ends the run. When the answer arrives, any worker of the group
-runs the function again from the beginning, with the same input and the last snapshot, and `ask` returns the answer. For this
-purpose, `ask` stores a *record* as the snapshot of the task: the first message, the questions with their answers, and the
-snapshot of the function. A snapshot that is too large for a request becomes an object of the task.
+After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input.
+Each call then returns what it has returned before. This file has the interface; the others each have one job:
 
-**A sealed task** has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot for this agent.
+    history.py, step_store.py        the rows of earlier runs
+    steps.py, sleeps.py, task_signals.py, asking.py, subtasks.py, sends.py, cleanup.py        one kind of call each
+    waits.py                         when a run ends
+    snapshots.py, task_link.py       the snapshot, and the requests
 
-While the broker is not available, all methods wait and retry. They give up only when the lease of the message has ended.
+**A sealed task** has a sealed first message. Its events, parts and result are sealed for the caller, and its snapshot and
+rows for this agent.
 """
 
 from __future__ import annotations
 
-import asyncio
-import base64
-import inspect
-import io
 import logging
 import math
-import threading
 import time
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeGuard, TypeVar, Unpack
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
 
 import msgspec
 
-from mq9.client import green
-from mq9.client.agent_addresses import resolve
+from mq9.client import asking, green, sleeps
+from mq9.client.cleanup import CLEANUP_OF, add_cleanup, clean_up, collect
 from mq9.client.commands import CommandClient
-from mq9.client.content import Content, Download
-from mq9.client.files import File, is_stored
+from mq9.client.history import ANSWER, CLEANUP, STEP, History, Row
 from mq9.client.leases import Lease
-from mq9.client.live_output import PartSender
 from mq9.client.message import Message
-from mq9.client.objects import read_file
-from mq9.client.questions import AnswerRules, AskOptions
-from mq9.client.reference import BYTES, FILES, OBJECT, Reference, read_reference
-from mq9.client.retry import Closed, backoff_s
-from mq9.client.sealing import Head, TaskSeal, header, is_sealed_value, new_head, new_id
+from mq9.client.questions import AskOptions
+from mq9.client.retry import Closed
+from mq9.client.run import Run, current_step
+from mq9.client.run_output import RunOutput
+from mq9.client.sealing import header
+from mq9.client.sends import Send, new_send, send_items, unsent
+from mq9.client.snapshots import CONTINUED, Snapshot, load_snapshot
+from mq9.client.step_store import StepStore
+from mq9.client.steps import InThread, Step, StepPlan, plan_step
 from mq9.client.subtasks import Subtasks
-from mq9.client.sync_task import SyncTask
 from mq9.client.task import ENDED, GENERATION_MAX, WAIT_S, Task, TaskFailed
-from mq9.client.values import JSON, TEXT, FileInValue, encode_json, encode_with_files, is_file
-from mq9.client.wire import (
-    Payload,
-    SendOptions,
-    check_mailbox,
-    encode_message,
-    message_from,
-    message_item,
-    send_item,
-    take_context,
-)
-from mq9.errors import DeliveryLost, Forbidden, Mq9Error, RequestError, TaskEnded, UnavailableError, error
-from mq9.limits import PAYLOAD_BYTES_HARD_MAX
+from mq9.client.task_link import VALUES, TaskLink, too_late
+from mq9.client.task_results import close_file, store_result
+from mq9.client.task_signals import Signals
+from mq9.client.threads import FunctionThreads
+from mq9.client.times import Duration, Moment
+from mq9.client.values import encode_json, is_file
+from mq9.client.waits import Suspended as Suspended  # noqa: PLC0414  # programs import it from here
+from mq9.client.waits import Wait, Waits, wait_fields
+from mq9.client.wire import Payload, SendOptions
+from mq9.errors import DeliveryLost, Forbidden, Mq9Error, TaskEnded, error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import describe, short_reason
 
@@ -63,170 +58,301 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.client")
 
-RECORD: Final = "$mq9"  # the key that distinguishes a record from the snapshot of a function
-BASE64: Final = "base64"  # marks an answer that is bytes in a record
-DEFAULT: Final = "default"  # marks an answer that the broker has given at the deadline
-VALUES: Final = ("event", "result", "snapshot")  # the fields of a TASK.UPDATE that contain values of the program
-REFERENCE_BYTES: Final = 1024  # a smaller snapshot gains nothing as an object
-ROOM_WAIT_S: Final = 3600  # how long a finished function waits for a broker that cannot store its result
+FINISH_S: Final = 60.0  # after an exception in one branch, the steps of the others have this time to end and to be stored
+STEP_THREADS_MAX: Final = 64  # steps without `async` that one run has at the same time
 
 Result = TypeVar("Result")
-
-
-class Suspended(BaseException):
-    """The function has asked a question. No `except Exception` of the program must catch this."""
 
 
 class RunningTask:
     """One run of a function for a message: `async def research(topic: str, task: mq9.RunningTask) -> str: ...`
 
     `id` names the task, `message` is its first message, and `snapshot` is what an earlier run has saved, or None.
-    If the message belongs to no task, no caller can see `progress` and `emit` or answer `ask`, and `save` has no effect.
+    If the message belongs to no task, it has no caller and cannot wait, and `step` and `save` store nothing.
     """
+
+    _yields_place = False  # a parent calls `make_room` when its subtasks are blocked
 
     def __init__(
         self, client: CommandClient, message: Message, lease: Callable[[], Lease | None], reading: Reading | None = None,
         make_room: Callable[[RunningTask], None] | None = None,
     ) -> None:  # fmt: skip
         """`lease` returns the lease of the message, or None if it has ended. `reading` sends the live output.
-        `make_room` provides a worker for a subtask in the same mailbox."""
+        `make_room` provides another worker, for example for a subtask in the same mailbox."""
         self.id = message.task
         self.message = message
         self.snapshot: Any = None
-        self.is_suspended = False
-        self.is_loaded = message._head is None and (message.attempt == 1 or not message.task)  # noqa: SLF001  # nothing is saved
-        self.stopped_by: Mq9Error | None = None  # why the program must stop its work
         self.limit_end_s = math.inf  # when the time limit of the attempt ends, by `time.monotonic`
-        self._client = client
-        self._current = message  # the message that the broker has delivered: the first one, or an answer
-        self._lease = lease
-        self._loop = asyncio.get_running_loop()
-        self._has_ended = False
-        self._questions: list[list[Any]] = []  # the question, its answer if there is one, and perhaps BASE64 or DEFAULT
-        self._answered: set[int] = set()  # the questions that this run has asked again
-        self._sends: list[tuple[dict[str, Any], bytes, SendOptions]] = []  # each item, with what it is made from
-        self._subtasks: Subtasks | None = None  # from the first one on
-        self._make_room = make_room
-        self._head = message._head  # noqa: SLF001  # for this package
+        self._link = TaskLink(client, message, lease)
+        self._cleanup_of = header(message.headers, CLEANUP_OF) if message.headers and message.task else None
+        self.is_loaded = self._link.head is None and (message.attempt == 1 or not message.task)  # nothing is saved
         self._reading = reading
+        self._make_room = make_room
+        self._has_updated_state = False  # with `update`
+        self._stored = Snapshot()
+        self._sends: list[Send] = []
+        self._cleanups: list[StepPlan] = []
         self._lock = green.thread_lock()  # any thread can emit the first part
-        self._output: PartSender | None = None  # from the first part on
+        # Most functions need none of these:
+        self._output: RunOutput | None = None
+        self._run: Run | None = None
+        self._signals: Signals | None = None
+        self._subtasks: Subtasks | None = None
+        self._threads: FunctionThreads | None = None
 
-    # --- For the function -------------------------------------------------------------------------------------
+    # --- For the function: steps and waits --------------------------------------------------------------------
+
+    @overload
+    def step(
+        self, name: str, function: Callable[..., Awaitable[Result]], /, *args: Any, **keywords: Any
+    ) -> Coroutine[Any, Any, Result]: ...
+    @overload
+    def step(self, name: str, function: Callable[..., Result], /, *args: Any, **keywords: Any) -> Coroutine[Any, Any, Result]: ...
+    def step(self, name: str, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Coroutine[Any, Any, Any]:
+        """Call a function, and store its result for all later runs: `draft = await task.step("draft", write, topic)`
+
+        The result is anything that JSON can represent, or bytes. It arrives in the type that the function declares, or in `type`.
+        With `attempts`, the step has its own retries, after the pauses in `retry_delay_s`; then it raises TaskFailed.
+        `timeout_s` limits each try. The function gets all other keywords. One without `async` runs in a thread.
+        """
+        return self._step(name, function, args, keywords, None)
+
+    def _step(
+        self, name: str, function: Callable[..., Any], args: tuple[Any, ...], keywords: dict[str, Any], in_thread: InThread | None
+    ) -> Coroutine[Any, Any, Any]:
+        self._link.check_running("step")
+        with self._link.own_call():
+            return self._begin_step(plan_step("step", name, function, args, keywords), in_thread)
+
+    def _begin_step(self, plan: StepPlan, in_thread: InThread | None = None) -> Coroutine[Any, Any, Any]:
+        """This is no coroutine, so that steps that run at the same time are counted in the order of their calls."""
+        run, call = self._open_run(), None
+        if self.id and run.step is None:
+            run.become_durable()
+            call = run.history.call(STEP, plan.name, plan.input, has_place=run.is_in_function)
+        return Step(run, plan, call, self._live_output, in_thread or self._in_thread).result()
+
+    @property
+    def step_key(self) -> str:
+        """Names the running step for other systems, as their idempotency key: the same text in each try and each run."""
+        scope = current_step.get()
+        if scope is None or scope.link is not self._link:
+            with self._link.own_call():
+                raise error("INVALID_REQUEST", reason="only the function of a step of a task has a `step_key`")
+        return scope.key
+
+    async def sleep(self, name: str, duration: Duration | None = None, *, at: Moment | None = None) -> None:
+        """Wait for a duration or until a time, up to a year: `await task.sleep("follow-up", timedelta(days=1))`
+
+        The task needs no worker meanwhile. The run ends here, and in the next one this call returns.
+        """
+        self._link.check_running("sleep")
+        with self._link.own_call():
+            await sleeps.sleep(self._open_run(), name, duration, at)
+
+    async def wait_for(self, name: str, *, timeout_s: Duration | None = None, default: Any = None, type: Any = None) -> Any:  # noqa: A002
+        """The value of the next signal with this name, from `Task.signal`. The task waits for it without a worker.
+
+        After `timeout_s`, this returns `default`; with 0, it only looks. With `type`, it ignores values that do not fit.
+        """
+        self._link.check_running("wait_for")
+        self._signals = self._signals or Signals(self._open_run())
+        with self._link.own_call():
+            return await self._signals.wait_for(name, timeout_s, default, type)
+
+    async def ask(self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]) -> Any:
+        """Ask the caller, and return the answer: `await task.ask("Refund?", type=bool, timeout_s=3600, default=False)`
+
+        The run ends here. When the answer has arrived, the function starts again, and this call returns the answer.
+        Without a `name`, the question must be the same in each run.
+        """
+        self._link.check_running("ask")
+        with self._link.own_call():
+            return await asking.ask(self._open_run(), self._stored, question, name, options)
+
+    async def on_abort(self, name: str, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
+        """Add a step that runs only if the task is canceled or fails, also while it waits. The last one runs first.
+
+        The arguments are those of `step`. Call this before the step that it undoes, because the task can end during that step.
+        """
+        self._link.check_running("on_abort")
+        with self._link.own_call():
+            await add_cleanup(self._open_run(), plan_step("on_abort", name, function, args, keywords), self._cleanups)
+
+    # --- For the function: other agents -----------------------------------------------------------------------
+
+    async def submit(
+        self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]
+    ) -> Task:
+        """Open a subtask, as `Client.submit` opens a task. The end of this task cancels it, so wait for its result.
+
+        In a later run, the same call returns the same subtask. If the payload can differ then, the call needs a `name`.
+        """
+        self._link.check_running("submit")
+        if self._subtasks is None:
+            self._subtasks = Subtasks(self._open_run(), self._live_output, self._give_up_place, yields_place=self._yields_place)
+        with self._link.own_call():
+            return await self._subtasks.submit(mail_address, payload, name, options)
+
+    async def call(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> Any:
+        """Open a subtask as `submit` does, and return its result. Raises TaskFailed if it has none.
+
+        With a `name`, or after a step, the task waits without a worker.
+        """
+        child = await self.submit(mail_address, payload, name=name, **options)
+        try:
+            return await child.result()
+        except TaskFailed as failure:
+            raise _failure_of_child(mail_address, failure) from None
+
+    async def relay(self, child: Task) -> Any:
+        """Pass on the live output of a subtask, and return its result as `call` does. Failed attempts are withdrawn."""
+        result = None
+        try:
+            async for part in child.stream():
+                if part.kind == "part" or part.text:
+                    self.emit(part.value)
+                result = part.value
+        except TaskFailed as failure:
+            raise _failure_of_child(child.id.rpartition("/")[0], failure) from None
+        return result
+
+    def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
+        """Send a message together with the running step, or else with the result, the next wait or the next `save`.
+
+        The broker stores both or nothing. So the message arrives exactly once, even if this program crashes.
+        """
+        if self._link.has_ended:
+            raise too_late("send")
+        with self._link.own_call():
+            send = new_send(self._link, mail_address, payload, options)
+        step = self._run and self._run.step
+        (step.sends if step else self._sends).append(send)
+
+    # --- For the function: progress and output ----------------------------------------------------------------
 
     async def save(self, snapshot: Any) -> None:
-        """Store the state of the work, which JSON can represent. After a crash, the next run gets it as `task.snapshot`."""
-        self._check_running("save")
-        stored = _json(snapshot, "snapshot")
-        self.snapshot = snapshot
-        if self.id:
-            await self._update(snapshot=self._record() if self._questions else stored, sends=await self._take_sends())
+        """Store the state of the work, which JSON can represent. After a crash, the next run gets it as `task.snapshot`.
+
+        It replaces the steps and answers before it, so the function must continue from the snapshot.
+        """
+        self._link.check_running("save")
+        with self._link.own_call():
+            value = _json(snapshot, "snapshot")
+            self.snapshot = snapshot
+            if self.id:
+                await self._save(self._open_run(), value)
+
+    async def _save(self, run: Run, value: msgspec.Raw) -> None:
+        await run.waits.enter()
+        with run.waits.work():
+            await run.flush()
+            sends, floor = await self._take_sends(), run.history.floor_for_snapshot()
+            if not run.is_collecting:
+                first = None if self._link.first is self._link.current else self.message
+                await self._link.update(snapshot=self._stored.stored(value, first, floor=floor), sends=sends)
+                self._stored.on_saved(self.snapshot, value, floor)
+            run.on_saved(floor)
 
     async def progress(self, value: Any) -> None:
         """Tell everyone who watches the task how far it is. `value` is anything that JSON can represent."""
-        self._check_running("progress")
-        event = _json(value, "progress")
-        if self.id:
-            await self._update(event=event)
+        self._link.check_running("progress")
+        with self._link.own_call():
+            event, run = _json(value, "progress"), self._run
+            if self.id and run is None:
+                await self._link.update(event=event)
+            elif self.id and run is not None and not run.is_repeating:
+                await run.waits.enter()
+                with run.waits.work():
+                    await self._link.update(event=event)
 
     def emit(self, value: Any) -> None:
         """Add a part to the live output that `Task.stream` returns, for example some words of a model.
 
-        This never waits, and any thread can call it. `value` is anything that JSON can represent, up to 64 KiB. The broker does
-        not store parts on its disk, so the result must be complete without them.
+        This never waits, and any thread can call it. `value` is anything that JSON can represent, up to 64 KiB. The broker stores
+        parts only with their step, so the result must be complete without them.
         """
-        if self.stopped_by is not None:  # this also ends a function in a thread
-            raise self.stopped_by.with_traceback(None)
-        if self._has_ended:
-            raise _ended("emit")
+        if self._link.stopped_by is not None:  # this also ends a function in a thread
+            raise self._link.stopped_by.with_traceback(None)
+        run = self._run
+        if self._link.has_ended:
+            raise too_late("emit")
         part = encode_json(value, "part")
-        if not self.id:
-            return
-        if self._head is not None:
-            head = new_head("part", self._head.to, new_id(), self.message.sealed_id)
-            part = msgspec.json.encode(self._client.sealer.seal_value(self.message.sender, head, part))
-        with self._lock:
-            if self._output is None and not self._has_ended:
-                sender = (self._client, self._loop) if self._reading is None else (self._reading.client, self._reading.loop)
-                self._output = PartSender(*sender, self.id.rpartition("/")[2], self._lease)
-        if self._output is not None:
-            self._output.add(part)
-
-    async def ask(self, question: Any, **options: Unpack[AskOptions]) -> Any:
-        """Ask the caller, and return the answer: `await task.ask("Refund?", type=bool, timeout_s=3600, default=False)`
-
-        The run ends here. When the answer has arrived, the function starts again, and this call returns the answer.
-        To continue and not repeat its work, the function calls `save` before it asks. The question must be the same in each run.
-        """
-        self._check_running("ask")
-        if not self.id:
-            raise TaskFailed(f"nobody can answer {question!r}, because the message was not sent with `submit`")
-        event, rules = _json(question, "question"), AnswerRules(options, is_sealed=self._head is not None)
-        question = msgspec.json.decode(event)  # as the next run finds it
-        for index, (asked, *answer) in enumerate(self._questions):
-            if answer and asked == question and index not in self._answered:
-                self._answered.add(index)
-                if answer[1:] == [DEFAULT]:
-                    return options.get("default", answer[0])
-                with suppress(ValueError):  # then the caller gets the question again
-                    return rules.accepted(base64.b64decode(answer[0]) if answer[1:] == [BASE64] else answer[0])
-        record = self._record([question])
-        await self.flush_output()
-        sends = await self._take_sends()
-        await self._update(state="input-required", event=event, ask=rules.fields or None, snapshot=record, sends=sends)
-        self.is_suspended = True
-        raise Suspended
-
-    async def submit(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> Task:
-        """Open a subtask, as `Client.submit` opens a task. The end of this task cancels it, so wait for its result.
-
-        In a later run, the same call returns the same subtask. If the payload can differ then, name the step with `msg_id`.
-        """
-        self._check_running("submit")
-        check_mailbox(mail_address, "submit")
-        if not self.id:
-            raise TaskFailed("there can be no subtask, because the message was not sent with `submit`")
-        is_own = public_address(await self._address_of(mail_address)) == self.id.rpartition("/")[0]
-        if is_own:  # otherwise all waiting parents would start before the first child
-            options.setdefault("priority", "urgent")
-        self._subtasks = self._subtasks or Subtasks(self._client, self.id, self._command)
-        child = await self._subtasks.submit(mail_address, payload, options)
-        if is_own and self._make_room is not None:
-            self._make_room(self)
-        return child
-
-    async def call(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> Any:
-        """Open a subtask as `submit` does, and return its result. Raises TaskFailed if it has none."""
-        child = await self.submit(mail_address, payload, **options)
-        try:
-            return await child.result()
-        except TaskFailed as failure:
-            raise TaskFailed(f"subtask of {public_address(mail_address)} is {failure.state}: {failure.text}") from None
-
-    def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
-        """Send a message together with the result, or with the next `save`.
-
-        The broker stores both or nothing. So the message arrives exactly once, even if this program crashes.
-        """
-        if self._has_ended:
-            raise _ended("send")
-        raw, options["headers"] = encode_message(payload, dict(options.get("headers") or {}))
-        self._sends.append((send_item(mail_address, raw, options, self._client.sealer), raw, options))
-
-    def _check_running(self, call: str) -> None:
-        """Raise an error if the call cannot work. Otherwise it would wait for ever, or blame the connection."""
-        if self._has_ended:
-            raise _ended(call)
-        if asyncio.get_running_loop() is not self._loop:
-            reason = f"`{call}` was called in another event loop; a function without `async` can call it from any thread"
-            raise error("INVALID_REQUEST", reason=reason)
+        if self.id and not (run is not None and run.is_collecting):
+            self._live_output().add(part)
 
     # --- For the worker ---------------------------------------------------------------------------------------
+
+    @property
+    def stopped_by(self) -> Mq9Error | None:
+        """Why the program must stop its work."""
+        return self._link.stopped_by
+
+    @stopped_by.setter
+    def stopped_by(self, reason: Mq9Error | None) -> None:
+        self._link.stopped_by = reason
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the broker has the task back, because it asks or waits."""
+        return self._has_updated_state or (self._run is not None and self._run.waits.is_suspended)
+
+    @property
+    def is_acknowledged(self) -> bool:
+        """Whether the function has acknowledged its message itself."""
+        return self._link.lease() is None and self.stopped_by is None
+
+    async def load(self) -> None:
+        """Get what earlier runs have stored. Raises NOT_SEALED if the message and the snapshot do not belong together."""
+        link = self._link
+        self._stored = stored = await load_snapshot(link)
+        link.first.headers = {name: value for name, value in link.first.headers.items() if name != CONTINUED}
+        self.message, self.snapshot, self.is_loaded = link.first, stored.value, True
+        if stored.step_count or stored.is_record:
+            store = StepStore(link, link.name)
+            self._run = self._new_run(store, await store.load() if stored.step_count else [])
+
+    async def _execute(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]]) -> Any:
+        """Run the function, or the clean-up of its task."""
+        try:
+            result = await (function(self) if self._cleanup_of is None else self._clean_up(function, self._cleanup_of))
+        except Exception as failure:
+            if self._run is not None and self._run.is_durable:
+                needs_steps = self._cleanups or not isinstance(failure, TaskFailed)
+                await self._run.waits.finish(FINISH_S if needs_steps else 0)
+            raise
+        if (run := self._run) is not None:
+            await run.waits.finish(0)
+            if run.is_durable and not self.is_suspended and (answers := run.history.unused(ANSWER)):
+                log.warning("a task ends without using %d of its answers: its questions have changed", len(answers))
+        return result
+
+    async def _clean_up(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], name: str) -> None:
+        link, own_run, store = self._link, self._open_run(), StepStore(self._link, name)
+        history = History(await store.load(), 0, self.message.sealed_id)
+
+        async def has_all() -> bool:
+            return not history.unused(CLEANUP)
+
+        self.id = f"{link.address}/{name}"  # the function must make the same calls as for the first task
+        waits = Waits(_hand_over_nothing, has_all, link.client.linger_s)
+        self._run = collecting = Run(link, store, history, waits, is_collecting=True)
+        try:
+            await collect(collecting, function(self))
+        finally:
+            self._run, self._signals, self._subtasks, self._sends = own_run, None, None, []
+        await clean_up(collecting, self._cleanups, self._begin_step)
 
     def end(self) -> None:
         """The function has ended. Calls that it has left running elsewhere get an error."""
         with self._lock:
-            self._has_ended = True
+            self._link.has_ended = True
+        if self._run is not None:
+            self._run.waits.close()
+        if self._subtasks is not None:
+            self._subtasks.close()
+        if self._threads is not None:
+            self._threads.shutdown()
 
     async def flush_output(self) -> None:
         """Send the rest of the live output. After the end of the attempt, the broker would reject it.
@@ -234,59 +360,12 @@ class RunningTask:
         With a time limit, half of the remaining time is reserved for the result.
         """
         if self._output is not None:
-            await self._output.flush((self.limit_end_s - time.monotonic()) / 2)
+            await self._output.sender.flush((self.limit_end_s - time.monotonic()) / 2)
 
     def close_output(self) -> None:
         """The attempt has ended: send no more parts."""
         if self._output is not None:
-            self._output.close()
-
-    @property
-    def is_acknowledged(self) -> bool:
-        """Whether the function has acknowledged its message itself."""
-        return self._lease() is None and self.stopped_by is None
-
-    async def load(self) -> None:
-        """Get what an earlier run has saved. Raises NOT_SEALED if the message and the snapshot do not belong together."""
-        stored = await self._stored_snapshot() if self.id and self._current.attempt != 1 else None
-        first_id = ""
-        if self._head is not None:
-            stored, first_id = self._open_snapshot(stored, self._head)
-        elif is_sealed_value(stored):
-            raise error("NOT_SEALED", reason="a message of a sealed task is plain")
-        self.snapshot, self.is_loaded = stored, True
-        if _is_record(stored):
-            record = stored[RECORD]
-            self.message = message_from(record["message"])
-            take_context(self.message)
-            if self.message.is_reference or self.message.has_files:
-                self.message._objects = self._client.objects  # noqa: SLF001  # for this package
-            self.message.sender, self.message.sealed_id = self._current.sender, first_id
-            self.snapshot, self._questions = record["snapshot"], record["questions"]
-            if len(self._questions[-1]) == 1:
-                answer = self._current.value
-                self._questions[-1] += [base64.b64encode(answer).decode(), BASE64] if isinstance(answer, bytes) else [answer]
-                if self._head is None and header(self._current.headers, "mq9-default"):
-                    self._questions[-1].append(DEFAULT)
-
-    async def _stored_snapshot(self) -> Any:
-        reply = await self._command("TASK.GET", {"limit": 0, "objects": True})
-        if not reply.get("snapshot_object"):
-            return reply.get("snapshot")
-        reference = read_reference(msgspec.json.encode(reply["snapshot"]))
-        content = await self._repeat(lambda _: Content(Download(self._client.objects, reference)).load("save less"))
-        return msgspec.json.decode(content)
-
-    def _open_snapshot(self, stored: Any, head: Head) -> tuple[Any, str]:
-        """The snapshot, and the id of the first message. That needs its own snapshot or none; an answer needs its question."""
-        sealer, is_answer = self._client.sealer, head.kind == "answer"
-        if stored is None and not is_answer:
-            return None, head.id
-        snapshot, saved = sealer.open_value(stored, "snapshot", TaskSeal(head.to, "" if is_answer else head.id, sealer.own_name))
-        is_waiting = _is_record(snapshot) and len(snapshot[RECORD]["questions"][-1]) == 1
-        if saved.caller != self._current.sender or _is_record(snapshot) != is_answer or (is_waiting and head.re != saved.id):
-            raise error("NOT_SEALED", reason="the message and the snapshot do not belong together")
-        return snapshot, saved.re
+            self._output.sender.close()
 
     async def complete(self, result: Any) -> bool:
         """Report the result. Returns False if the message still needs an ordinary acknowledgement.
@@ -297,7 +376,7 @@ class RunningTask:
         sends = await self._take_sends() if self._sends else None
         try:
             if self.id:
-                await self._store_result(result, sends)
+                await store_result(self._link, result, sends)
             elif sends:
                 await self.acknowledge(outcome="done", sends=sends)
         except (Closed, DeliveryLost, TaskEnded):
@@ -308,51 +387,14 @@ class RunningTask:
             raise TaskFailed(f"the function has ended, but its result cannot be stored: {text}{hint}") from failure
         finally:
             if is_file(result):
-                await _close(result)
+                await close_file(result)
         return bool(self.id or sends)
-
-    async def _store_result(self, result: Any, sends: list[dict[str, Any]] | None) -> None:
-        """A value goes by reference only if it must, because clients of earlier releases cannot follow a reference."""
-        source, kind, files = result, BYTES, ""
-        if not is_file(result) or is_stored(result):
-            try:
-                encoded = encode_json(result, "result")
-            except FileInValue:
-                encoded, files = await self._attach_files(result)
-            try:
-                if len(encoded) <= PAYLOAD_BYTES_HARD_MAX:  # no broker accepts more
-                    await self._update(None, files, state="completed", result=msgspec.Raw(encoded), sends=sends)
-                    return
-            except RequestError as failure:
-                if failure.code != "PAYLOAD_TOO_LARGE":
-                    raise
-            kind = TEXT if encoded[:1] == b'"' else JSON
-            source = io.BytesIO(msgspec.json.decode(encoded).encode() if kind == TEXT else encoded)
-        reference = await self._upload(source, kind, is_sealed=self._head is not None)
-        await self._update(reference, files, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends)
-
-    async def _attach_files(self, result: Any) -> tuple[bytes, str]:
-        encoded, files = encode_with_files(result, "result")
-        address = self.id.rpartition("/")[0]
-        try:
-            return await self._client.objects.attach(address, encoded, files, self._put, is_sealed=self._head is not None)
-        finally:
-            for file in files.values():
-                await _close(file)
-
-    async def _upload(self, source: Any, kind: str, *, is_sealed: bool) -> Reference:
-        address = self.id.rpartition("/")[0]
-        async with read_file(source) as reader:
-            return await self._client.objects.upload(address, reader, self._put, is_sealed=is_sealed, kind=kind)
-
-    def _put(self, part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
-        return self._repeat(lambda lease: self._client.objects.put_part(lease.mail_address, part, headers))
 
     async def fail(self, failure: TaskFailed, traceback: str | None = None) -> None:
         """Report that another attempt would fail too."""
         reason = short_reason(failure.reason)
         fields: dict[str, Any] = {"reason": reason, "traceback": traceback}
-        if self._head is not None:  # only the caller gets the text
+        if self._link.head is not None:  # only the caller gets the text
             fields = {"reason": TaskFailed.__name__, "result": _json(reason, "reason")}
         try:
             await self._end(failure.state, fields)
@@ -363,17 +405,15 @@ class RunningTask:
 
     async def _end(self, state: str, fields: dict[str, Any]) -> None:
         if self.id:
-            await self._update(state=state if state in ENDED[1:] else "failed", **fields)
+            await self._link.update(state=state if state in ENDED[1:] else "failed", **fields)
         else:
             await self.acknowledge(outcome="dead", reason=fields["reason"])
 
     async def acknowledge(self, **options: Any) -> None:
         """Report the outcome of the message; see `Client.ack`."""
-        message = self._current
-        await self._repeat(
-            lambda lease: self._client.ack(
-                lease.mail_address, lease.group_name, [message.msg_id], fence=lease.fence or None, **options
-            )
+        client, msg_ids = self._link.client, [self._link.current.msg_id]
+        await self._link.repeat(
+            lambda lease: client.ack(lease.mail_address, lease.group_name, msg_ids, fence=lease.fence or None, **options)
         )
 
     async def wait_for_end(self) -> None:
@@ -381,7 +421,7 @@ class RunningTask:
         fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(WAIT_S * 1000), "objects": True}
         while True:
             try:
-                await self._command("TASK.GET", fields)
+                await self._link.command("TASK.GET", fields)
             except (DeliveryLost, TaskEnded):
                 return
 
@@ -390,171 +430,89 @@ class RunningTask:
         values = {name: _json(value, name) if name in VALUES else value for name, value in fields.items()}
         if state != "working":
             await self.flush_output()
-        await self._update(state=state, **values)
-        self.is_suspended = state != "working"
+        await self._link.update(state=state, **values)
+        self._has_updated_state = state != "working"
 
-    # --- Requests ---------------------------------------------------------------------------------------------
+    # --- The parts of a run -----------------------------------------------------------------------------------
 
-    def _record(self, *new: list[Any]) -> dict[str, Any]:
-        """The state of the run as the broker stores it, with a new question if there is one."""
-        snapshot = _json(self.snapshot, "snapshot")
-        questions = [*self._questions, *new]
-        return {RECORD: {"message": message_item(self.message), "questions": questions, "snapshot": snapshot}}
+    def _open_run(self) -> Run:
+        if self._run is None:
+            self._run = self._new_run(StepStore(self._link, self._link.name), [])
+        return self._run
+
+    def _new_run(self, store: StepStore, rows: list[Row]) -> Run:
+        """The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again."""
+        known = {row.ref for row in rows if row.kind == ANSWER}
+        self._stored.answered = [each for each in self._stored.answered if each.row.ref not in known]
+        history = History(rows + [each.row for each in self._stored.answered], self._stored.floor, self.message.sealed_id)
+        run = Run(self._link, store, history, Waits(self._hand_over, self._has_backlog, self._link.client.linger_s))
+        if rows:
+            run.become_durable()
+        return run
+
+    def _live_output(self) -> RunOutput:
+        with self._lock:
+            if self._output is None:
+                self._output = RunOutput(self._link, self._reading)
+                if self._link.has_ended:
+                    self._output.sender.close()
+            return self._output
+
+    def _in_thread(self, function: Callable[[], Any]) -> Awaitable[Any]:
+        self._threads = self._threads or FunctionThreads(STEP_THREADS_MAX, "mq9-step")
+        return self._link.loop.run_in_executor(self._threads, function)
+
+    def _give_up_place(self) -> None:
+        if self._make_room is not None:
+            self._make_room(self)
 
     async def _take_sends(self) -> list[dict[str, Any]] | None:
+        """For a request after which no run calls `send` for these messages again."""
         sends, self._sends = self._sends, []
-        items = []
-        for item, raw, options in sends:
-            address = await self._address_of(item["to"])
-            if address != item["to"] and options.get("seal_for") is not None:  # the envelope contains the address
-                item["payload"] = send_item(address, raw, options, self._client.sealer)["payload"]
-            items.append({**item, "to": address})
-        return items or None
+        if self._run is not None and self._run.is_durable:
+            sends = [send for send, _ in unsent(self._run, sends)]
+        return await send_items(self._link, sends)
 
-    async def _address_of(self, text: str) -> str:
-        """The address, if the text is a name. The broker would report a wrong address in a body too late."""
-        await self._repeat(lambda _: resolve(self._client, text))
-        return self._client._destination(text)  # noqa: SLF001  # for this package
-
-    async def _update(self, reference: Reference | None = None, files: str = "", /, **fields: Any) -> None:
-        """With `reference`, the result is this reference. `files` lists the files in the result."""
-        if self._head is not None:
-            fields |= self._sealed_values(fields, self._head.to, is_reference=reference is not None, has_files=bool(files))
+    async def _has_backlog(self) -> bool:
         try:
-            await self._send_update(fields, reference, files)
-        except RequestError as failure:
-            snapshot = msgspec.json.encode(fields.get("snapshot")) if failure.code == "PAYLOAD_TOO_LARGE" else b""
-            if len(snapshot) <= REFERENCE_BYTES:
-                raise
-            reference = await self._upload(io.BytesIO(snapshot), JSON, is_sealed=False)  # its value is sealed already
-            try:
-                await self._send_update(fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference)
-            except RequestError as refusal:  # an older broker accepts an object only for a result
-                raise (failure if refusal.code == "INVALID_REQUEST" else refusal) from None
+            return bool((await self._link.read_queue()).get("backlog"))
+        except Mq9Error:  # the end of the run reports it
+            return False
 
-    def _send_update(self, fields: dict[str, Any], reference: Reference | None, files: str = "") -> Coroutine[Any, Any, object]:
-        headers = {"mq9-msg-id": self._client.next_id()}
-        if reference is not None:
-            headers[OBJECT] = reference.header
-        if files:
-            headers[FILES] = files
-        return self._command("TASK.UPDATE", fields, headers)
+    async def _hand_over(self, waits: list[Wait]) -> None:
+        """Give the task back to the broker, with what it waits for. Of several questions, the next runs ask the others."""
+        run, stored = self._open_run(), self._stored
+        asked = next((wait.question for wait in waits if wait.question is not None), None)
+        await run.flush()
+        fields: dict[str, Any] = {}
+        if run.is_durable:
+            new = unsent(run, self._sends)
+            fields["wait"] = wait_fields(waits, is_asking=asked is not None) or None
+            fields["steps"] = [run.store.item(row) for _, row in new] or None
+            sends = [send for send, _ in new]
+        else:
+            sends = self._sends
+        fields["sends"] = await send_items(self._link, sends)
+        # The next run repeats what a durable one has done to the saved object. Other runs store their changes with a question.
+        is_as_saved = run.is_durable and self.snapshot is stored.value
+        snapshot = partial(stored.stored, stored.json if is_as_saved else _json(self.snapshot, "snapshot"))
+        if asked is not None:
+            fields |= {"state": "input-required", "event": _json(asked.question, "question"), "ask": asked.fields or None}
+            fields["snapshot"] = snapshot(self.message, new=asked)
+        elif stored.is_record:  # the next run gets the first message, and no answer
+            fields["snapshot"] = snapshot(None)
+        await self.flush_output()
+        await self._link.update(**fields)
 
-    def _sealed_values(self, fields: dict[str, Any], address: str, *, is_reference: bool, has_files: bool) -> dict[str, Any]:
-        """The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record."""
-        sealer, update_id, sealed = self._client.sealer, new_id(), {}
-        for name in fields.keys() & VALUES:
-            kind = "reason" if name == "result" and fields.get("state") in ENDED[1:] else name
-            recipient, caller = (sealer.own_name, self.message.sender) if name == "snapshot" else (self.message.sender, "")
-            head = new_head(kind, address, update_id, self.message.sealed_id, caller)
-            head = msgspec.structs.replace(head, object=is_reference and name == "result", files=has_files)
-            sealed[name] = sealer.seal_value(recipient, head, msgspec.json.encode(fields[name]))
-        return sealed
 
-    def _command(
-        self, name: str, fields: dict[str, Any], headers: dict[str, str] | None = None
-    ) -> Coroutine[Any, Any, dict[str, Any]]:
-        """Send a command about the task, with the fencing token of its current message."""
-        client, task = self._client, self.id.rpartition("/")[2]
-        limit_s = client.timeout_s + fields.get("max_wait_ms", 0) / 1000
+async def _hand_over_nothing(_: list[Wait]) -> None:
+    """A run that collects a clean-up only ends."""
 
-        def command(lease: Lease) -> Coroutine[Any, Any, dict[str, Any]]:
-            fields["fence"] = lease.fence
-            if name == "TASK.UPDATE":
-                fields["ack_wait_ms"] = round(lease.length_s * 1000)
-            return client._command_with(name, (lease.mail_address, task), fields, headers, limit_s)  # noqa: SLF001  # internal
 
-        return self._repeat(command)
-
-    async def _repeat(self, request: Callable[[Lease], Coroutine[Any, Any, Result]]) -> Result:
-        """Send a request, and repeat it until the broker has replied or the lease has ended.
-
-        After the end of the function, this also waits for a broker whose disk or mailbox is full, for up to ROOM_WAIT_S.
-        """
-        end_s = self._loop.time() + ROOM_WAIT_S
-        pauses_s = None
-        while True:
-            lease = self._lease()
-            if lease is None:
-                raise self.stopped_by or error("DELIVERY_LOST", msg_id=self._current.msg_id)
-            try:
-                return await request(lease)
-            except (DeliveryLost, TaskEnded) as failure:
-                self.stopped_by = failure
-                raise
-            except Mq9Error as failure:
-                is_temporary = isinstance(failure, UnavailableError) or (self._has_ended and self._loop.time() < end_s)
-                if isinstance(failure, Closed | RequestError) or not is_temporary:
-                    raise
-                if not isinstance(failure, UnavailableError):
-                    log.warning("cannot store the result for message %d: %s; retrying", self._current.msg_id, failure)
-            pauses_s = pauses_s or backoff_s()
-            await asyncio.sleep(next(pauses_s))
+def _failure_of_child(mail_address: str, failure: TaskFailed) -> TaskFailed:
+    return TaskFailed(f"subtask of {public_address(mail_address)} is {failure.state}: {failure.text}")
 
 
 def _json(value: Any, name: str) -> msgspec.Raw:
     """A value of the program for the body of a request. So None is not an absent field."""
     return msgspec.Raw(encode_json(value, name))
-
-
-async def _close(file: Any) -> None:
-    """Close a file object that a function has returned."""
-    source = file.source if isinstance(file, File) else file
-    if hasattr(source, "close") and inspect.isawaitable(closing := source.close()):
-        await closing
-
-
-def _is_record(snapshot: Any) -> TypeGuard[dict[str, Any]]:
-    return isinstance(snapshot, dict) and RECORD in snapshot
-
-
-def _ended(call: str) -> Mq9Error:
-    reason = f"`{call}` was called after the function had ended; the function must wait for everything that it starts"
-    return error("INVALID_REQUEST", reason=reason)
-
-
-class SyncRunningTask:
-    """The same for a function without `async`, which runs in a thread: see `RunningTask`."""
-
-    def __init__(self, task: RunningTask) -> None:
-        self.id = task.id
-        self.message = task.message
-        self.snapshot = task.snapshot
-        self._task = task
-        self._loop = asyncio.get_running_loop()
-        self._loop_thread = threading.get_ident()
-
-    def _wait(self, work: Coroutine[Any, Any, Result]) -> Result:
-        if threading.get_ident() == self._loop_thread:
-            # An `async` function behind a decorator that hides this. It runs on the event loop, and awaits the result.
-            return work  # type: ignore[return-value]
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
-
-    def save(self, snapshot: Any) -> None:
-        """Store the state of the work; see `RunningTask.save`."""
-        return self._wait(self._task.save(snapshot))
-
-    def progress(self, value: Any) -> None:
-        """Tell everyone who watches the task how far it is; see `RunningTask.progress`."""
-        return self._wait(self._task.progress(value))
-
-    def emit(self, value: Any) -> None:
-        """Add a part to the live output; see `RunningTask.emit`."""
-        self._task.emit(value)
-
-    def ask(self, question: Any, **options: Unpack[AskOptions]) -> Any:
-        """Ask the caller, and return the answer; see `RunningTask.ask`."""
-        return self._wait(self._task.ask(question, **options))
-
-    def submit(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> SyncTask:
-        """Open a subtask; see `RunningTask.submit`."""
-        child: Any = self._wait(self._task.submit(mail_address, payload, **options))
-        return SyncTask(self._wait, child) if isinstance(child, Task) else child  # see `_wait`
-
-    def call(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> Any:
-        """Open a subtask, and return its result; see `RunningTask.call`."""
-        return self._wait(self._task.call(mail_address, payload, **options))
-
-    def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
-        """Send a message together with the result, or with the next `save`; see `RunningTask.send`."""
-        self._task.send(mail_address, payload, **options)

@@ -45,7 +45,7 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str
     re: str = ""
     type: str = ""  # of a message: its `mq9-type`
-    caller: str = ""  # of a snapshot: the agent that has submitted the task
+    caller: str = ""  # of a snapshot or a step: the agent that has submitted the task
     object: bool = False  # the body is a reference, with the key of its parts
     files: bool = False  # the value contains such references
 
@@ -69,6 +69,11 @@ class TaskSeal(NamedTuple):
 def new_id(msg_id: str | None = None) -> str:
     """The id of an envelope. A caller that submits again with the same `msg_id` gets the same one, as it gets the same task."""
     return hashlib.sha256(msg_id.encode()).hexdigest()[:32] if msg_id else secrets.token_hex(16)
+
+
+def stored_name(sealed_id: str, name: str) -> str:
+    """The name of a step or a signal as the broker gets it. `sealed_id` is that of the first message; empty if it is plain."""
+    return hashlib.sha256(f"{sealed_id}\n{name}".encode()).hexdigest()[:32] if sealed_id else name
 
 
 def signed_address(address: str) -> str:

@@ -29,6 +29,7 @@ from mq9.client.client import DRAIN_TIMEOUT_S, Client
 from mq9.client.commands import TIMEOUT_S
 from mq9.client.connection import ConnectOptions
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
+from mq9.client.functions import ONE_AT_A_TIME
 from mq9.client.loop_signals import LoopSignals
 from mq9.client.message import Message
 from mq9.client.receive import calling_thread
@@ -221,7 +222,12 @@ class SyncClient:
         return SyncConsumer(self, self.run(consume))
 
     def work(
-        self, mail_address: str, function: Callable[..., Any], *, concurrency: int = 1, **options: Unpack[ConsumeOptions]
+        self,
+        mail_address: str,
+        function: Callable[..., Any],
+        *,
+        concurrency: int = ONE_AT_A_TIME,
+        **options: Unpack[ConsumeOptions],
     ) -> None:
         """Run `function` for each message; see `Client.work`. Returns when the client is closed.
 
@@ -313,7 +319,7 @@ class SyncAgent:
         """The messages of the agent; see `Client.consume`."""
         return self._client.consume(self.address, **options)
 
-    def work(self, function: Callable[..., Any], *, concurrency: int = 1, **options: Unpack[ConsumeOptions]) -> None:
+    def work(self, function: Callable[..., Any], *, concurrency: int = ONE_AT_A_TIME, **options: Unpack[ConsumeOptions]) -> None:
         """Run `function` for each message of the agent; see `Client.work`."""
         self._client.work(self.address, function, concurrency=concurrency, **options)
 

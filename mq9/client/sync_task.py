@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from mq9.client.content import Content
 from mq9.client.live_output import Part
 from mq9.client.task import Task, TaskEvent, TaskStatus
-from mq9.client.task_records import Attempt, Question, TaskNode
+from mq9.client.task_records import Attempt, Question, Step, TaskNode
 from mq9.client.times import Duration, Moment
 from mq9.client.wire import Payload
 
@@ -79,9 +79,17 @@ class SyncTask:
         """This task and its subtasks; see `Task.tree`."""
         return self._wait(self._task.tree())
 
-    def retry(self) -> None:
+    def steps(self, *, after: int = 0) -> list[Step]:
+        """What the function has stored; see `Task.steps`."""
+        return self._wait(self._task.steps(after=after))
+
+    def signal(self, name: str, value: Any = True, *, msg_id: str | None = None) -> bool:
+        """Send a named value to the function; see `Task.signal`."""
+        return self._wait(self._task.signal(name, value, msg_id=msg_id))
+
+    def retry(self, *, from_step: str | None = None) -> None:
         """Run a failed task again; see `Task.retry`."""
-        self._wait(self._task.retry())
+        self._wait(self._task.retry(from_step=from_step))
 
     def cancel(self, reason: str = "") -> None:
         """Cancel the task; see `Task.cancel`."""

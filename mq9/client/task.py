@@ -20,15 +20,16 @@ from mq9.client.agent_addresses import open_with_key
 from mq9.client.commands import CommandClient
 from mq9.client.content import Content, Download
 from mq9.client.files import File, with_files
+from mq9.client.history import check_name
 from mq9.client.live_output import Part
 from mq9.client.reference import BYTES, OBJECT, read_reference
 from mq9.client.retry import Closed
-from mq9.client.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id
-from mq9.client.task_records import Attempt, Question, TaskNode
+from mq9.client.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id, stored_name
+from mq9.client.task_records import Attempt, Question, Step, TaskNode, step_from
 from mq9.client.times import Duration, Moment, due_fields, moment_s
 from mq9.client.values import TEXT, decode_payload, encode_json
 from mq9.client.wire import Payload, SendOptions, message_from, message_payload
-from mq9.errors import Mq9Error, NotFound, RequestTimeout, TaskChanged, TaskEnded, UnavailableError, error
+from mq9.errors import Mq9Error, NotFound, RequestError, RequestTimeout, TaskChanged, TaskEnded, UnavailableError, error
 from mq9.limits import DELAY_S_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
@@ -146,6 +147,8 @@ class Task:
         self._seal = TaskSeal(address, sealed_id, client.sealer.name_of(key_id)) if key_id else None
         self._last_event = 0
         self._question: Any = None  # the value of this event, as the broker has it
+        self._knows_own_question = False  # then an answer without an id is never for a subtask
+        self._asked: Question | None = None  # if `TaskGroup.questions` has returned the task
 
     def __repr__(self) -> str:
         return f"Task({self.id!r})"
@@ -180,6 +183,18 @@ class Task:
                 nodes.append(msgspec.convert(fields, TaskNode))
             if not (after := reply.get("next")):
                 return nodes
+
+    async def steps(self, *, after: int = 0) -> list[Step]:
+        """What the function has stored: steps, failed tries, sleeps, signals ... `after` is the `number` of a known one."""
+        await self._get(limit=0)  # finds the current address
+        await open_with_key(self._client, self._address)  # only the owner of a private mailbox gets results
+        steps: list[Step] = []
+        while True:
+            fields = {"after": after, "values": True}
+            reply = await self._client.command("TASK.STEPS", self._address, self._task, fields=fields)
+            steps += map(step_from, reply.get("steps") or ())
+            if not (after := reply.get("next") or 0):
+                return steps
 
     def _open_question(self, fields: dict[str, Any]) -> Question | None:
         """Of a sealed task, only what its own agent has sealed: the broker could invent the rest. Raises NOT_SEALED."""
@@ -225,7 +240,9 @@ class Task:
         Raises TaskFailed if there is none, and RequestTimeout after `timeout_s`. The task continues in this case.
         A file is returned as bytes. Above 256 MiB, this raises PAYLOAD_TOO_LARGE: use `open_result` or `save_result`.
         """
-        status, has_files = await self._completed(timeout_s)
+        return await self._result_of(*await self._completed(timeout_s))
+
+    async def _result_of(self, status: TaskStatus, has_files: bool) -> Any:
         value = await self._load(self._download(status)) if status.result_object else status.result
         return with_files(value, self._client.objects) if has_files else value
 
@@ -266,17 +283,22 @@ class Task:
             if "moved_to" in reply:
                 self._address = reply["moved_to"]
                 continue
+            if reply["state"] in ENDED:
+                return self._outcome(reply)
             status = self._status(reply)
-            if status.state == "completed":
-                return status, bool(reply.get("result_files"))
-            if status.has_ended:
-                raise TaskFailed(status.reason, state=status.state)
             if _now_s() >= end_s:
                 text, why = f"no result after {timeout_s:g} s: the task is {status.state}", await self._why() or status.reason
                 raise RequestTimeout("TIMEOUT", f"{text}; {why}" if why else text, status=409)
             if status.state == "input-required" and not is_question_logged:
                 log.warning("task %s waits for an answer: use `events` and `answer`, or `mq9 task answer`", self.id)
                 is_question_logged = True
+
+    def _outcome(self, reply: dict[str, Any]) -> tuple[TaskStatus, bool]:
+        """What `_completed` returns or raises for a task that has ended."""
+        status = self._status(reply)
+        if status.state != "completed":
+            raise TaskFailed(status.reason, state=status.state)
+        return status, bool(reply.get("result_files"))
 
     async def _why(self) -> str:
         """Why the task waits; empty if the broker does not say it soon."""
@@ -300,6 +322,7 @@ class Task:
                 after = fields["generation"]
                 if after < reply["generation"] or "moved_to" not in reply:  # the last event before a move is only a reference
                     self._last_event, self._question = after, fields.get("event")
+                    self._knows_own_question |= fields["state"] in ASKING
                     yield self._event(fields)
             if after >= reply["generation"] and reply["state"] in ENDED:
                 if "moved_to" not in reply:
@@ -329,6 +352,7 @@ class Task:
                 if item["kind"] != "question":
                     yield self._part(item)
                 elif question := self._open_question(item["value"]):
+                    self._knows_own_question |= bool(_match_own_question(question.id))
                     yield Part("question", question, cursor=item["cursor"])
             after = reply["next"]
             if reply.get("moved_to"):  # another agent has the task
@@ -356,16 +380,27 @@ class Task:
             return False
         (fields,) = reply["events"]
         self._last_event, self._question, self.question = generation, fields.get("event"), self._event(fields).value
+        self._asked = msgspec.convert({**(fields.get("ask") or {}), "id": f".{generation}", "value": self.question}, Question)
         return True
+
+    def _set_question(self, fields: dict[str, Any]) -> bool:
+        """Set `question` to that of a subtask. False: only its parent can answer it."""
+        self._asked = self._open_question(fields)
+        self.question = self._asked and self._asked.value
+        return self._asked is not None
 
     async def answer(self, payload: Payload, *, question: Question | str | None = None) -> bool:
         """Answer the question of the worker: the latest one, or that of the last event from `events`.
+        If only a subtask asks, this answers its question. If several do, it needs `question`.
 
         `question` selects one from `stream` or `tree`, also of a subtask; its `id` is enough.
         Returns False if the task does not wait for this answer any more, for example because somebody else has answered.
         """
         status = await self._get(limit=0)
         generation, expected = status["generation"], self._last_event
+        question = question or self._asked
+        if question is None and status["state"] == "working" and not self._knows_own_question:
+            question = await self._only_question_of_subtask()
         if question is not None:
             question_id = question.id if isinstance(question, Question) else question
             if not (own := _match_own_question(question_id)):
@@ -389,6 +424,18 @@ class Task:
             return False
         return True
 
+    async def _only_question_of_subtask(self) -> Question | None:
+        try:
+            questions = [node.question for node in (await self.tree())[1:] if node.question is not None]
+        except RequestError as failure:
+            if failure.code not in ("UNKNOWN_COMMAND", "INVALID_REQUEST"):
+                raise
+            return None  # the broker has no subtasks
+        if len(questions) > 1:
+            reason = f"{len(questions)} subtasks ask, so the answer needs `question`: one from `stream(questions=True)` or `tree`"
+            raise error("INVALID_REQUEST", reason=reason)
+        return next(iter(questions), None)
+
     async def _answer_subtask(self, question_id: str, payload: Payload) -> bool:
         if self._seal is not None or not question_id:  # the answer would be plain, or for any question
             raise error("INVALID_REQUEST", reason=f"{question_id!r} is not the id of a question that this task can answer")
@@ -399,10 +446,35 @@ class Task:
             return False
         return True
 
-    async def retry(self) -> None:
-        """Run a failed, rejected or canceled task again, under its id. Raises TaskChanged if it is open, or TaskEnded."""
+    async def signal(self, name: str, value: Any = True, *, msg_id: str | None = None) -> bool:
+        """Send a named value, which the function gets from `wait_for`, also if it calls this later.
+
+        Signals with the same `msg_id` count once. Returns False if the task has ended.
+        """
+        check_name(name, "signal")
         await self._get(limit=0)  # finds the current address
-        await self._client.command("TASK.RETRY", self._address, self._task, fields={}, msg_id=self._client.next_id())
+        sent: Any = msgspec.Raw(encode_json(value, "value"))
+        if self._seal is not None:
+            name, head = self._stored_name(name), new_head("signal", self._seal.address, new_id(), self._seal.id)
+            sent = self._client.sealer.seal_value(self._seal.agent, head, msgspec.json.encode({"name": name, "value": sent}))
+        fields, msg_id = {"name": name, "value": sent}, msg_id or self._client.next_id()
+        try:
+            await self._client.command("TASK.SIGNAL", self._address, self._task, fields=fields, msg_id=msg_id)
+        except TaskEnded:
+            return False
+        return True
+
+    async def retry(self, *, from_step: str | None = None) -> None:
+        """Run a failed, rejected or canceled task again, under its id. Raises TaskChanged if it is open, or TaskEnded.
+
+        The task keeps its steps. With `from_step`, it forgets the first one with this name and all later ones; with "", all.
+        """
+        await self._get(limit=0)  # finds the current address
+        fields = {"from_step": from_step and self._stored_name(from_step)}
+        await self._client.command("TASK.RETRY", self._address, self._task, fields=fields, msg_id=self._client.next_id())
+
+    def _stored_name(self, name: str) -> str:
+        return stored_name(self._seal.id if self._seal is not None else "", name)
 
     async def cancel(self, reason: str = "") -> None:
         """Cancel the task and its subtasks. Its worker stops within a second. Raises TaskEnded if it has ended otherwise."""

@@ -71,13 +71,17 @@ class TaskGroup:
 
     async def questions(self, *, follow: bool = True) -> AsyncIterator[Task]:
         """Each task that waits for an answer, once for each question, until the group has ended. Without `follow`, only those
-        that wait now. `task.question` is what it asks, and `task.answer` answers this question."""
+        that wait now. `task.question` is what it or one of its subtasks asks, and `task.answer` answers this question."""
         after, wait_s = 0, 0.0  # the first request does not wait, so that an older broker is an error at once
         while True:
-            reply = await self._page(wait_s, after=TASKS_MAX, questions_after=after)  # no end of a task ends the wait
+            reply = await self._page(wait_s, after=TASKS_MAX, questions_after=after, subtasks=True)  # no end ends the wait
             for each in reply["questions"]:
                 task = self._task(each["task"], each["index"])
-                if await task._read_question(each["generation"]):  # noqa: SLF001  # for this package
+                if "question" in each:
+                    is_open = task._set_question(each["question"])  # noqa: SLF001  # for this package
+                else:
+                    is_open = await task._read_question(each["generation"])  # noqa: SLF001  # as above
+                if is_open:
                     yield task
             if reply["ended"] or (reply["next_question"] == after and not follow):
                 return

@@ -1,7 +1,8 @@
-"""The records that explain a task: its open questions, its subtasks and its attempts. Times are in milliseconds since 1970."""
+"""The records that explain a task: its questions, subtasks, attempts and steps. Times are in milliseconds since 1970."""
 
 from __future__ import annotations
 
+import base64
 from typing import Any
 
 import msgspec
@@ -48,3 +49,33 @@ class Attempt(msgspec.Struct, frozen=True):
     outcome: str = ""
     reason: str = ""
     traceback: str = ""
+
+
+class Step(msgspec.Struct, frozen=True):
+    """What a function has stored. Only who may receive from the mailbox gets `result`; a large one is a reference.
+
+    `kind` is `step`, `failure` (of one try), `sleep`, `wait` (for a signal), `signal`, `answer`, `subtask`, `result` (of a
+    subtask), `send` or `cleanup`. Of a sealed task, `name` is a hash, and there is no result.
+    """
+
+    number: int
+    kind: str
+    name: str
+    time_ms: int = 0
+    attempt: int = 0
+    duration_ms: int = 0
+    due_ms: int = 0
+    error: str = ""
+    result: Any = None
+
+
+def step_from(fields: dict[str, Any]) -> Step:
+    """One row in the reply to TASK.STEPS."""
+    value = fields.get("value")
+    result = result_in(value) if isinstance(value, dict) and not fields.get("object") else value
+    return msgspec.convert({**fields, "result": result}, Step)
+
+
+def result_in(value: dict[str, Any]) -> Any:
+    """The result in the value of a row."""
+    return base64.b64decode(value["result"]) if value.get("bytes") else value.get("result")

@@ -4,11 +4,13 @@
     returns a value                  completed, with this result           acknowledged
     raises TaskFailed                failed or rejected                    moved to the dead-letter mailbox
     gets POLICY_VIOLATION            failed                                moved to the dead-letter mailbox
+    makes an invalid call of `task`  failed                                moved to the dead-letter mailbox
     raises RetryLater                tried again later; no attempt         tried again later; no attempt
     raises another exception         tried again later                     tried again later
-    asks a question                  waits, without a worker               -
+    asks a question, or only waits   waits, without a worker               -
     runs until its time limit        the broker counts a failed attempt    the broker counts a failed attempt
 
+An exception group counts as the exception in it that decides most.
 The function is cancelled at its time limit, when its message is lost, and when somebody cancels the task. The text of an
 exception can contain a part of the message. So for a sealed message, the broker and the log get only the name of its class.
 """
@@ -20,6 +22,7 @@ import logging
 import math
 import time
 import traceback
+from collections.abc import Iterator
 from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -79,6 +82,7 @@ class Workers:
             task = RunningTask(
                 self._client, message, partial(self._consumer.lease_of_attempt, message), self._reading, self._replace
             )
+            task._yields_place = not self._function.is_limit  # noqa: SLF001  # for this package
             try:
                 with trace_processing(self._consumer.mail_address, message, self._consumer.group_name):
                     result = await self._run(worker, task, message)
@@ -98,7 +102,7 @@ class Workers:
                 return
 
     def _replace(self, task: RunningTask) -> None:
-        """A run has a subtask in this mailbox, which needs a worker. A new one takes its place, and the old one ends with it."""
+        """Another task needs the place of a parent, such as its child. A new worker begins; the old one ends with the run."""
         if task in self._running and task not in self._replaced and not self._is_stopping:
             self._replaced.add(task)
             self._add_workers(1)
@@ -124,6 +128,8 @@ class Workers:
             if self._is_stopping or not self._consumer.is_running:  # also a second signal, which ends the program
                 raise
             if task.stopped_by is None and not task.is_suspended:
+                if isinstance(failure, ExceptionGroup) and (deciding := _deciding(task, failure)) is not failure:
+                    raise deciding from deciding.__cause__
                 if isinstance(failure, Exception | KeyboardInterrupt):
                     raise
                 # It has awaited something that was cancelled, or called `sys.exit`.
@@ -214,7 +220,7 @@ class Workers:
     async def _on_failed(self, task: RunningTask, message: Message, failure: Exception) -> None:
         address, name = self._consumer.mail_address, type(failure).__name__
         code = failure.code if isinstance(failure, Mq9Error) else ""
-        if code == "POLICY_VIOLATION":  # another run would repeat the work, and get it again
+        if _is_final(task, failure) and not isinstance(failure, TaskFailed):
             failure = TaskFailed(failure)
         try:
             if code == "NOT_SEALED" and not task.is_loaded:
@@ -236,6 +242,33 @@ class Workers:
         except Mq9Error as problem:
             log.warning("message %d of %s is delivered again when its lease expires: %s", message.msg_id, address, problem)
             self._consumer.on_dropped(message)
+
+
+def _is_final(task: RunningTask, failure: Exception) -> bool:
+    """Whether another run would repeat the work, and get this error again."""
+    if not isinstance(failure, Mq9Error):
+        return False
+    is_invalid_call = failure in task._link.final_errors  # noqa: SLF001  # for this package
+    return isinstance(failure, TaskFailed) or failure.code == "POLICY_VIOLATION" or is_invalid_call
+
+
+def _deciding(task: RunningTask, group: ExceptionGroup[Exception]) -> Exception:
+    """The exception that stands for a group: a final one, or the longest RetryLater if there are no other errors."""
+    leaves = list(_leaves(group))
+    waits = [each for each in leaves if isinstance(each, RetryLater)]
+    if final := next((each for each in leaves if _is_final(task, each)), None):
+        return final
+    if len(waits) == len(leaves):
+        return max(waits, key=lambda each: each.delay_s)
+    return leaves[0] if len(leaves) == 1 else group
+
+
+def _leaves(failure: Exception) -> Iterator[Exception]:
+    if isinstance(failure, ExceptionGroup):
+        for each in failure.exceptions:
+            yield from _leaves(each)
+    else:
+        yield failure
 
 
 def _traceback(failure: Exception, payload_max: int) -> str:

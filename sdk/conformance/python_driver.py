@@ -216,48 +216,80 @@ async def linger(request: dict[str, Any], run: str, requests: asyncio.Queue[dict
 
 
 class Runs:
-    """Runs of the function of a worker: the suite says what each run does."""
+    """Runs of the function of a worker: the suite says what each run does, and each of its branches and steps."""
 
     def __init__(self, worker: str) -> None:
         self.worker = worker
         self.numbers = count(1)
+        self.branches: set[asyncio.Task[Any]] = set()
 
     async def __call__(self, value: Any, task: mq9.RunningTask) -> Any:
-        run = f"{self.worker}.{next(self.numbers)}"
-        requests: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
-        objects[run] = requests
         record = {"value": value, "snapshot": task.snapshot, "task": task.id, "message": task.message}
-        emit(event="run", on=self.worker, id=run, ok={"$record": record})
+        return await self.act(self.announce("run", self.worker, record))
+
+    def announce(self, event: str, on: str, record: dict[str, Any]) -> str:
+        """Tell the suite that code has begun which it controls."""
+        actor = f"{self.worker}.{next(self.numbers)}"
+        objects[actor] = asyncio.Queue()
+        emit(event=event, on=on, id=actor, ok={"$record": record})
+        return actor
+
+    async def act(self, actor: str) -> Any:
+        """Execute the requests for a run, a branch or a try of a step."""
+        requests: asyncio.Queue[dict[str, Any]] = objects[actor]
         last: BaseException = AssertionError("no call of this run has failed")
         try:
             while True:
                 request = await requests.get()
-                if request["call"] == "finish":
-                    emit(id=request["id"], ok=None)
-                    return request["args"][0]
                 if request["call"] == "linger":
-                    return await linger(request, run, requests)
-                if request["call"] == "block":
-                    threading.Event().wait(request["args"][0])  # the mistake that the suite tests
+                    return await linger(request, actor, requests)
+                if request["call"] in ("finish", "fail", "rethrow"):
                     emit(id=request["id"], ok=None)
-                    continue
-                if request["call"] == "fail":
-                    emit(id=request["id"], ok=None)
-                    raise failure_of(*request["args"], **request["options"])
-                if request["call"] == "rethrow":
-                    emit(id=request["id"], ok=None)
-                    raise last
+                    return outcome(request, last)
                 try:
-                    await answer(request, task)
+                    await self.call(request, actor)
                 except Exception as failure:  # noqa: BLE001  # the suite gets it
                     last = failure
                     emit(id=request["id"], error=error(failure))
                 except BaseException:
-                    emit(id=request["id"], ok=None)  # a question ends the run
+                    emit(id=request["id"], ok=None)  # a question or a wait ends the run
                     raise
         except asyncio.CancelledError:
-            emit(event="stopped", on=run)
+            emit(event="stopped", on=actor)
             raise
+
+    async def call(self, request: dict[str, Any], actor: str) -> None:
+        task, name, arguments, options = mq9.current_task(), request["id"], request["args"], request["options"]
+        if request["call"] == "block":
+            threading.Event().wait(arguments[0])  # the mistake that the suite tests
+            emit(id=name, ok=None)
+        elif request["call"] == "branch":
+            objects[name] = asyncio.Queue()
+            self.branches.add(branch := asyncio.create_task(self.act(name)))
+            branch.add_done_callback(self.branches.remove)
+            emit(id=name, ok={"$record": {}})
+        elif request["call"] in ("step", "on_abort"):
+            event, on = ("try", actor) if request["call"] == "step" else ("cleanup", self.worker)
+
+            async def try_once(*_: Any) -> Any:
+                return await self.act(self.announce(event, on, {"name": arguments[0], "key": task.step_key}))
+
+            inputs = [options.pop("input")] if "input" in options else []
+            emit(id=name, ok=await getattr(task, request["call"])(arguments[0], try_once, *inputs, **options))
+        elif request["call"] in ("wait", "relay"):
+            child = objects[arguments[0]]
+            emit(id=name, ok=await (child.result() if request["call"] == "wait" else task.relay(child)))
+        else:
+            await answer(request, task)
+
+
+def outcome(request: dict[str, Any], last: BaseException) -> Any:
+    """Return or raise what `finish`, `fail` or `rethrow` says."""
+    if request["call"] == "finish":
+        return request["args"][0]
+    is_grouped = request["options"].pop("grouped", False)
+    failure = last if request["call"] == "rethrow" else failure_of(*request["args"], **request["options"])
+    raise BaseExceptionGroup("branches", [failure]) if is_grouped else failure
 
 
 async def answer(request: dict[str, Any], target: Any) -> None:

@@ -1,0 +1,57 @@
+"""The messages that a function sends with `task.send`. Each leaves in the commit of something else, so it arrives exactly once.
+
+the function has called `send`      the message leaves with
+inside a step                       the row of this step
+elsewhere                           the result, the next snapshot, or the next question
+elsewhere, in a durable run         the same, or the next wait. It gets a row, because the next run calls `send` again
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from mq9.client.agent_addresses import resolve
+from mq9.client.history import SEND, Row
+from mq9.client.run import Run
+from mq9.client.task_link import TaskLink
+from mq9.client.wire import Payload, SendOptions, encode_message, send_item
+from mq9.protocol.address import public_address
+
+
+class Send(NamedTuple):
+    """An element of `sends`, with what it is made from."""
+
+    item: dict[str, Any]
+    raw: bytes
+    options: SendOptions
+
+
+def new_send(link: TaskLink, mail_address: str, payload: Payload, options: SendOptions) -> Send:
+    """Raises the errors that need no broker."""
+    raw, options["headers"] = encode_message(payload, dict(options.get("headers") or {}))
+    return Send(send_item(mail_address, raw, options, link.client.sealer), raw, options)
+
+
+async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] | None:
+    """The field `sends` of a request."""
+    items = []
+    for item, raw, options in sends:
+        address = await address_of(link, item["to"])
+        if address != item["to"] and options.get("seal_for") is not None:  # the envelope contains the address
+            item["payload"] = send_item(address, raw, options, link.client.sealer)["payload"]
+        items.append({**item, "to": address})
+    return items or None
+
+
+def unsent(run: Run, sends: list[Send]) -> list[tuple[Send, Row]]:
+    """The messages that no earlier run has sent, each with its new row. Equal payloads find their rows first."""
+    history = run.history
+    calls = [(send, history.call(SEND, public_address(send.item["to"]), send.raw, has_place=True)) for send in sends]
+    calls = [(send, call) for send, call in calls if history.take_equal(SEND, call) is None]
+    return [(send, call.row(SEND)) for send, call in calls if history.take(SEND, call) is None]
+
+
+async def address_of(link: TaskLink, text: str) -> str:
+    """The address, if the text is a name. The broker would report a wrong address in a body too late."""
+    await link.repeat(lambda _: resolve(link.client, text))
+    return link.client._destination(text)  # noqa: SLF001  # for this package

@@ -1,0 +1,181 @@
+"""The snapshot of a task as the broker stores it: that of the function, or a *record* that contains it.
+
+    {"$mq9": {"snapshot": ...,
+              "message": ...,                        the first message, if the next run gets an answer in its place
+              "questions": [[question, answer]],     the last one has no answer while the task asks; BASE64 or DEFAULT can follow
+              "marks": [{...}],                      for each question, the fields of `Marks`
+              "steps": 7}}                           the snapshot replaces the rows up to this number
+
+A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeGuard
+
+import msgspec
+
+from mq9.client.history import ANSWER, Call, Row, unnamed_question
+from mq9.client.message import Message
+from mq9.client.sealing import Head, TaskSeal, header, is_sealed_value
+from mq9.client.step_store import result_value
+from mq9.client.task_link import TaskLink
+from mq9.client.wire import message_from, message_item, take_context
+from mq9.errors import error
+
+RECORD: Final = "$mq9"  # the key that distinguishes a record from the snapshot of a function
+BASE64: Final = "base64"  # marks an answer that is bytes
+DEFAULT: Final = "default"  # marks an answer that the broker has given at the deadline
+CONTINUED: Final = "mq9-continued"  # the header of the first message, if the task has waited
+_NULL: Final = msgspec.Raw(b"null")
+
+
+class Marks(msgspec.Struct, omit_defaults=True):
+    """What a record knows of a question beside its text. The first three fields are those of a `Call` with a name."""
+
+    name: str = ""
+    key: str = ""
+    place: int = 0
+    ref: int = 0  # that of its row; by default its position in the record, from 1
+    until_ms: int = 0  # its deadline
+    saved: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class Asked:
+    """A question of the task. Its row has a value if it has an answer."""
+
+    question: Any
+    row: Row
+    until_ms: int = 0
+    fields: dict[str, Any] = field(default_factory=dict)  # `ask` of the TASK.UPDATE, if this run asks it
+
+    def entry(self) -> list[Any]:
+        """Its element of `questions`."""
+        value = self.row.value
+        if value is None:
+            return [self.question]
+        remarks = [BASE64] if value.get("bytes") else [DEFAULT] if value.get("default") else []
+        return [self.question, value["result"], *remarks]
+
+    def marks(self, position: int, *, is_saving: bool) -> Marks:
+        row = self.row
+        marks = Marks(row.name, row.key, row.place) if row.place else Marks()
+        marks.ref = 0 if row.ref == position else row.ref
+        marks.until_ms = self.until_ms
+        marks.saved = row.is_saved or (is_saving and row.is_used)
+        return marks
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """What the broker has stored for a task."""
+
+    value: Any = None
+    json: msgspec.Raw = field(default_factory=lambda: _NULL)  # the value before the function could change it
+    floor: int = 0
+    answered: list[Asked] = field(default_factory=list)
+    interrupted: Asked | None = None  # another wait has ended before the answer has come
+    is_record: bool = False  # at the start of the run
+    step_count: int = 0
+
+    def stored(self, value: Any, first: Message | None, *, new: Asked | None = None, floor: int | None = None) -> Any:
+        """The next snapshot for the broker. With `floor`, the function saves. With `new`, it asks."""
+        kept = [each for each in self.answered if _is_needed(each.row)] + ([new] if new is not None else [])
+        marks = [each.marks(position, is_saving=floor is not None) for position, each in enumerate(kept, 1)]
+        floor = self.floor if floor is None else floor
+        if not (kept or floor or first):
+            return value
+        record = {"questions": [each.entry() for each in kept], "snapshot": value}
+        more = {
+            "message": first and message_item(first),
+            "marks": any(each != Marks() for each in marks) and marks,
+            "steps": floor,
+        }
+        return {RECORD: record | {name: each for name, each in more.items() if each}}
+
+    def on_saved(self, value: Any, json: msgspec.Raw, floor: int) -> None:
+        """The broker has the result of `stored` for this value and floor."""
+        self.value, self.json, self.floor = value, json, floor
+        for each in self.answered:
+            each.row.is_saved = each.row.is_saved or each.row.is_used
+
+
+def _is_needed(row: Row) -> bool:
+    """Not if the answer has a row in the broker, or the function has skipped its question."""
+    return not row.number and (row.is_used or not row.is_saved)
+
+
+async def load_snapshot(link: TaskLink) -> Snapshot:
+    """Also sets `link.first`. Raises NOT_SEALED if the message and the snapshot do not belong together."""
+    current, reply = link.current, {}
+    if current.task and current.attempt != 1:
+        reply = await link.command("TASK.GET", {"limit": 0, "objects": True})
+    stored = await link.download_json(reply["snapshot"]) if reply.get("snapshot_object") else reply.get("snapshot")
+    is_continued, first_id = header(current.headers, CONTINUED) is not None, ""
+    if link.head is not None:
+        stored, first_id = _open(link, stored, link.head, is_continued=is_continued)
+    elif is_sealed_value(stored):
+        raise error("NOT_SEALED", reason="a message of a sealed task is plain")
+    record = stored[RECORD] if _is_record(stored) else {"snapshot": stored, "questions": []}
+    snapshot = Snapshot(
+        value=record["snapshot"],
+        json=msgspec.Raw(msgspec.json.encode(record["snapshot"])),
+        floor=record.get("steps") or 0,
+        answered=_questions_in(record, first_id),
+        is_record=_is_record(stored),
+        step_count=reply.get("steps") or 0,
+    )
+    if "message" in record and not is_continued:
+        link.first = _first_message(link, record["message"], first_id)
+    if snapshot.answered and (last := snapshot.answered[-1]).row.value is None:
+        if is_continued:
+            snapshot.interrupted = snapshot.answered.pop()
+        else:
+            is_default = link.head is None and header(current.headers, "mq9-default")
+            last.row.value = result_value(current.value, "answer") | ({"default": True} if is_default else {})
+            last.until_ms = 0
+    return snapshot
+
+
+def _questions_in(record: dict[str, Any], secret: str) -> list[Asked]:
+    entries = record["questions"]
+    all_marks = msgspec.convert(record.get("marks") or [{}] * len(entries), list[Marks])
+    questions = []
+    for position, ((question, *answer), marks) in enumerate(zip(entries, all_marks, strict=True), 1):
+        call = Call(marks.name, marks.key, marks.place) if marks.name else unnamed_question(secret, question)
+        row = call.row(ANSWER, ref=marks.ref or position)
+        row.is_used, row.is_saved = False, marks.saved
+        if answer:
+            remarks = {"bytes": True} if answer[1:] == [BASE64] else {"default": True} if answer[1:] == [DEFAULT] else {}
+            row.value = {"result": answer[0], **remarks}
+        questions.append(Asked(question, row, marks.until_ms))
+    return questions
+
+
+def _first_message(link: TaskLink, item: dict[str, Any], first_id: str) -> Message:
+    message = message_from(item)
+    take_context(message)
+    if message.is_reference or message.has_files:
+        message._objects = link.client.objects  # noqa: SLF001  # for this package
+    message.sender, message.sealed_id = link.current.sender, first_id
+    return message
+
+
+def _open(link: TaskLink, stored: Any, head: Head, *, is_continued: bool) -> tuple[Any, str]:
+    """The snapshot, and the id of the first message. That needs its own snapshot or none; an answer needs its question."""
+    sealer, is_answer = link.client.sealer, head.kind == "answer"
+    if stored is None and not is_answer:
+        return None, head.id
+    snapshot, saved = sealer.open_value(stored, "snapshot", TaskSeal(head.to, "" if is_answer else head.id, sealer.own_name))
+    record = snapshot[RECORD] if _is_record(snapshot) else {}
+    expects_answer = "message" in record and not is_continued
+    is_waiting = expects_answer and any(len(entry) == 1 for entry in record["questions"])
+    if saved.caller != link.current.sender or expects_answer != is_answer or (is_waiting and head.re != saved.id):
+        raise error("NOT_SEALED", reason="the message and the snapshot do not belong together")
+    return snapshot, saved.re
+
+
+def _is_record(snapshot: Any) -> TypeGuard[dict[str, Any]]:
+    return isinstance(snapshot, dict) and RECORD in snapshot

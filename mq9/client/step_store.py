@@ -1,0 +1,104 @@
+"""Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent."""
+
+from __future__ import annotations
+
+import base64
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+
+from mq9.client.history import Row
+from mq9.client.sealing import TaskSeal, new_head, new_id
+from mq9.client.task import TaskFailed
+from mq9.client.task_link import TaskLink
+from mq9.client.values import encode_json
+from mq9.errors import error
+
+INLINE_BYTES_MAX: Final = 128 * 1024  # each later run loads all rows, and a larger value only if it needs it
+
+
+class StepStore:
+    """The rows of the task `name`, which is in the mailbox of `link`."""
+
+    def __init__(self, link: TaskLink, name: str) -> None:
+        self.name = name
+        self.round = 0  # how often a retry has dropped rows
+        self.retried_at = 0  # the number of the last row before the latest retry
+        self._link = link
+        self._offset_ms = time.time() * 1000 - time.monotonic() * 1000
+
+    def now_ms(self) -> int:
+        """The time of the broker."""
+        return round(time.monotonic() * 1000 + self._offset_ms)
+
+    def on_reply(self, reply: dict[str, Any]) -> None:
+        """A reply contains the time of the broker."""
+        self._offset_ms = reply["now_ms"] - time.monotonic() * 1000
+
+    async def load(self) -> list[Row]:
+        """All rows, in their order."""
+        rows: list[Row] = []
+        after = None
+        while True:
+            reply = await self._link.read("TASK.STEPS", self.name, {"after": after, "values": True})
+            rows += msgspec.convert(reply.get("steps") or [], list[Row])
+            if not (after := reply.get("next")):
+                break
+        self.round = reply.get("round") or 0
+        self.retried_at = reply.get("retried_at") or 0
+        self.on_reply(reply)
+        return rows
+
+    async def value(self, row: Row) -> dict[str, Any]:
+        """The value of a row. Raises NOT_SEALED if this agent has not sealed it for this row."""
+        value = await self._link.download_json(row.value) if row.object else row.value
+        head, first = self._link.head, self._link.first
+        if head is None or row.is_own:
+            return value or {}
+        sealer = self._link.client.sealer
+        content, sealed = sealer.open_value(value, "step", TaskSeal(head.to, first.sealed_id, sealer.own_name))
+        if sealed.caller != first.sender or content["row"] != _signed_fields(row):
+            raise error("NOT_SEALED", reason="the value belongs to another step")
+        return dict(content)
+
+    async def add(self, row: Row, sends: list[dict[str, Any]] | None = None, **more: Any) -> None:
+        """Store a row, in one commit with `sends`. `more` has its times. Sets `number` and `due_ms`."""
+        item, reference = self.item(row) | more, None
+        json = bytes(item.get("value", b""))
+        if len(json) > min(INLINE_BYTES_MAX, self._link.client.objects.payload_max // 2):
+            reference = await self._link.upload_json(json)
+            item["value"] = msgspec.Raw(reference.encoded())
+        reply = await self._link.send_update({"steps": [item], "sends": sends}, reference)
+        if "last_step" not in reply:
+            raise TaskFailed("the broker cannot store steps: upgrade it, and then retry the task")
+        self.on_reply(reply)
+        row.number = reply["last_step"]
+        row.due_ms = reply["now_ms"] + more["delay_ms"] if "delay_ms" in more else more.get("at_ms", 0)
+
+    def item(self, row: Row) -> dict[str, Any]:
+        """A row as an element of `steps`."""
+        fields = {"kind": row.kind, "name": row.name, "key": row.key, "place": row.place, "ref": row.ref, "error": row.error}
+        item: dict[str, Any] = {name: value for name, value in fields.items() if value}
+        head, first, value = self._link.head, self._link.first, row.value
+        if head is not None:
+            sealer = self._link.client.sealer
+            content = msgspec.json.encode({**(value or {}), "row": _signed_fields(row)})
+            value = sealer.seal_value(
+                sealer.own_name, new_head("step", head.to, new_id(), first.sealed_id, first.sender), content
+            )
+        if value is not None:
+            item["value"] = msgspec.Raw(msgspec.json.encode(value))
+        return item
+
+
+def _signed_fields(row: Row) -> Sequence[object]:
+    return [row.kind, row.name, row.key, row.place, row.ref]
+
+
+def result_value(result: Any, name: str) -> dict[str, Any]:
+    """The value of a row with this result, as a later run reads it. `name` is what an error calls the result."""
+    if isinstance(result, bytes | bytearray | memoryview):
+        return {"result": base64.b64encode(result).decode(), "bytes": True}
+    return {"result": msgspec.json.decode(encode_json(result, name))}

@@ -1,0 +1,49 @@
+"""The declared type of the result of a step, and the function that makes it from the stored JSON. No IO."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import lru_cache
+from types import CodeType, SimpleNamespace
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+from mq9.client.inputs import json_converter
+from mq9.errors import error
+
+Convert = Callable[[bytes], Any]
+
+# Annotations that are text, by the file and the code of their function. The function itself would keep its variables alive.
+_resolved: Final[dict[tuple[str, CodeType], Any]] = {}
+_cached_converter: Final = lru_cache(maxsize=1024)(json_converter)
+
+
+def declared_type(function: Callable[..., Any]) -> Any:
+    """What the function returns, or its coroutine. Raises INVALID_REQUEST."""
+    function = inspect.unwrap(function)
+    kind = getattr(function, "__annotations__", {}).get("return", Any)
+    if isinstance(kind, str):
+        key = function.__code__.co_filename, function.__code__
+        if key not in _resolved:
+            _resolved[key] = _resolve(function, kind)
+        kind = _resolved[key]
+    return get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
+
+
+def _resolve(function: Callable[..., Any], annotation: str) -> Any:
+    """Only this annotation: those of the parameters often need names that exist only for type checkers."""
+    holder = SimpleNamespace(__annotations__={"return": annotation})
+    try:
+        return get_type_hints(holder, function.__globals__, include_extras=True)["return"]
+    except NameError as failure:
+        raise error("INVALID_REQUEST", reason=f"cannot read the result type of {function!r}: {failure}; pass `type=`") from None
+
+
+def result_converter(kind: Any) -> Convert | None:
+    """None: the result stays as JSON makes it. Raises INVALID_REQUEST."""
+    if kind is Any or kind is object:
+        return None
+    try:
+        return _cached_converter(kind)
+    except TypeError as failure:
+        raise error("INVALID_REQUEST", reason=f"a step cannot store a {kind}: {failure}") from None

@@ -1,0 +1,149 @@
+"""The running task for code without `async`, which runs in a thread. Each call waits for the event loop of the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from typing import Any, TypeVar, Unpack
+
+from mq9.client.background import running_loop
+from mq9.client.green import Handover
+from mq9.client.live_output import Part
+from mq9.client.questions import AskOptions
+from mq9.client.running_task import RunningTask
+from mq9.client.subtasks import Subtask
+from mq9.client.sync_task import SyncTask, Wait, iterate
+from mq9.client.times import Duration, Moment
+from mq9.client.waits import Suspended
+from mq9.client.wire import Payload, SendOptions
+
+Result = TypeVar("Result")
+
+_Call = tuple[Callable[[], Any], "concurrent.futures.Future[Any]"]
+
+
+class SyncRunningTask:
+    """The same for a function without `async`, which runs in a thread: see `RunningTask`."""
+
+    def __init__(self, task: RunningTask) -> None:
+        self.id = task.id
+        self.message = task.message
+        self.snapshot = task.snapshot
+        self._task = task
+        self._link = task._link  # noqa: SLF001  # for this package
+
+    @property
+    def _is_on_loop(self) -> bool:
+        """An `async` function behind a decorator that hides this. It runs on the event loop, and awaits the results."""
+        return running_loop() is self._link.loop
+
+    def _wait(self, work: Coroutine[Any, Any, Result]) -> Result:
+        if self._is_on_loop:
+            return work  # type: ignore[return-value]  # see `_is_on_loop`
+        return self._outcome(self._start(work))
+
+    def _start(self, work: Coroutine[Any, Any, Result]) -> concurrent.futures.Future[Result]:
+        is_function = threading.get_ident() == self._link.function_thread
+
+        async def call() -> Result:
+            if is_function:
+                self._link.function_call = asyncio.current_task()
+            return await work
+
+        return asyncio.run_coroutine_threadsafe(call(), self._link.loop)
+
+    def _outcome(self, future: concurrent.futures.Future[Result]) -> Result:
+        try:
+            return future.result()
+        except concurrent.futures.CancelledError:
+            if self._task.is_suspended:
+                raise Suspended from None
+            raise
+
+    @property
+    def step_key(self) -> str:
+        """Names the running step for other systems; see `RunningTask.step_key`."""
+        return self._task.step_key
+
+    def step(self, name: str, function: Callable[..., Result], /, *args: Any, **keywords: Any) -> Result:
+        """Call a function once, and store its result; see `RunningTask.step`. Without `timeout_s`, it runs in this thread."""
+        if self._is_on_loop:
+            return self._task.step(name, function, *args, **keywords)  # type: ignore[return-value]  # see `_is_on_loop`
+        calls: Handover[_Call | None] = Handover()
+
+        def in_this_thread(call: Callable[[], Any]) -> Awaitable[Any]:
+            outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
+            outcome.set_running_or_notify_cancel()  # nobody can cancel it
+            calls.put((call, outcome))
+            return asyncio.wrap_future(outcome)
+
+        async def step() -> Any:
+            in_thread = None if keywords.get("timeout_s") else in_this_thread
+            return await self._task._step(name, function, args, keywords, in_thread)  # noqa: SLF001  # for this package
+
+        future = self._start(step())
+        future.add_done_callback(lambda _: calls.put(None))
+        while (item := calls.get()) is not None:
+            call, outcome = item
+            outcome.set_result(call())
+        return self._outcome(future)  # type: ignore[no-any-return]  # the step converts it
+
+    def sleep(self, name: str, duration: Duration | None = None, *, at: Moment | None = None) -> None:
+        """Wait without a worker; see `RunningTask.sleep`."""
+        return self._wait(self._task.sleep(name, duration, at=at))
+
+    def wait_for(self, name: str, *, timeout_s: Duration | None = None, default: Any = None, type: Any = None) -> Any:  # noqa: A002
+        """The value of the next signal with this name; see `RunningTask.wait_for`."""
+        return self._wait(self._task.wait_for(name, timeout_s=timeout_s, default=default, type=type))
+
+    def on_abort(self, name: str, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
+        """Add a step for the case that the task is canceled or fails; see `RunningTask.on_abort`."""
+        return self._wait(self._task.on_abort(name, function, *args, **keywords))
+
+    def save(self, snapshot: Any) -> None:
+        """Store the state of the work; see `RunningTask.save`."""
+        return self._wait(self._task.save(snapshot))
+
+    def progress(self, value: Any) -> None:
+        """Tell everyone who watches the task how far it is; see `RunningTask.progress`."""
+        return self._wait(self._task.progress(value))
+
+    def emit(self, value: Any) -> None:
+        """Add a part to the live output; see `RunningTask.emit`."""
+        self._task.emit(value)
+
+    def ask(self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]) -> Any:
+        """Ask the caller, and return the answer; see `RunningTask.ask`."""
+        return self._wait(self._task.ask(question, name=name, **options))
+
+    def submit(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> SyncTask:
+        """Open a subtask; see `RunningTask.submit`."""
+        child: Any = self._wait(self._task.submit(mail_address, payload, name=name, **options))
+        return _SyncSubtask(self._wait, child) if isinstance(child, Subtask) else child  # see `_is_on_loop`
+
+    def call(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> Any:
+        """Open a subtask, and return its result; see `RunningTask.call`."""
+        return self._wait(self._task.call(mail_address, payload, name=name, **options))
+
+    def relay(self, child: SyncTask) -> Any:
+        """Pass on the live output of a subtask, and return its result; see `RunningTask.relay`."""
+        return self._wait(self._task.relay(getattr(child, "_task", child)))  # type: ignore[arg-type]  # see `_is_on_loop`
+
+    def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
+        """Send a message exactly once; see `RunningTask.send`."""
+        self._task.send(mail_address, payload, **options)
+
+
+class _SyncSubtask(SyncTask):
+    """The thread of the function handles the parts, so it must say where its own parts come from."""
+
+    def __init__(self, wait: Wait, child: Subtask) -> None:
+        super().__init__(wait, child)
+        self._child = child
+
+    def stream(self, *, after: str | None = None, questions: bool = False) -> Iterator[Part]:
+        for part in iterate(self._wait, self._child._items(after, questions=questions)):  # noqa: SLF001  # for this package
+            with self._child._handling(part):  # noqa: SLF001  # as above
+                yield part

@@ -1,0 +1,204 @@
+"""The requests of one run about its task: each has the fencing token, and its values are sealed if the task is.
+
+While the broker is not available, all methods wait and retry. They give up only when the lease of the message has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import logging
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from mq9.client.commands import CommandClient
+from mq9.client.content import Content, Download
+from mq9.client.leases import Lease
+from mq9.client.message import Message
+from mq9.client.objects import read_file
+from mq9.client.reference import FILES, OBJECT, Reference, read_reference
+from mq9.client.retry import Closed, backoff_s
+from mq9.client.sealing import new_head, new_id
+from mq9.client.task import ENDED
+from mq9.client.values import JSON
+from mq9.errors import DeliveryLost, Mq9Error, RequestError, TaskEnded, UnavailableError, error
+
+log = logging.getLogger("mq9.client")
+
+VALUES: Final = ("event", "result", "snapshot")  # the fields of a TASK.UPDATE that contain values of the program
+REFERENCE_BYTES: Final = 1024  # a smaller snapshot gains nothing as an object
+ROOM_WAIT_S: Final = 3600  # how long finished work waits for a broker that cannot store its result
+_FINAL_CODES: Final = ("INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE")
+
+Result = TypeVar("Result")
+
+
+class TaskLink:
+    """`current` is the message that the broker has delivered, and `first` the input of the task. They differ after a question."""
+
+    def __init__(self, client: CommandClient, message: Message, lease: Callable[[], Lease | None]) -> None:
+        self.client = client
+        self.current = self.first = message
+        self.head = message._head  # noqa: SLF001  # for this package
+        self.lease = lease
+        self.loop = asyncio.get_running_loop()
+        self.function = asyncio.current_task()  # runs the function, or waits for its thread
+        self.function_thread = 0
+        self.function_call: asyncio.Task[Any] | None = None  # the call for which this thread waits
+        self.has_ended = False  # the function
+        self.stopped_by: Mq9Error | None = None
+        self.final_errors: tuple[Mq9Error, ...] = ()  # the next attempt would get them too
+
+    @property
+    def address(self) -> str:
+        """The public address of the mailbox."""
+        return self.current.task.rpartition("/")[0]
+
+    @property
+    def name(self) -> str:
+        """The id of the task without its address."""
+        return self.current.task.rpartition("/")[2]
+
+    def check_running(self, call: str) -> None:
+        """Raise an error if the call cannot work. Otherwise it would wait for ever, or blame the connection."""
+        if self.has_ended:
+            raise too_late(call)
+        if asyncio.get_running_loop() is not self.loop:
+            reason = f"`{call}` was called in another event loop; a function without `async` can call it from any thread"
+            raise error("INVALID_REQUEST", reason=reason)
+
+    @contextmanager
+    def own_call(self) -> Iterator[None]:
+        """Around a call of the running task: remember an error that no attempt can repair."""
+        try:
+            yield
+        except Mq9Error as failure:
+            is_tree_full = failure.code == "LIMIT_EXCEEDED" and "subtasks" in failure.text
+            if failure.code in _FINAL_CODES or is_tree_full:
+                self.final_errors += (failure,)
+            raise
+
+    # --- Values -----------------------------------------------------------------------------------------------
+
+    async def update(self, reference: Reference | None = None, files: str = "", /, **fields: Any) -> None:
+        """Send a TASK.UPDATE. With `reference`, the result is this reference. `files` lists the files in the result."""
+        if self.head is not None:
+            fields |= self._sealed_values(fields, self.head.to, is_reference=reference is not None, has_files=bool(files))
+        try:
+            await self.send_update(fields, reference, files)
+        except RequestError as failure:
+            snapshot = msgspec.json.encode(fields.get("snapshot")) if failure.code == "PAYLOAD_TOO_LARGE" else b""
+            if len(snapshot) <= REFERENCE_BYTES:
+                raise
+            reference = await self.upload_json(snapshot)
+            try:
+                await self.send_update(fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference)
+            except RequestError as refusal:  # an older broker accepts an object only for a result
+                raise (failure if refusal.code == "INVALID_REQUEST" else refusal) from None
+
+    def send_update(
+        self, fields: dict[str, Any], reference: Reference | None = None, files: str = ""
+    ) -> Coroutine[Any, Any, dict[str, Any]]:
+        """Send these fields as they are."""
+        headers = {"mq9-msg-id": self.client.next_id()}
+        if reference is not None:
+            headers[OBJECT] = reference.header
+        if files:
+            headers[FILES] = files
+        return self.command("TASK.UPDATE", fields, headers)
+
+    def _sealed_values(self, fields: dict[str, Any], address: str, *, is_reference: bool, has_files: bool) -> dict[str, Any]:
+        """The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record."""
+        sealer, update_id, sealed = self.client.sealer, new_id(), {}
+        for name in fields.keys() & VALUES:
+            kind = "reason" if name == "result" and fields.get("state") in ENDED[1:] else name
+            recipient, caller = (sealer.own_name, self.first.sender) if name == "snapshot" else (self.first.sender, "")
+            head = new_head(kind, address, update_id, self.first.sealed_id, caller)
+            head = msgspec.structs.replace(head, object=is_reference and name == "result", files=has_files)
+            sealed[name] = sealer.seal_value(recipient, head, msgspec.json.encode(fields[name]))
+        return sealed
+
+    # --- Objects ----------------------------------------------------------------------------------------------
+
+    async def upload(self, source: Any, kind: str, *, is_sealed: bool) -> Reference:
+        """Store a file as an object of the mailbox."""
+        async with read_file(source) as reader:
+            return await self.client.objects.upload(self.address, reader, self.put_part, is_sealed=is_sealed, kind=kind)
+
+    async def upload_json(self, json: bytes) -> Reference:
+        """Store a snapshot or the value of a step. In a sealed task, it is sealed already."""
+        return await self.upload(io.BytesIO(json), JSON, is_sealed=False)
+
+    async def download_json(self, reference: Any) -> Any:
+        """The inverse of `upload_json`, for the reference in a reply."""
+        parsed = read_reference(msgspec.json.encode(reference))
+        content = await self.repeat(lambda _: Content(Download(self.client.objects, parsed)).load("save less"))
+        return msgspec.json.decode(content)
+
+    def put_part(self, part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
+        return self.repeat(lambda lease: self.client.objects.put_part(lease.mail_address, part, headers))
+
+    # --- Requests ---------------------------------------------------------------------------------------------
+
+    def command(
+        self, name: str, fields: dict[str, Any], headers: dict[str, str] | None = None
+    ) -> Coroutine[Any, Any, dict[str, Any]]:
+        """Send a command about the task, with the fencing token of its current message."""
+
+        def send(lease: Lease) -> Coroutine[Any, Any, dict[str, Any]]:
+            fields["fence"] = lease.fence
+            if name == "TASK.UPDATE":
+                fields["ack_wait_ms"] = round(lease.length_s * 1000)
+            return self._send(lease, name, self.name, fields, headers)
+
+        # The work in a step is finished, as that in a result is.
+        return self.repeat(send, waits_for_room="steps" in fields)
+
+    def read(self, name: str, task: str, fields: dict[str, Any]) -> Coroutine[Any, Any, dict[str, Any]]:
+        """Send a command that needs no fencing token, about a task of this mailbox."""
+        return self.repeat(lambda lease: self._send(lease, name, task, fields, None))
+
+    async def read_queue(self) -> dict[str, Any]:
+        """`backlog`: other tasks wait for a worker. `blocked`: the subtasks of this task will not end soon."""
+        return await self.read("TASK.GET", self.name, {"limit": 0, "queue": True})
+
+    def _send(
+        self, lease: Lease, name: str, task: str, fields: dict[str, Any], headers: dict[str, str] | None
+    ) -> Coroutine[Any, Any, dict[str, Any]]:
+        limit_s = self.client.timeout_s + fields.get("max_wait_ms", 0) / 1000
+        return self.client._command_with(name, (lease.mail_address, task), fields, headers, limit_s)  # noqa: SLF001  # internal
+
+    async def repeat(self, request: Callable[[Lease], Coroutine[Any, Any, Result]], *, waits_for_room: bool = False) -> Result:
+        """Send a request, and repeat it until the broker has replied or the lease has ended.
+
+        After the end of the function, this also waits for a broker whose disk or mailbox is full, for up to ROOM_WAIT_S.
+        """
+        end_s = self.loop.time() + ROOM_WAIT_S
+        pauses_s = None
+        while True:
+            lease = self.lease()
+            if lease is None:
+                raise self.stopped_by or error("DELIVERY_LOST", msg_id=self.current.msg_id)
+            try:
+                return await request(lease)
+            except (DeliveryLost, TaskEnded) as failure:
+                self.stopped_by = failure
+                raise
+            except Mq9Error as failure:
+                can_wait = (self.has_ended or waits_for_room) and self.loop.time() < end_s
+                is_temporary = isinstance(failure, UnavailableError) or can_wait
+                if isinstance(failure, Closed | RequestError) or not is_temporary:
+                    raise
+                if not isinstance(failure, UnavailableError):
+                    log.warning("cannot store the result for message %d: %s; retrying", self.current.msg_id, failure)
+            pauses_s = pauses_s or backoff_s()
+            await asyncio.sleep(next(pauses_s))
+
+
+def too_late(call: str) -> Mq9Error:
+    """The error for a call after the end of the function."""
+    reason = f"`{call}` was called after the function had ended; the function must wait for everything that it starts"
+    return error("INVALID_REQUEST", reason=reason)

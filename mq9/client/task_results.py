@@ -1,0 +1,53 @@
+"""Stores the result of a function: as a value, with its files, or as an object."""
+
+from __future__ import annotations
+
+import inspect
+import io
+from typing import Any
+
+import msgspec
+
+from mq9.client.files import File, is_stored
+from mq9.client.reference import BYTES
+from mq9.client.task_link import TaskLink
+from mq9.client.values import JSON, TEXT, FileInValue, encode_json, encode_with_files, is_file
+from mq9.errors import RequestError
+from mq9.limits import PAYLOAD_BYTES_HARD_MAX
+
+
+async def store_result(link: TaskLink, result: Any, sends: list[dict[str, Any]] | None) -> None:
+    """A value goes by reference only if it must, because clients of earlier releases cannot follow a reference."""
+    source, kind, files = result, BYTES, ""
+    if not is_file(result) or is_stored(result):
+        try:
+            encoded = encode_json(result, "result")
+        except FileInValue:
+            encoded, files = await _attach_files(link, result)
+        try:
+            if len(encoded) <= PAYLOAD_BYTES_HARD_MAX:  # no broker accepts more
+                await link.update(None, files, state="completed", result=msgspec.Raw(encoded), sends=sends)
+                return
+        except RequestError as failure:
+            if failure.code != "PAYLOAD_TOO_LARGE":
+                raise
+        kind = TEXT if encoded[:1] == b'"' else JSON
+        source = io.BytesIO(msgspec.json.decode(encoded).encode() if kind == TEXT else encoded)
+    reference = await link.upload(source, kind, is_sealed=link.head is not None)
+    await link.update(reference, files, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends)
+
+
+async def _attach_files(link: TaskLink, result: Any) -> tuple[bytes, str]:
+    encoded, files = encode_with_files(result, "result")
+    try:
+        return await link.client.objects.attach(link.address, encoded, files, link.put_part, is_sealed=link.head is not None)
+    finally:
+        for file in files.values():
+            await close_file(file)
+
+
+async def close_file(file: Any) -> None:
+    """Close a file object that a function has returned."""
+    source = file.source if isinstance(file, File) else file
+    if hasattr(source, "close") and inspect.isawaitable(closing := source.close()):
+        await closing

@@ -1,0 +1,150 @@
+"""Gives the signals of a task to its function, each to one call of `wait_for`. A row says which signal a call has got."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from mq9.client.history import SIGNAL, WAIT, Call, check_name
+from mq9.client.inputs import value_converter
+from mq9.client.run import Run
+from mq9.client.sealing import TaskSeal
+from mq9.client.task import WAIT_S
+from mq9.client.times import Duration, seconds
+from mq9.client.waits import Wait
+from mq9.errors import Mq9Error
+from mq9.protocol.duration import milliseconds
+
+log = logging.getLogger("mq9.client")
+
+_NO_SIGNAL: Final = 0
+
+
+@dataclass(slots=True)
+class _Signal:
+    number: int
+    name: str
+    value: Any
+    time_ms: int
+
+
+class Signals:
+    """The signals that one run knows."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._last = 0  # the number of the newest one
+        self._by_number: dict[int, _Signal] = {}
+        self._untaken: dict[str, dict[int, _Signal]] = {}  # by name and number
+        self._taken_earlier = {row.ref for row in run.history.rows if row.kind == SIGNAL}
+        self._envelopes: set[str] = set()
+
+    async def wait_for(self, name: str, timeout_s: Duration | None, default: Any, kind: Any) -> Any:
+        """See `RunningTask.wait_for`."""
+        run = self._run
+        check_name(name, "wait_for")
+        timeout_ms = None if timeout_s is None else milliseconds(seconds("timeout_s", timeout_s))
+        convert = _unchanged if kind is None else value_converter(kind)
+        run.begin_wait("wait_for")
+        run.become_durable()
+        call = run.history.call(SIGNAL, name)
+        row = await run.find(SIGNAL, call)
+        begun = run.history.take_all(WAIT, call, row)
+        if row is None:
+            await run.begin_new_work()
+            number = await self._take(call, convert, timeout_ms, begun[-1].due_ms if begun else None)
+            await run.record(row := call.row(SIGNAL, ref=number))
+        else:
+            await run.value(row)  # checks the seal
+        if row.ref == _NO_SIGNAL:
+            return default
+        if row.ref > self._last:
+            await self._read_all()
+        return convert(self._by_number[row.ref].value)
+
+    async def _take(self, call: Call, convert: Callable[[Any], Any], timeout_ms: int | None, due_ms: int | None) -> int:
+        """The number of the signal for a call. `due_ms` is None if no run has begun this wait, and 0 if it has no deadline."""
+        run = self._run
+        await self._read_all()
+        while (signal := self._find(call.name, convert, due_ms)) is None:
+            if due_ms is None and timeout_ms != 0:
+                row = call.row(WAIT)
+                await (run.record(row, delay_ms=timeout_ms) if timeout_ms else run.record(row))
+                due_ms = row.due_ms
+            elif due_ms is None or 0 < due_ms <= run.store.now_ms():
+                return _NO_SIGNAL
+            else:
+                wait = Wait(until_ms=due_ms, signal=call.name, signals_after=self._last)
+                await run.waits.wait(wait, partial(self._wait_for_name, wait))
+        del self._untaken[call.name][signal.number]
+        return signal.number
+
+    def _find(self, name: str, convert: Callable[[Any], Any], due_ms: int | None) -> _Signal | None:
+        """The oldest one that has arrived in time, and has the right type."""
+        for signal in self._untaken.get(name, {}).values():
+            if due_ms and signal.time_ms > due_ms:
+                return None
+            try:
+                convert(signal.value)
+            except ValueError as failure:
+                problem = "" if self._run.link.head is not None else f": {failure}"
+                log.warning("signal %d of a task does not have the type that `wait_for` needs%s", signal.number, problem)
+            else:
+                return signal
+        return None
+
+    async def _wait_for_name(self, wait: Wait) -> None:
+        """Return when there is a new signal with this name, or the deadline has passed. Another branch may have read it."""
+        while not any(number > wait.signals_after for number in self._untaken.get(wait.signal, ())):
+            wait.signals_after = self._last
+            remaining_ms = wait.until_ms - self._run.store.now_ms() if wait.until_ms else milliseconds(WAIT_S)
+            has_more = await self._read(min(max(remaining_ms, 0), milliseconds(WAIT_S)))
+            if remaining_ms <= 0 and not has_more:
+                return
+
+    async def _read_all(self) -> None:
+        with self._run.waits.work():
+            while await self._read(0):
+                pass
+
+    async def _read(self, wait_ms: int) -> bool:
+        """Read the next page. Returns whether there is a further one."""
+        store = self._run.store
+        reply = await self._run.link.read("TASK.SIGNALS", store.name, {"after": self._last, "max_wait_ms": wait_ms})
+        store.on_reply(reply)
+        for fields in reply["signals"]:
+            if fields["number"] > self._last:
+                self._last = fields["number"]
+                self._add(_Signal(fields["number"], fields["name"], fields.get("value"), fields["time_ms"]))
+        return bool(reply.get("more"))
+
+    def _add(self, signal: _Signal) -> None:
+        if self._run.link.head is not None and not self._open(signal, self._run.link.head.to):
+            return
+        self._by_number[signal.number] = signal
+        if signal.number not in self._taken_earlier:
+            self._untaken.setdefault(signal.name, {})[signal.number] = signal
+
+    def _open(self, signal: _Signal, address: str) -> bool:
+        """Replace the value by its content. False: the caller has not sealed it under this name, or the broker repeats it."""
+        link = self._run.link
+        try:
+            content, head = link.client.sealer.open_value(
+                signal.value, "signal", TaskSeal(address, link.first.sealed_id, link.first.sender)
+            )
+        except Mq9Error as failure:
+            log.warning("signal %d of a sealed task is ignored: %s", signal.number, failure)
+            return False
+        is_new = head.id not in self._envelopes
+        if is_new and content["name"] == signal.name:
+            self._envelopes.add(head.id)
+            signal.value = content["value"]
+            return True
+        return False
+
+
+def _unchanged(value: Any) -> Any:
+    return value
