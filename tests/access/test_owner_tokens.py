@@ -7,8 +7,6 @@ import urllib.request
 from pathlib import Path
 from typing import Any, Final
 
-import pytest
-
 from broker_node.installed import FOLDERS
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import pack_u64
@@ -96,7 +94,6 @@ def _use(owner: RawClient) -> list[str]:
     return [session, other, dead, agent, box]
 
 
-@pytest.mark.slow
 def test_owner_tokens_are_shown_to_nobody(start_server: MakeServer, tmp_path: Path) -> None:
     (tmp_path / "access").write_text(DOCUMENT)
     server = start_server(access_file=str(tmp_path / "access"), audit_retention_s=3600, monitor_port=0, log_level="debug")

@@ -10,15 +10,15 @@ from typing import Final
 from tests.support.extensions import needs
 
 ROOT: Final = Path(__file__).parents[2]
-_COMMAND: Final = re.compile(r'`(make test ARGS="-k|python -m bench\.attacks --only) "?(\w+)"?`')
+_COMMAND: Final = re.compile(r'`(make (?:test|slow) ARGS="-k|python -m bench\.attacks --only) "?(\w+)"?`')
 _TEST: Final = re.compile(r"^((?:@.*\n)*)(?:async )?def (test_\w+)", re.MULTILINE)
 
 
-def _tests() -> Iterator[str]:
-    """The names that `-k` compares, of the tests that `make test` runs."""
+def _tests(*, are_slow: bool) -> Iterator[str]:
+    """The names that `-k` compares, of the tests that `make test` or `make slow` runs."""
     for path in (ROOT / "tests").rglob("test_*.py"):
         for decorators, name in _TEST.findall(path.read_text()):
-            if "@pytest.mark.slow" not in decorators:
+            if ("@pytest.mark.slow" in decorators) == are_slow:
                 yield f"{path.name}::{name}"
 
 
@@ -36,7 +36,10 @@ def test_every_line_can_be_checked() -> None:
     commands = [_COMMAND.search(line) for line in lines]
     assert len(lines) > 10
     assert [line for line, command in zip(lines, commands, strict=True) if command is None] == []
-    tests = list(_tests())
+    names_of = {
+        'make test ARGS="-k': list(_tests(are_slow=False)),
+        'make slow ARGS="-k': list(_tests(are_slow=True)),
+        "python -m bench.attacks --only": list(_attacks()),
+    }
     for command in filter(None, commands):
-        names = tests if command[1].startswith("make") else list(_attacks())
-        assert any(command[2] in name for name in names), command[0]
+        assert any(command[2] in name for name in names_of[command[1]]), command[0]

@@ -31,7 +31,7 @@ def _by_module() -> object:
 
 
 def _by_command() -> object:
-    return ["cluster", "up", "--detach"]
+    return (("server",), ("cluster", "up", "--detach"))
 
 
 def _with_s3() -> object:

@@ -111,7 +111,6 @@ async def test_agents_with_different_names_have_different_mailboxes(client: mq9.
         await client.mailbox_remove(me.address)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_address", [False, True])
 async def test_only_programs_with_the_key_read_the_mail_of_an_agent(
     client: mq9.Client, shared_server: ServerProcess, name: str, is_address: bool

@@ -28,6 +28,7 @@ _MARKS: Final = {
     "tests.support.awkward_s3": _SLOW,
     "tests.interop.programs.prepare": _SLOW,
     "tests.protocols.kafka.clients": _SLOW,
+    "confluent_kafka": _SLOW,
     "paho.mqtt.client": _SLOW,
     "pika": _SLOW,
     "aio_pika": _SLOW,
@@ -108,9 +109,9 @@ def _names_in(code: CodeType) -> Iterator[str]:
             yield from _names_in(constant)
 
 
-def _constants_in(code: CodeType) -> Iterator[object]:
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _constants_in(constant)
-        else:
-            yield from constant if isinstance(constant, tuple) else (constant,)
+def _constants_in(value: object) -> Iterator[object]:
+    if isinstance(value, CodeType | tuple):
+        for each in value.co_consts if isinstance(value, CodeType) else value:
+            yield from _constants_in(each)
+    else:
+        yield value

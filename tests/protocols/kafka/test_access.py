@@ -71,6 +71,7 @@ def test_password_key_and_access_token_are_accepted(site: Site) -> None:
     assert ConfluentReader(site.address, **oauth).read("orders.in", 0, 1) == [(1, None, b"hello")]
 
 
+@pytest.mark.slow
 def test_group_belongs_to_its_user(site: Site) -> None:
     """Members see the addresses of each other's topics, and could remove each other."""
     assert site.reader().consume_all(["orders.in"], "analysts", 1) == [b"hello"]
