@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
+import boto3
 import nats
 import pytest
+from nats.aio.client import Client
 
 from tests.cluster import faults
+from tests.cluster.load import pause
 from tests.cluster.processes import Cluster
 from tests.cluster.replicas import wait_until_equal
 from tests.meta.cluster import until
@@ -18,13 +22,25 @@ from tests.support.s3 import BUCKET, s3_server
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
-MESSAGES: Final = 4000
 KILLS: Final = 3
+PER_KILL: Final = 600  # new messages, so that the archiver has work however long a change of leader takes
+MESSAGES: Final = KILLS * PER_KILL
 PAGE: Final = 1000
 
 
 async def _ignore(_: Exception) -> None:
     """The client reports each broken connection."""
+
+
+def _objects() -> set[str]:
+    with closing(boto3.client("s3")) as s3:
+        return {each["Key"] for each in s3.list_objects_v2(Bucket=BUCKET).get("Contents", ())}
+
+
+async def _send(client: Client, numbers: range) -> None:
+    for first in numbers[::100]:
+        some = range(first, first + 100)
+        await asyncio.gather(*(succeed(client, "MSG.SEND.box", b"message %d" % n, **{"mq9-msg-id": str(n)}) for n in some))
 
 
 async def test_next_leader_continues_the_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,20 +57,15 @@ async def test_next_leader_continues_the_archive(tmp_path: Path, monkeypatch: py
             servers = [broker.url for broker in cluster.brokers.values()]
             client = await nats.connect(servers, max_reconnect_attempts=-1, reconnect_time_wait=0.05, error_cb=_ignore)
             await succeed(client, "MAILBOX.CREATE", {"name": "box", "storage": "archive"})
-            for first in range(0, MESSAGES, 100):
-                await asyncio.gather(
-                    *(
-                        succeed(client, "MSG.SEND.box", b"message %d" % number, **{"mq9-msg-id": str(number)})
-                        for number in range(first, first + 100)
-                    )
-                )
-            for _ in range(KILLS):
-                size = (await succeed(client, "MAILBOX.INFO.box", {}))["bytes"]
+            for kill in range(KILLS):
+                earlier = await asyncio.to_thread(_objects)
+                await _send(client, range(kill * PER_KILL, (kill + 1) * PER_KILL))
 
-                async def is_smaller(size: int = size) -> bool:
-                    return int((await succeed(client, "MAILBOX.INFO.box", {}))["bytes"]) < size
+                async def has_uploaded(earlier: set[str] = earlier) -> bool:
+                    await pause(0.2)  # the S3 server of the test is slow
+                    return bool(await asyncio.to_thread(_objects) - earlier)
 
-                await until("the archiver", is_smaller, 30)
+                await until("the archiver", has_uploaded, 60)
                 leader = await cluster.owner("box")
                 cluster.kill(leader)
                 await faults.start(cluster, leader)

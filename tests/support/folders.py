@@ -17,11 +17,13 @@ class Folder:
     word: str = ""  # a change also affects each file of tests that contains this word, in any case
     language: str = ""  # of the conformance suite, it affects only the tests for this language, and those for none
     is_always_in_ci: bool = False  # otherwise CI runs a sample of its slow tests
+    is_in_each_sample: bool = False  # the sample has at least one test from this folder, and from each one below it
 
 
 EVERYTHING: Final = Folder(affects=("tests", "sdk/conformance"))
 _TESTS: Final = Folder()
 _GUARANTEES: Final = Folder(is_always_in_ci=True)
+_PROTOCOLS: Final = Folder(is_in_each_sample=True)
 _MANUAL: Final = ("tests/docs", "tests/examples")
 _DOCUMENT: Final = Folder(affects=_MANUAL)
 _DEPLOYMENT: Final = Folder(affects=("tests/deploy",), word="tests.deploy")
@@ -87,24 +89,24 @@ FOLDERS: Final[dict[str, Folder]] = {
     "tests/deploy": _TESTS,
     "tests/docs": _TESTS,
     "tests/examples": _TESTS,
-    "tests/features": _TESTS,
+    "tests/features": _PROTOCOLS,
     "tests/files": _TESTS,
     "tests/fuzz": _TESTS,
     "tests/integrations": _TESTS,
-    "tests/interop": _TESTS,
+    "tests/interop": _PROTOCOLS,
     "tests/mailbox": _TESTS,
     "tests/meta": _TESTS,
     "tests/mixed": _TESTS,
-    "tests/nats": _TESTS,
+    "tests/nats": _PROTOCOLS,
     "tests/options": _TESTS,
     "tests/policy": _TESTS,
-    "tests/protocols": _TESTS,
+    "tests/protocols": _PROTOCOLS,
     "tests/registry": _TESTS,
     "tests/storage": _GUARANTEES,
     "tests/support": EVERYTHING,
     "tests/tidy": _TESTS,
     "tests/transcripts": Folder(word="transcripts"),
-    "tests/v1": _TESTS,
+    "tests/v1": _PROTOCOLS,
 }
 
 

@@ -6,9 +6,9 @@ pytest --changed-since BASE     the tests that the changes since this commit can
 
 from __future__ import annotations
 
-import hashlib
 from collections import defaultdict
 from collections.abc import Iterable
+from hashlib import sha256
 from typing import Final, NamedTuple
 
 import pytest
@@ -30,7 +30,7 @@ class Candidate(NamedTuple):
 
 
 def sample(tests: Iterable[Candidate], seed: str) -> set[Candidate]:
-    """It has a test from each folder, and so of each protocol, and for each language. The order of the tests has no effect."""
+    """Each folder and each language gets its share. The order of the tests has no effect."""
     selected: set[Candidate] = set()
     groups: defaultdict[tuple[str, str], list[Candidate]] = defaultdict(list)
     for test in tests:
@@ -38,10 +38,17 @@ def sample(tests: Iterable[Candidate], seed: str) -> set[Candidate]:
             selected.add(test)
         else:
             groups[enclosing(test.path)[1], test.language].append(test)
-    for group in groups.values():
-        group.sort(key=lambda test: hashlib.sha256(f"{seed} {test.name}".encode()).digest())
-        selected.update(group[: max(1, round(SAMPLE_SHARE * len(group)))])
+    for (folder, language), group in groups.items():
+        count = int(SAMPLE_SHARE * len(group) + _fraction(seed, folder))  # so a small folder is in some of the samples
+        if language or folder_of(folder).is_in_each_sample:
+            count = max(count, 1)
+        selected.update(sorted(group, key=lambda test: _fraction(seed, test.name))[:count])
     return selected
+
+
+def _fraction(seed: str, name: str) -> float:
+    """A number from 0 to 1, which is the same on all machines."""
+    return int.from_bytes(sha256(f"{seed} {name}".encode()).digest()[:4]) / 2**32
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
