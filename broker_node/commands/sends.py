@@ -24,6 +24,7 @@ from mq9.protocol.replies import BASE64, TEXT
 from mq9.protocol.requests import SendItem
 
 _is_name: Final = re.compile(r"[!-9;-~]+").fullmatch
+_names_kept_header: Final = re.compile(rb"mq9-(?:context|schedule|cleanup)").search
 _has_line_end: Final = re.compile(r"[\r\n]").search
 
 
@@ -51,7 +52,8 @@ def commit_with_sends(
 
     def commit(sends: list[NewMessage]) -> None:
         transfers = tuple([transfer for each in sends for transfer in with_copy(request, mailbox, each)])
-        if acknowledged and (b"mq9-context" in request.payload or b"mq9-schedule" in request.payload):
+        opens_task = any(each.opening is not None for each in transfers)
+        if acknowledged and (opens_task or _names_kept_header(request.payload)):
             transfers = request.partition.sends.keep_headers(mailbox, acknowledged, transfers)
         tasks: list[str] = []
 

@@ -21,7 +21,6 @@ from mq9.protocol.address import new_secret
 from mq9.protocol.headers import SendOptions, with_lines, with_task
 from mq9.protocol.message import Fetched
 
-CLEANUP_LINE: Final = b"mq9-cleanup: "
 _RERUN_PAUSE_MS: Final = 5000  # then a subtask that runs again looks once more whether its clean-up has ended
 
 
@@ -52,7 +51,7 @@ class Cleanups:
     def _open(self, mailbox: Mailbox, ended: Task, first: Fetched) -> bytes:
         """Returns the id of the new task. A full mailbox accepts it too."""
         task_id, now_ms, old = new_secret(), self._clock.wall_ms(), first.message
-        header = with_task(with_lines(old.header, CLEANUP_LINE + ended.id + b"\r\n"), task_id)
+        header = with_task(with_lines(old.header, b"mq9-cleanup: %b\r\n" % ended.id), task_id)
         options = SendOptions(first.tier, tags=old.tags)
         offer = Offer(BROKER, mailbox, mailbox.address, header, old.reply, old.payload, options=options)
         self._writer.accept(mailbox, admit(self._mailboxes, offer))

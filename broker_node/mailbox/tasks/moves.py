@@ -21,7 +21,7 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow
 from mq9.errors import Mq9Error, error
-from mq9.policy.checks import Action, is_sealed_value, violation
+from mq9.policy.checks import Action, violation
 from mq9.protocol.headers import SendOptions
 
 _RETRY_MS: Final = 5000
@@ -93,8 +93,7 @@ class Moves:
             raise error("INVALID_ADDRESS", reason="signals cannot follow their task to another cluster")
         check = self._writer.mailboxes.access.other_line(mailbox.address, address)
         for signal in signals:
-            content = signal.value if is_sealed_value(signal.value) else signal.content
-            findings = check.find_in_value(content, "the signal") if check is not None else []
+            findings = check.find_in_value(signal.content, "the signal") if check is not None else []
             if rejected := [each for each in findings if each.action is not Action.TAG]:
                 raise violation(rejected)
         return signals

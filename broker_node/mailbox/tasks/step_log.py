@@ -38,6 +38,7 @@ class StepLog(msgspec.Struct, array_like=True):
     cleanup: int = 0  # the number of its first step of the kind `cleanup`; 0: it has none
     overdraft_bytes: int = 0  # of the steps that it has stored since its mailbox is full
     signals: int = 0  # their number
+    continuation: tuple[int, int] | None = None  # tier and id of the message from waits.py, until it is processed
 
     @property
     def count(self) -> int:

@@ -141,6 +141,8 @@ class Tasks:
         group = mailbox.groups.get(task.head.group or "") if event.state in ENDED else None
         if group is not None:
             self._withdraw(mailbox, group, task)
+        if task.head.log is not None and event.state in ENDED:
+            self._waits.remove_continuation(mailbox, task.head.log)
         if event.state in _UNFINISHED:
             self._keep_input(mailbox, task)
             self.cleanups.on_unfinished(mailbox, task)
@@ -435,6 +437,8 @@ class Tasks:
             head.kept_id = task.current
         if not head.processed:
             head.input = head.messages[0]
+        if head.log is not None:
+            self._waits.remove_continuation(mailbox, head.log)
         head.messages = head.messages[1:]
         head.processed += 1
         following = group.by_id.get(task.current) if head.messages else None

@@ -6,15 +6,17 @@
     a child that it waits for ends               the task continues, or gets a short time for the other children
     it has waited for children for some time     a Probe to some of them, because a removed mailbox tells nobody
 
-A task *continues* with a message without content. The worker gets the input of the task in its place.
+A task *continues* with a message without content. The worker gets the input of the task in its place. The message is
+deleted when it is processed.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.model import Mailbox, MessageRef
 from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.step_log import StepLog
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_options import inherit
 from broker_node.mailbox.tasks.task_store import ASKING, ENDED, Task, TaskEvent, TaskState, TaskStore
@@ -22,7 +24,8 @@ from broker_node.mailbox.tasks.tree import Node, latest_node
 from broker_node.mailbox.tasks.wait_terms import Wait
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
 from broker_node.mailbox.writing.writer import MessageWriter
-from mq9.errors import error
+from broker_node.storage.records import message_size
+from mq9.errors import Mq9Error, error
 from mq9.limits import CHILD_PAUSE_S, CHILD_PAUSE_S_MAX, CHILD_PROBE_S_MIN, SUBTASK_CHECK_S
 from mq9.protocol.headers import SendOptions, with_lines, with_task
 from mq9.protocol.message import StoredMessage
@@ -127,7 +130,8 @@ class Waits:
         options, header = inherit(of_queue, SendOptions(), _HEADER)
         offer = Offer(BROKER, mailbox, mailbox.address, with_task(header, task.id), b"", b"", options=options)
         self._writer.accept(mailbox, admit(self._mailboxes, offer))
-        head.messages = [(options.tier, mailbox.last_id), *head.messages]
+        continuation = head.ensure_log().continuation = options.tier, mailbox.last_id
+        head.messages = [continuation, *head.messages]
         self._store.put_first(mailbox, task)
         self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED))
 
@@ -139,6 +143,21 @@ class Waits:
         is_late = 0 < task.head.deadline_ms <= self._clock.wall_ms()
         self._store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed" if is_late else _NO_INPUT))
         return None
+
+    def remove_continuation(self, mailbox: Mailbox, log: StepLog) -> None:
+        """The task does not need this message any more, and it has no content for other readers of the mailbox."""
+        if log.continuation is None:
+            return
+        (tier, msg_id), log.continuation = log.continuation, None
+        message = self._writer.fetcher.reader.read(mailbox, tier, msg_id, 0)
+        if message is not None:  # otherwise it is not durable yet, and leaves like other acknowledged messages
+            removed = MessageRef(tier, msg_id, message_size(message))
+            self._writer.deleter.stage(mailbox, removed)
+            mailbox.after_ack_commit(self._on_removed, mailbox, removed)
+
+    def _on_removed(self, failure: Mq9Error | None, mailbox: Mailbox, removed: MessageRef) -> None:
+        if failure is None:
+            self._writer.deleter.on_deleted(mailbox, removed)
 
 
 def _has_ended(mailbox: Mailbox, task: Task, node_id: int) -> bool:

@@ -334,13 +334,21 @@ class Sends:
     # --- ACK and TASK.UPDATE --------------------------------------------------------------------------------------
 
     def keep_headers(self, mailbox: Mailbox, msg_id: int, sends: tuple[Transfer, ...]) -> tuple[Transfer, ...]:
-        """If an ACK returns this dead letter unchanged to its origin, it keeps its context, mq9-schedule and mq9-due."""
+        """If an ACK returns this dead letter unchanged to its origin, it keeps its context, mq9-schedule and mq9-due.
+
+        Raises INVALID_REQUEST for that of a clean-up task: as an ordinary task, it would repeat the work that it should undo.
+        """
         now_ms = self._mailboxes.clock.wall_ms()
         tiers = range(TIERS if 0 < msg_id <= mailbox.visible_id else 0)
         letter = next(filter(None, (self._writer.fetcher.reader.read(mailbox, tier, msg_id, now_ms) for tier in tiers)), None)
         if letter is None:
             return sends
-        origin = header_dict(letter.header).get("mq9-dead-letter-from", "").encode()
+        headers = header_dict(letter.header)
+        origin = headers.get("mq9-dead-letter-from", "").encode()
+        is_returned = any((each.address, each.payload) == (origin, letter.payload) for each in sends)
+        if is_returned and "mq9-cleanup" in headers:
+            task = headers.get("mq9-dead-letter-task", "")
+            raise error("INVALID_REQUEST", reason=f"the dead letter is that of the clean-up task {task}; retry this task instead")
         context, lines = context_in(letter.header), b"".join(_RUN_LINES.findall(letter.header))
         if not (context or lines):
             return sends
