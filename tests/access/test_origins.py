@@ -29,10 +29,11 @@ BY_ACTIVITY = {
     "session_queue.QUEUE": "MQTT session", "copy_writer.COPY": "source",
 }  # fmt: skip
 WITHOUT_OWN_GRANT = {
-    "admission.BROKER": "has no content of a client",
+    "admission.BROKER": "has no content of a client, or the input of a task for its own mailbox: see test_step_rights.py",
     "task_submit._ORIGIN": "the gate checks its item of `sends`: see test_subtasks.py",
     "task_retry._ORIGIN": "the gate checks `send`; test_reruns.py shows that its conditions apply to the input",
     "task_answer._ORIGIN": "the gate checks `send` for the task in the subject",
+    "task_signal._ORIGIN": "the same",
     "answers._CHECKED": "test_questions.py shows that it needs the grant of the worker that has submitted the task",
     "origins.REFUSED": "becomes a dead letter in a mailbox that no sender chooses",
     "origins.SENDS_TO_PEER": "the gate checks each item of `sends`, and the outbox checks it again",

@@ -43,6 +43,33 @@ async def question(scene: Scene) -> None:
     assert await scene.tasks[-1].answer("yes")
 
 
+async def _update(scene: Scene, **fields: object) -> str:
+    """A worker takes the task, and sends a TASK.UPDATE. Returns the id of the task."""
+    await _begin(scene)
+    message = await scene.take()
+    scene.is_continued = "wait" in fields
+    task = message.task.rpartition("/")[2].partition(".")[0]  # the id of a sealed task has a further part
+    await scene.worker.command("TASK.UPDATE", scene.box, task, fields={"fence": message.fence, **fields})
+    return task
+
+
+async def sleep(scene: Scene) -> None:
+    await _update(scene, wait={"until_ms": round((scene.now_s + scene.sending.options.get("delay_s", 0) + _SHORT_S) * 1000)})
+    scene.advance(PAUSE_S)
+
+
+async def signal(scene: Scene) -> None:
+    task = await _update(scene, wait={"signals": ["paid"]})
+    scene.advance(PAUSE_S)
+    value = {"$sealed": "AAAA"} if "seal_for" in scene.sending.options else True
+    await scene.sender.command("TASK.SIGNAL", scene.box, task, fields={"name": "paid", "value": value})
+
+
+async def cleanup(scene: Scene) -> None:
+    await _update(scene, steps=[{"kind": "cleanup", "name": "refund"}], state="failed")
+    scene.advance(PAUSE_S)
+
+
 async def retry(scene: Scene) -> None:
     await _begin(scene)
     await scene.report(await scene.take(), "retry")
@@ -259,6 +286,9 @@ class Event:
 
 EVENTS: Final = {
     "question": Event(question, "TASK.UPDATE TASK.ANSWER input-required auth-required if-generation if_generation", (TASK,)),
+    "sleep": Event(sleep, kinds=(TASK,)),
+    "signal": Event(signal, "TASK.SIGNAL", (TASK,)),
+    "clean-up": Event(cleanup, kinds=(TASK,)),
     "retry": Event(retry, "retry release"),
     "cancellation": Event(cancellation, "TASK.CANCEL TASKGROUP.CANCEL MSG.CANCEL MSG.DELETE MAILBOX.DELETE canceled"),
     "time limit": Event(time_limit, "MAILBOX.UPDATE"),

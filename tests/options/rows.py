@@ -157,7 +157,10 @@ async def archive_keeps(scene: Scene) -> bool:
     await scene.deliver("other", PLAIN)
     await scene.report(await scene.take(), "done")
     scene.advance(PAUSE_S)
-    return message.msg_id in [each.msg_id for each in await scene.worker.query(scene.box)]
+    kept = await scene.worker.query(scene.box)
+    if not scene.is_continued:
+        return message.msg_id in [each.msg_id for each in kept]
+    return names(kept) == [WORK]
 
 
 @dataclass(frozen=True)

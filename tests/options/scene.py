@@ -60,6 +60,7 @@ class Scene:
         self.to = "jobs"  # as the sender names it
         self.sent_s = 0.0  # when the options of the message began to apply
         self.attempts = 0  # since then
+        self.is_continued = False  # the worker gets the first message of a task under the id of another one
         self.copies = 1  # that its session should have
         self.receipts: list[mq9.Receipt] = []
         self.tasks: list[mq9.Task] = []

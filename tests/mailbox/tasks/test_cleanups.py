@@ -131,3 +131,16 @@ def test_task_of_a_group_outlives_its_group_for_its_cleanup(desk: Desk) -> None:
     assert desk.steps(run)["count"] == 1
     good(desk.update(cleanup_of(desk, run), "completed"))
     desk.check_nothing_stays()
+
+
+def test_dead_letter_of_a_cleanup_returns_only_as_a_retry(desk: Desk) -> None:
+    run = desk.start()
+    good(desk.store(run, REFUND, state="failed"))
+    good(desk.ack(cleanup := cleanup_of(desk, run), "dead"))
+    letter = desk.take("letters")
+    for headers in ({"mq9-task": "new"}, {"mq9-cleanup": run["task"]}):
+        reply = desk.ack(letter, "done", sends=[{"to": "box", "payload": letter["payload"], "headers": headers}])
+        assert cleanup["task"] in reply["error"]
+    good(desk.call("RETRY", cleanup, "boss"))
+    cleanup_of(desk, run)
+    assert desk.info("letters")["messages"] == 0

@@ -8,7 +8,7 @@ from mq9.limits import CHILD_PAUSE_S, CHILD_PROBE_S_MIN, DELAY_S_MAX
 from mq9.testing.broker import header_block
 from tests.mailbox.scenes import good
 from tests.mailbox.tasks.desk import Desk, Reply
-from tests.mailbox.tasks.test_tasks import fetch, send
+from tests.mailbox.tasks.test_tasks import fetch, send, update
 from tests.mailbox.writing.test_large_objects import File
 
 DAY_S = 86_400
@@ -41,6 +41,7 @@ def test_sleeping_task_has_no_worker_and_continues_with_its_input(desk: Desk) ->
     assert again["msg_id"] != run["msg_id"]
     good(desk.ack(again, "done"))
     assert [each["outcome"] for each in desk.status(run, details=True)["attempts"]] == ["waiting", "completed"]
+    assert desk.info()["messages"] == 1
     desk.check_nothing_stays()
 
 
@@ -254,3 +255,27 @@ def test_workers_of_two_agents_learn_that_they_block_each_other(desk: Desk) -> N
     assert queue(desk, here) == (True, False)
     good(desk.submit(there, "box"))
     assert queue(desk, here) == queue(desk, there) == (True, True)
+
+
+# --- Many tasks -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_many_tasks_continue_in_short_turns_and_stay_on_disk_until_a_worker_asks() -> None:
+    count = 5000
+    with Desk() as desk:
+        caller, worker = desk.eve, desk.boss
+        until_ms = desk.host.loop.clock.wall_ms() + DAY_S * 1000
+        for _ in range(count // 100):
+            for _ in range(100):
+                send(caller)
+            for run in fetch(worker, num_msgs=100):
+                good(update(worker, run, wait={"until_ms": until_ms}))
+        desk.restart()
+        desk.wait(DAY_S - 60)
+        assert desk.ready() == []
+        with desk.short_turns():
+            desk.wait(60)
+        assert len(desk.ready(count=10)) == 10
+        assert desk.info()["groups"][0]["lag"] == count
+        assert desk.info()["groups"][0]["unacked"] <= 100

@@ -1,0 +1,129 @@
+"""Steps, waits and signals with grants, tenants, quotas, the audit log, and brokers of the previous release."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from broker_node.storage.interface import Table
+from mq9.features import STEPS
+from mq9.testing.broker import header_block
+from tests.access.test_tenants import call, connect
+from tests.mailbox.scenes import good
+from tests.mailbox.tasks.conftest import desk  # noqa: F401  # a fixture
+from tests.mailbox.tasks.desk import Desk
+from tests.mailbox.tasks.test_cleanups import REFUND, cleanup_of
+from tests.mailbox.tasks.test_tasks import fetch, send, update
+from tests.mailbox.test_audit_log import audited, brief
+from tests.support.later import Scene
+
+# ruff: noqa: F811  # the tests use the fixture
+
+
+def test_accepted_work_continues_and_cleans_up_after_its_caller_has_lost_its_grant(desk: Desk) -> None:
+    """Only the copies for its session need the grant of the caller."""
+    desk.grant("eve may send box", "eve may send talk")
+    run = desk.start(session="talk")
+    good(desk.store(run, REFUND))
+    desk.sleep(run, 60)
+    copies = desk.info("talk")["messages"]
+    desk.grant()
+    assert desk.signal(run, "paid")["code"] == "FORBIDDEN"
+    desk.wait(60)
+    good(desk.update(desk.take(), "failed"))
+    good(desk.update(cleanup_of(desk, run), "completed"))
+    assert desk.info("talk")["messages"] == copies
+
+
+def test_waiting_request_gets_no_signal_after_the_loss_of_its_grant(desk: Desk) -> None:
+    run, caller = desk.start(), desk.eve
+    waiting = caller.publish(f"TASK.SIGNALS.box.{run['task']}", {"max_wait_ms": 10_000})
+    desk.grant()
+    desk.log_in(caller)
+    good(desk.call("SIGNAL", run, "boss", name="paid"))
+    assert caller.decode(waiting)["code"] == "FORBIDDEN"
+
+
+def test_id_of_a_signal_belongs_to_its_user_and_conditions_apply(desk: Desk) -> None:
+    run = desk.start()
+    numbers = [desk.call("SIGNAL", run, user, header_block(msg_id="same"), name="paid")["number"] for user in ("eve", "boss")]
+    assert numbers == [1, 2]
+    desk.grant("eve may send box max-bytes=1KiB")
+    assert [desk.signal(run, "paid", value="x" * size).get("code") for size in (10, 1024)] == [None, "FORBIDDEN"]
+
+
+def test_values_in_a_private_mailbox_need_its_owner_token() -> None:
+    with closing(audited()) as broker:
+        client = broker.client()
+        owned = good(client.command("MAILBOX.CREATE", {"name": "box", "private": True}))["mail_address"]
+        task = send(client)["task"]
+        body = {"fence": fetch(client, box=owned)[0]["fence"], "steps": [{"kind": "step", "name": "a", "value": 1}]}
+        good(client.command(f"TASK.UPDATE.{owned}.{task}", body))
+        good(client.command(f"TASK.SIGNAL.box.{task}", {"name": "paid"}))
+        for verb in ("STEPS", "SIGNALS"):
+            rows = [
+                client.command(f"TASK.{verb}.{address}.{task}", {"values": True})[verb.lower()][0] for address in ("box", owned)
+            ]
+            assert ["value" in row for row in rows] == [False, True]
+
+
+def test_steps_and_signals_count_for_the_quota_of_the_owner(desk: Desk) -> None:
+    desk.grant("eve may send box", "limit boss bytes=1MiB")
+    run, step = desk.start(), {"kind": "step", "name": "x", "value": "x" * 700_000}
+    codes = []
+    for _ in range(4):
+        codes.append(desk.store(run, step).get("code"))
+        desk.wait(1)
+    assert codes == [None, None, None, "LIMIT_EXCEEDED"]
+    assert desk.signal(run, "paid")["code"] == "LIMIT_EXCEEDED"
+
+
+def test_tenant_uses_short_addresses_and_its_values_stay_as_they_are(scene: Scene) -> None:
+    acme, other, value = connect(scene, "acme", "acme"), connect(scene, "acme2"), {"mail_address": "acme.jobs"}
+    fetching = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
+    for client in (acme, other):
+        call(client, "MAILBOX.CREATE", name="jobs")
+    group = call(acme, "TASKGROUP.CREATE.jobs", count=1)["group"]
+    task = acme.request("$mq9.AI.MSG.SEND.jobs", b"work", header_block(task="new", task_group=f"{group}.0"))["task"]
+    fence = call(acme, "MSG.FETCH.jobs", **fetching)["messages"][0]["fence"]
+    call(acme, f"TASK.SUBMIT.jobs.{task}", fence=fence, key="k", sends=[{"to": "jobs"}])
+    steps = [{"kind": "step", "name": "acme.x", "value": value}]
+    good(call(acme, f"TASK.UPDATE.jobs.{task}", fence=fence, steps=steps, wait={"signals": ["acme.paid"]}))
+    (child,) = call(acme, "MSG.FETCH.jobs", **fetching)["messages"]
+    call(acme, f"TASK.UPDATE.jobs.{child['task']}", fence=child["fence"], state="input-required", event=value)
+    (asking,) = call(acme, f"TASKGROUP.GET.jobs.{group}", subtasks=True)["questions"]
+    assert (asking["question"]["mail_address"], asking["question"]["question"]) == ("jobs", value)
+    assert call(other, f"TASK.SIGNAL.jobs.{task}", name="acme.paid")["code"] == "TASK_NOT_FOUND"
+    good(call(acme, f"TASK.SIGNAL.jobs.{task}", name="acme.paid", value=value))
+    assert [each["task"] for each in call(acme, "MSG.FETCH.jobs", **fetching)["messages"]] == [task]
+    assert call(acme, f"TASK.STEPS.jobs.{task}", values=True)["steps"][0]["value"] == value
+    assert call(acme, f"TASK.SIGNALS.jobs.{task}")["signals"][0]["value"] == value
+
+
+def test_each_request_has_one_event_in_the_audit_log() -> None:
+    with closing(audited()) as broker:
+        client = broker.client()
+        client.command("MAILBOX.CREATE", {"name": "box"})
+        task = send(client)["task"]
+        update(client, fetch(client)[0], steps=[{"kind": "step", "name": "a"}], state="failed")
+        before = len(brief(broker))
+        requests = (("RETRY", {"from_step": "a"}), ("SIGNAL", {"name": "paid"}), ("SIGNALS", {}), ("STEPS", {}))
+        for verb, body in requests:
+            good(client.command(f"TASK.{verb}.box.{task}", body))
+        assert sorted(each[:2] for each in brief(broker)[before:]) == [(f"TASK.{verb}", "box") for verb, _ in requests]
+
+
+def test_cluster_with_an_older_broker_stores_nothing_that_it_cannot_read() -> None:
+    with Desk(is_cluster=True) as older:
+        for broker in older.brokers:
+            broker.feature_level = STEPS - 1
+        run = older.start()
+        good(older.ask(older.child(run)))
+        good(older.answer(run, "yes"))
+        replies = [
+            older.store(run, "a"),
+            older.park(run, until_ms=1),
+            older.signal(run, "paid"),
+            older.call("EMIT", run, "boss", fence=run["fence"], number=2, parts=[], first=2),
+        ]
+        assert {each["code"] for each in replies} == {"UNAVAILABLE"}
+        assert not older.host.broker.store.keys(Table.STEP, b"", b"\xff" * 9, 1)
