@@ -145,6 +145,8 @@ async def file_arrives(scene: Scene) -> bool:
 
 async def only_recipient_reads(scene: Scene) -> bool:
     stored = await (await scene.connect()).query(scene.box)
+    if scene.is_continued:
+        assert stored.pop().payload == b""
     task = await scene.running(await scene.take())
     return all(each.seal_error for each in stored) and (task.message.sender, task.message.value) == ("planner", WORK)
 
