@@ -94,6 +94,7 @@ def test_change_of_access_has_events(server: ServerProcess) -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_only_auditors_read_the_log(server: ServerProcess, start_server: MakeServer) -> None:
     for credentials in ({"auth_token": PLANNER_KEY}, CHEF):
         assert server.raw(**credentials).call(b"$mq9.AI.AUDIT.READ.0", {})["code"] == "FORBIDDEN"

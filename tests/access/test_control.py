@@ -43,6 +43,7 @@ def call(client: RawClient, command: str, body: Any = b"") -> str:
     return str(client.call(b"$mq9.AI." + command.encode(), body).get("code", ""))
 
 
+@pytest.mark.slow
 def test_grants_decide_about_each_command(server: ServerProcess) -> None:
     planner, worker = server.raw(auth_token=PLANNER_KEY), server.raw(auth_token=WORKER_KEY)
     assert call(planner, "MAILBOX.CREATE", {"name": "orders.eu"}) == "FORBIDDEN"
@@ -140,6 +141,7 @@ def test_change_of_the_document_applies_at_once(server: ServerProcess, document:
     assert call(server.raw(**CHEF), "ACCESS.GET") == ""
 
 
+@pytest.mark.slow
 def test_decision_is_remembered_until_the_document_changes(server: ServerProcess) -> None:
     chef, planner, worker = server.raw(**CHEF), server.raw(auth_token=PLANNER_KEY), server.raw(auth_token=WORKER_KEY)
     worker.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.eu"})
@@ -157,6 +159,7 @@ def start_fetch(worker: RawClient, config: bytes) -> None:
     worker.flush()
 
 
+@pytest.mark.slow
 def test_waiting_fetch_ends_when_its_grant_is_removed(server: ServerProcess) -> None:
     chef, planner, worker = server.raw(**CHEF), server.raw(auth_token=PLANNER_KEY), server.raw(auth_token=WORKER_KEY)
     worker.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.eu"})
@@ -167,6 +170,7 @@ def test_waiting_fetch_ends_when_its_grant_is_removed(server: ServerProcess) -> 
     assert worker.expect(b"MSG").json()["code"] == "FORBIDDEN"
 
 
+@pytest.mark.slow
 def test_a_window_ends_when_its_grant_is_removed(server: ServerProcess) -> None:
     chef, planner, worker = server.raw(**CHEF), server.raw(auth_token=PLANNER_KEY), server.raw(auth_token=WORKER_KEY)
     worker.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.eu"})
@@ -215,6 +219,7 @@ def test_ids_cannot_be_used_without_access_control(shared_server: ServerProcess)
         assert call(shared_server.raw(), f"{command}.$mailboxes.1") == "FORBIDDEN"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_document", [False, True])
 def test_operator_key_permits_everything(start_server: MakeServer, document: Path, has_document: bool) -> None:
     server = start_server(**({"access_file": str(document)} if has_document else {}))
@@ -240,6 +245,7 @@ def test_without_a_document_nobody_can_write_one(shared_server: ServerProcess) -
 # --- OAuth ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_grants_decide_about_clients_with_access_tokens(start_server: MakeServer, document: Path, tmp_path: Path) -> None:
     issuer = Issuer(tmp_path)
     server = start_server(access_file=str(document), **issuer.settings)
@@ -249,6 +255,7 @@ def test_grants_decide_about_clients_with_access_tokens(start_server: MakeServer
     assert call(server.raw(auth_token=PLANNER_KEY), "MSG.SEND.orders.eu", b"x") == "MAILBOX_NOT_FOUND"
 
 
+@pytest.mark.slow
 def test_access_token_permits_nothing_without_a_document(start_server: MakeServer, tmp_path: Path) -> None:
     issuer = Issuer(tmp_path)
     server = start_server(access_file=str(tmp_path / "new"), token="t0ken", **issuer.settings)

@@ -114,6 +114,7 @@ def test_filters_apply_to_searches_and_to_routing(scene: Scene) -> None:
         assert call(scene, scene.client(), "AGENT.SEND", b"x", capability="x", agent_filter=wrong)["code"] == "INVALID_HEADER"
 
 
+@pytest.mark.slow
 def test_restricted_fields_are_only_for_their_users(scene: Scene) -> None:
     def item(user: str, **body: Any) -> dict[str, Any]:
         return scene.client(user).command("AGENT.DISCOVER", {"name": "hr.de", **body})["agents"][0]

@@ -256,6 +256,7 @@ def test_secrets_are_not_in_representations() -> None:
     assert "argon2" not in shown
 
 
+@pytest.mark.slow
 @pytest.mark.fuzz
 @given(
     st.lists(st.text(), max_size=3), st.dictionaries(st.sampled_from(["user", "auth_token", "nkey", "sig", "nonce"]), st.text())

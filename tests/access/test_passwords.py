@@ -96,6 +96,7 @@ def test_correct_password_is_remembered(verifier: Verifier) -> None:
     assert isinstance(Identities([LINE]).verify(credentials), PasswordCheck)
 
 
+@pytest.mark.slow
 def test_equal_checks_share_one_verification(verifier: Verifier) -> None:
     identities = Identities([LINE])
     for _ in range(10_000):
@@ -115,6 +116,7 @@ def test_correct_password_does_not_wait_for_guesses(verifier: Verifier, user: st
     verifier.wait_for(user, results=32)  # a thread may run several checks while the other one has no processor
 
 
+@pytest.mark.slow
 def test_new_guesses_do_not_starve_a_correct_password(verifier: Verifier) -> None:
     """The broker always verified the newest password, so a steady stream of guesses kept others out."""
     identities = Identities([LINE])
@@ -142,6 +144,7 @@ def test_password_keeps_its_place_when_its_client_tries_again(verifier: Verifier
     verifier.wait_for("planner", results=32)
 
 
+@pytest.mark.slow
 def test_memory_of_waiting_passwords_is_limited(verifier: Verifier) -> None:
     identities = Identities([LINE])
     for number in range(PASSWORD_CHECKS_WAITING_MAX + 100):

@@ -39,6 +39,7 @@ def read(lines: list[Line]) -> Grants:
     return Grants(parse_grant(line.text) for line in lines)
 
 
+@pytest.mark.slow
 @pytest.mark.fuzz
 @given(st.lists(SUBSCRIBE, max_size=5), rows(CLIENTS, PATTERNS), st.sampled_from(SUBJECTS))
 def test_subscriptions_are_decided_like_the_model(lines: list[Line], request: tuple[Client, bytes], subject: bytes) -> None:
@@ -60,6 +61,7 @@ def test_subscriptions_are_decided_like_the_model(lines: list[Line], request: tu
             assert decision.is_permitted == Subscriber(lines, client, now_ms).is_permitted(pattern)
 
 
+@pytest.mark.slow
 @pytest.mark.fuzz
 @given(st.lists(SEND, max_size=5), st.lists(MESSAGES, max_size=8))
 def test_messages_are_decided_like_the_model(lines: list[Line], messages: list[tuple[Client, bytes, int, str, int]]) -> None:

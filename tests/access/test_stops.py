@@ -40,6 +40,7 @@ def test_stop_ends_when_a_never_line_expires(scene: Scene, caplog: pytest.LogCap
     assert (resumed, len(stops)) == (["one"], 0)
 
 
+@pytest.mark.slow
 def test_many_stops_end_in_turns_or_with_their_mailbox(scene: Scene) -> None:
     author, stops, resumed = scene.client().access.author, scene.host.broker.partition.mailboxes.stops, []
     scene.grant()

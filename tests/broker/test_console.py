@@ -95,6 +95,7 @@ def _exchange(url: str, login: dict[str, str], *commands: str) -> str:
         return received
 
 
+@pytest.mark.slow
 @pytest.mark.server(monitor_port=0)
 def test_a_login_has_the_grants_of_its_user(server: ServerProcess) -> None:
     create = [

@@ -57,6 +57,7 @@ def test_second_signal_stops_the_server_at_once(host: Host) -> None:
     hosted.wait_stopped()
 
 
+@pytest.mark.slow
 def test_sends_with_a_reply_survive_the_stop(start_server: Any) -> None:
     """Every message whose SEND got a reply before the server stopped is in the store."""
     server = start_server(lame_duck_grace_s=0, lame_duck_close_s=0.2)

@@ -25,6 +25,7 @@ def _run(*flags: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *flags], capture_output=True, text=True, timeout=60, check=False, cwd=ROOT)
 
 
+@pytest.mark.slow
 def test_help_lists_the_options() -> None:
     result = _run("--help")
     assert result.returncode == 0
@@ -69,6 +70,7 @@ def test_traceback_in_the_log_has_no_owner_token(log_format: str) -> None:
     assert "k3y" not in result.stderr
 
 
+@pytest.mark.slow
 def test_start_error_names_the_port_in_use(start_server: Any, make_server: Any) -> None:
     first = start_server(monitor_port=0)
     failure = make_server(port=first.port).start_error()

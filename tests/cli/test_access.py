@@ -85,6 +85,7 @@ def test_passwords_from_windows(operator: Cli, server: ServerProcess, encoding: 
     assert "the password is empty" in operator("user", "add", "bert", "--new-password", stdin="\r\n".encode(encoding)).err
 
 
+@pytest.mark.slow
 def test_list_and_explain_use_the_groups_of_the_user(operator: Cli) -> None:
     operator.ok("user", "add", "bert", "--certificate", "bert.example.org", "--group", "eu")
     never, mail = "anyone never send jobs.hr max-bytes=1KiB", "group:eu may send mail.eu from=10.0.0.0/8"

@@ -24,6 +24,7 @@ def _names(cli: Cli, *arguments: str) -> list[str]:
     return [agent["name"] for agent in cli.ok("agent", *arguments, "--json").json["agents"]]
 
 
+@pytest.mark.slow
 def test_register_report_discover_unregister(cli: Cli) -> None:
     options = ["--description", "juggles chainsaws", "--tag", "cli-test", "--mailbox", "cli.agent.box"]
     cli.ok("agent", "register", "cli.agent", *options)
@@ -132,6 +133,7 @@ def test_second_agent_with_a_name_replaces_nothing(cli: Cli, tmp_path: Path) -> 
     cli.ok("agent", "unregister", "Hotel Agent")
 
 
+@pytest.mark.slow
 def test_import_replaces_only_an_agent_from_the_same_url(cli: Cli) -> None:
     cards = {company: {"name": "Spa Agent", "description": company, "protocolVersion": "0.3.0"} for company in ("one", "two")}
     answers = {f"/{company}.json": (200, json.dumps(card).encode()) for company, card in cards.items()}

@@ -61,6 +61,7 @@ def test_package_has_only_the_dependencies_of_the_client() -> None:
     assert {requirement.partition(">")[0] for requirement in project["dependencies"]} == DEPENDENCIES
 
 
+@pytest.mark.slow
 def test_import_of_the_client_needs_no_server_package() -> None:
     program = """
 import mq9
@@ -122,6 +123,7 @@ def test_mcp_command_names_the_missing_packages() -> None:
     assert _python(RUN_COMMAND, "mcp").stderr.endswith(f" is missing): {install_command('mcp')}\n")
 
 
+@pytest.mark.slow
 def test_testing_package_names_the_missing_packages() -> None:
     result = _python("import mq9.testing.clock, mq9.testing.broker")
     expected = f"ImportError: mq9.testing.broker runs a real broker and needs the server packages: {install_command('server')}"

@@ -21,6 +21,7 @@ def saved(tmp_path: Path) -> Cli:
     return cli
 
 
+@pytest.mark.slow
 def test_options_before_the_command(offline: Cli, shared_server: ServerProcess) -> None:
     url = shared_server.url
     assert offline("--server", url, "mailbox", "ls").code == 0
@@ -54,6 +55,7 @@ def test_contexts_that_were_edited_on_windows(saved: Cli, tmp_path: Path) -> Non
     assert saved.ok("context", "ls").lines == [f"*\ttest\t{NOWHERE}\t-"]
 
 
+@pytest.mark.slow
 def test_other_server_gets_no_saved_credentials(saved: Cli, shared_server: ServerProcess) -> None:
     """The context names another server, whose TLS files do not exist: a command that uses them fails."""
     saved.ok("context", "save", "test", "--server", NOWHERE, "--tls-ca", "no/such/file.pem")

@@ -30,6 +30,7 @@ def test_failed_request_exits_with_1(cli: Cli) -> None:
     assert cli("mailbox", "create", "NOT A NAME").code == 1
 
 
+@pytest.mark.slow
 def test_unreachable_server_exits_with_3(offline: Cli) -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))  # bound but not listening, so that connections are refused
@@ -109,6 +110,7 @@ def test_exit_code_of_every_error() -> None:
     assert {number for code, number in codes.items() if code not in special} == {1}
 
 
+@pytest.mark.slow
 def test_output_is_complete_after_a_pause(cli: Cli, box: str) -> None:
     """As after Ctrl+Z and `fg`, with the environment of the container image. The message is larger than a pipe."""
     payload = b"x" * 500_000

@@ -235,6 +235,7 @@ def test_wrong_setting_changes_no_directory(tmp_path: Path) -> None:
     assert not any((data / name).exists() for name in server_data.OF_PROCESSES)
 
 
+@pytest.mark.slow
 def test_way_out_for_a_server_beside_a_cluster(tmp_path: Path) -> None:
     data = serve(tmp_path / "my data", b"a")
     cluster_files.prepare(data, brokers=1, metas=1, port=0)

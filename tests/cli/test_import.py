@@ -148,6 +148,7 @@ def test_a_pipe_that_stays_open(cli: Cli, box: str) -> None:
         process.stdin.close()
 
 
+@pytest.mark.slow
 def test_an_error_does_not_wait_for_the_pipe(cli: Cli) -> None:
     command = [*COMMAND, "send", "no.such.box", "--lines"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env) as process:

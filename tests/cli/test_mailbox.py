@@ -27,6 +27,7 @@ def test_create_of_an_existing_mailbox_fails(cli: Cli) -> None:
     assert done.err == "error: mailbox cli.twice already exists (MAILBOX_EXISTS)\n"
 
 
+@pytest.mark.slow
 def test_info_ls_and_rm(cli: Cli) -> None:
     options = ["--desc", "for everybody", "--max-deliver", "3", "--dead-letter", "cli.dead"]
     cli.ok("mailbox", "create", "cli.listed.a", "--public", *options)
@@ -111,6 +112,7 @@ def test_colours_appear_only_on_a_terminal_without_no_color(cli: Cli, box: str) 
     assert b"\033[3" not in table
 
 
+@pytest.mark.slow
 def test_export_and_import_copy_all_messages(cli: Cli, box: str) -> None:
     cli.ok("send", box, "first", "--priority", "urgent", "--tag", "t", "--key", "k", "-H", "X-A: 1", "--ttl", "1h")
     cli.ok("send", box, stdin=b"\xff\n")

@@ -62,6 +62,7 @@ def test_fetch_prints_the_most_urgent_first(cli: Cli, box: str) -> None:
     assert cli.ok("fetch", box, "--raw", "--deliver", "latest", "--wait", "1ms").out == ""
 
 
+@pytest.mark.slow
 def test_fetch_by_group_acknowledges_only_with_ack(cli: Cli, box: str) -> None:
     for number in range(3):
         cli.ok("send", box, str(number))
@@ -85,6 +86,7 @@ def test_ack_and_nack(cli: Cli, box: str) -> None:
     assert cli.ok("fetch", box, "-g", "g", "--raw").out == "5\n"
 
 
+@pytest.mark.slow
 def test_query_and_delete(cli: Cli, box: str) -> None:
     cli.ok("send", box, "old", "--key", "k")
     cli.ok("send", box, "new", "--key", "k")

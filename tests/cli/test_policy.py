@@ -74,6 +74,7 @@ def test_file_is_tested_without_a_broker(offline: Cli, document: Path, tmp_path:
         assert "single quotes" in offline("policy", "add", words).err
 
 
+@pytest.mark.slow
 def test_addresses_of_other_clusters(start_server: MakeServer, document: Path) -> None:
     document.write_text(DOCUMENT + "anna may send >\ncheck $peers.eu.> card=reject\ncheck orders card=tag\n")
     cli = Cli(start_server(access_file=str(document), token=TOKEN, cluster_name="us", peers="eu").url)

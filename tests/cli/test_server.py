@@ -107,6 +107,7 @@ def test_server_arguments_contain_no_secret(tmp_path: Path) -> None:
         assert "hush" not in process.log
 
 
+@pytest.mark.slow
 def test_client_arguments_contain_no_secret(tmp_path: Path, cli: Cli, box: str) -> None:
     url = cli.env["MQ9_URL"].replace("://", "://someone:hush-hush@")
     cli.ok("send", box, "it watches")

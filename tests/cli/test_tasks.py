@@ -54,6 +54,7 @@ def test_person_follows_answers_and_cancels_tasks(cli: Cli, box: str, worker: mq
     assert cli("task", "show", f"{box}/unknown").code == 5
 
 
+@pytest.mark.slow
 def test_dead_letters_return_to_their_mailbox(cli: Cli, worker: mq9.SyncClient) -> None:
     with worker:
         dead = worker.mailbox_create(ttl_s=600)

@@ -49,6 +49,7 @@ def test_check_connection(cli: Cli, offline: Cli) -> None:
     assert gone.out.startswith("connection CRITICAL: unavailable: no server at nats://127.0.0.1:1: start one with `mq9 server`")
 
 
+@pytest.mark.slow
 def test_check_mailbox(cli: Cli, box: str) -> None:
     for number in range(3):
         cli.ok("send", box, str(number))
@@ -125,6 +126,7 @@ def test_version_flag_loads_almost_nothing() -> None:
     assert not {"click", "json"} & _loaded_by("--version")
 
 
+@pytest.mark.slow
 def test_client_command_loads_no_server_module() -> None:
     loaded = _loaded_by("mailbox", "ls", "--server", "nats://127.0.0.1:1")
     assert "mq9.client.link" in loaded

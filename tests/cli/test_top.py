@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.cli.conftest import Cli
 from tests.conftest import MakeServer
 
 
+@pytest.mark.slow
 def test_top_shows_brokers_and_largest_mailboxes(offline: Cli, start_server: MakeServer) -> None:
     servers = [start_server(monitor_port=0, server_name=name) for name in ("one", "two")]
     for server, size in zip(servers, (10, 1000), strict=True):

@@ -116,6 +116,7 @@ async def test_a_lost_connection_repeats_no_message(shared_server: ServerProcess
     assert group.lag == 0
 
 
+@pytest.mark.slow
 async def test_a_killed_broker_loses_no_message(server: ServerProcess) -> None:
     """Every message arrives and is acknowledged. Those in the second before the crash can come again, as after any FETCH."""
     reader = Reader()

@@ -97,6 +97,7 @@ def test_broker_without_agents_finds_those_of_others(nodes: DiscoveryCluster) ->
     assert nodes["a"].registry.background.engine is None
 
 
+@pytest.mark.slow
 def test_pages_continue_the_first_one(nodes: DiscoveryCluster) -> None:
     nodes.register_all(orchard(70))
     for request in ({}, {"text": "sells"}, {"semantic": "sells apples of kind k0"}):
@@ -123,6 +124,7 @@ def test_pages_continue_beyond_the_kept_ranking(nodes: DiscoveryCluster) -> None
     assert first + pages[0] + pages[1] == [f"agent{number}" for number in reversed(range(1300))]
 
 
+@pytest.mark.slow
 def test_large_bodies_of_a_page_are_truncated(nodes: DiscoveryCluster) -> None:
     nodes.register_all({"name": f"big{number}", "description": "large", "data": "x" * 400_000} for number in range(15))
     reply = nodes["a"].discover()

@@ -58,6 +58,7 @@ async def connect(port: int, **options: float) -> GrpcStream:
     return stream
 
 
+@pytest.mark.slow
 async def test_grpc_server_returns_messages_of_all_sizes() -> None:
     """The largest one is larger than the windows of both ends."""
     sizes = [0, 1, 16_379, 16_384, 1_000_000, 50_000_000, 7]

@@ -138,6 +138,7 @@ def test_meta_entries_that_are_not_applied_count(tmp_path: Path) -> None:
 # --- What a single server makes of it -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_messages_between_slots_arrive_once_and_in_order(tmp_path: Path) -> None:
     """A copy is taken after each commit: before a message is sent, after it is stored, and after the reply."""
     copies: list[MemoryStore] = []
@@ -187,6 +188,7 @@ def test_idempotency_ids_stay_until_their_end(tmp_path: Path, count: int) -> Non
         assert [rows(single, table) for table in (Table.IDS, Table.MESSAGE, Table.EXPIRY)] == [{}, {}, {}]
 
 
+@pytest.mark.slow
 def test_schedules_run_and_removed_mailboxes_leave_nothing(tmp_path: Path) -> None:
     cluster = InProcessCluster("a")
     client = cluster["a"].client()

@@ -109,6 +109,7 @@ def run_of_all_kinds(together: bool) -> tuple[object, ...]:
     return replies, content, logs, counters.commands, sum(counters.send_seconds.counts)
 
 
+@pytest.mark.slow
 def test_run_is_like_single_messages() -> None:
     assert run_of_all_kinds(together=True) == run_of_all_kinds(together=False)
 

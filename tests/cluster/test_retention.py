@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.cluster.in_process_cluster import InProcessCluster
 
 LIMIT = 60
 
 
+@pytest.mark.slow
 def test_queue_outlives_its_limit_and_its_leaders() -> None:
     cluster = InProcessCluster("abc", max_mailbox_messages=LIMIT)
     client = cluster["a"].client()

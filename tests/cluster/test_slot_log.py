@@ -34,6 +34,7 @@ def check_restart(log: SlotLog) -> None:
     assert (restarted.log_start, restarted.last, restarted.needs_snapshot) == (log.log_start, log.last, False)
 
 
+@pytest.mark.slow
 def test_number_of_entries_has_a_limit() -> None:
     log = SlotLog(MemoryStore(), SHARD)
     batch = Batch()

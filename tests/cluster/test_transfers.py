@@ -160,6 +160,7 @@ def other_slot(exchange: Exchange, *, same_broker: bool) -> tuple[str, str]:
     return first, next(box for box in exchange.boxes[1:] if (exchange.leader(box) is exchange.leader(first)) is same_broker)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("same_broker", [True, False])
 def test_order_stays_across_many_requests(exchange: Exchange, same_broker: bool) -> None:
     source, target = other_slot(exchange, same_broker=same_broker)

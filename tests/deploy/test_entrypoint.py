@@ -96,6 +96,7 @@ def test_no_token_is_generated(tmp_path: Path, line: str) -> None:
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 def test_wrong_setting_is_reported_and_not_the_credentials(tmp_path: Path) -> None:
     env = {"PATH": program_path(), "PYTHONPATH": str(ROOT), **image_environment(), "MQ9_DATA_DIR": str(tmp_path / "data")}
     command = [str(ENTRYPOINT), "server", "--archive", "bucket"]
@@ -124,6 +125,7 @@ def test_only_the_own_server_gets_the_token(line: str, environ: dict[str, str], 
     assert is_for_own_server(line.split(), environ) == expected
 
 
+@pytest.mark.slow
 def test_server_of_a_selected_context_gets_no_token(tmp_path: Path) -> None:
     assert _token(tmp_path, "server")
     file = tmp_path / ".config" / "mq9" / "contexts.json"

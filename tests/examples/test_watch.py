@@ -74,6 +74,7 @@ def test_watch_shows_stored_messages_and_then_new_ones(shared_server: ServerProc
     assert "Traceback" not in terminal.screen
 
 
+@pytest.mark.slow
 def test_message_cannot_send_control_codes_to_the_terminal(shared_server: ServerProcess, box: str) -> None:
     send(shared_server, box, "\x1b[2Jwiped mail")
     with Terminal(shared_server.url, *MQ9, "watch", box, "--count", "1") as terminal:
@@ -110,6 +111,7 @@ def test_watch_with_a_group_acknowledges_printed_messages(shared_server: ServerP
     assert mq9_lines(shared_server.url, "watch", box, "--count", "5", "--raw") == ["one", "two", "three", "four", "five"]
 
 
+@pytest.mark.slow
 def test_watch_with_latest_shows_only_new_messages(shared_server: ServerProcess, box: str, watch: Watch) -> None:
     send(shared_server, box, "old")
     watching = watch(shared_server, box, "--deliver", "latest", "--count", "1")
@@ -119,6 +121,7 @@ def test_watch_with_latest_shows_only_new_messages(shared_server: ServerProcess,
     assert watching.read_line() == "new\n"
 
 
+@pytest.mark.slow
 def test_watch_can_start_at_an_id(shared_server: ServerProcess, box: str) -> None:
     for text in ("one", "two", "three"):
         send(shared_server, box, text)
@@ -138,6 +141,7 @@ def test_watch_survives_a_killed_broker_without_duplicates(server: ServerProcess
     assert watching.read_line() == "three\n"
 
 
+@pytest.mark.slow
 def test_watch_shows_a_recreated_mailbox_from_its_start(server: ServerProcess, watch: Watch) -> None:
     """The ids of the new mailbox start at 1 again, so they are equal to ids that the command has already
     printed."""

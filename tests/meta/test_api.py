@@ -463,6 +463,7 @@ async def test_the_error_names_a_port_that_is_in_use(tmp_path: Path) -> None:
             assert "Traceback" not in result.log
 
 
+@pytest.mark.slow
 async def test_a_node_without_settings_is_a_cluster(tmp_path: Path) -> None:
     ports = free_ports(2)
     process = await asyncio.create_subprocess_exec(

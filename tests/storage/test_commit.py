@@ -386,6 +386,7 @@ def test_auto_uses_thread_while_disk_is_slow() -> None:
     bench.commit.close()
 
 
+@pytest.mark.slow
 def test_auto_takes_no_large_commit_for_a_slow_disk() -> None:
     bench = Bench("auto")
     bench.store.sync_s = 2 * limits.INLINE_COMMIT_S_MAX

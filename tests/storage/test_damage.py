@@ -68,6 +68,7 @@ def leaf_of(path: Path, table: Table, key: bytes) -> int:
     raise AssertionError("no used page contains the row")
 
 
+@pytest.mark.slow
 def test_intact_directory_has_no_findings(data: Path) -> None:
     report = verify_directory(data)
     assert report.ok, report.lines()
@@ -127,6 +128,7 @@ def test_store_closes_although_a_meta_page_is_damaged(data: Path, pages: Path, o
     assert open_lmdb(data).scan(Table.MESSAGE, b"", workload.END, 1 << 30) == rows
 
 
+@pytest.mark.slow
 def test_damaged_record_is_reported_with_mailbox(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
     store = open_lmdb(data)
     [(key, value), *_] = store.scan(Table.MESSAGE, b"", workload.END, 1)
@@ -170,6 +172,7 @@ def test_zeroed_page_is_reported_with_range_and_count(data: Path, pages: Path, o
     assert all(finding.address.startswith("box") for finding in mailbox_findings)
 
 
+@pytest.mark.slow
 def test_other_rows_are_read_after_a_damaged_page(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
     store = open_lmdb(data)
     rows = [row for row in store.scan(Table.MESSAGE, b"", workload.END, 1 << 30) if len(row[1]) < 1000]
@@ -182,6 +185,7 @@ def test_other_rows_are_read_after_a_damaged_page(data: Path, pages: Path, open_
     assert store.get(Table.STATE, damaged[:8]) is not None
 
 
+@pytest.mark.slow
 def test_missing_message_is_detected_by_mailbox_count(data: Path, open_lmdb: OpenLmdb) -> None:
     store = open_lmdb(data)
     keys = [key for key, _ in store.scan(Table.MESSAGE, *layout.mailbox_range(2), 2)]
@@ -295,6 +299,7 @@ def test_start_after_sigbus_verifies_data(data: Path, pages: Path) -> None:
     assert (result.returncode, "DATA_DAMAGED" in result.stdout) == (1, True)
 
 
+@pytest.mark.slow
 def test_store_opens_after_crash_without_damage(data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture) -> None:
     (data / CRASH_FILE).write_text("Fatal Python error: Segmentation fault\n")
     store = open_lmdb(data)
@@ -303,6 +308,7 @@ def test_store_opens_after_crash_without_damage(data: Path, open_lmdb: OpenLmdb,
     assert not (data / CRASH_FILE).exists()
 
 
+@pytest.mark.slow
 def test_start_after_death_while_opening_verifies(data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture) -> None:
     lock = (data / LOCK_FILE).read_bytes()
     (data / LOCK_FILE).write_bytes(lock.replace(b"phase=closed", b"phase=opening"))
@@ -322,6 +328,7 @@ def test_verify_rejects_other_directory(tmp_path: Path) -> None:
             verify_directory(path)
 
 
+@pytest.mark.slow
 def test_verify_accepts_copy_of_data_file(data: Path, pages: Path, tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     copy.mkdir()

@@ -60,6 +60,7 @@ def test_second_store_in_process_is_rejected(open_lmdb: OpenLmdb, tmp_path: Path
     assert f"in use by process {os.getpid()}" in failure.value.text
 
 
+@pytest.mark.slow
 def test_second_process_gets_id_of_lock_holder(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
     directory = tmp_path / "data"
     holding = subprocess.Popen(
@@ -193,6 +194,7 @@ def test_read_includes_changes_that_move_to_lmdb_meanwhile(open_lmdb: OpenLmdb) 
     move.join()
 
 
+@pytest.mark.slow
 def test_reads_between_commits_find_recent_changes_in_order(open_lmdb: OpenLmdb) -> None:
     """The store sorts many new keys in another way than few."""
     store, rng = open_lmdb(), random.Random(1)

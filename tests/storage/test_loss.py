@@ -98,6 +98,7 @@ def test_changed_bit_in_record_is_reported(files: Files, open_lmdb: OpenLmdb, co
     assert content_of(files.crashed) == before
 
 
+@pytest.mark.slow
 def test_start_verify_and_backup_name_the_lost_messages(files: Files, open_lmdb: OpenLmdb, tmp_path: Path) -> None:
     run = workload.Workload()
     batches = [run.next_batch() for _ in range(COMMITS)]
@@ -227,6 +228,7 @@ def test_server_refuses_lost_page_until_it_is_accepted(files: Files, open_lmdb: 
         store.close()
 
 
+@pytest.mark.slow
 def test_intact_directory_is_not_repaired(files: Files, open_lmdb: OpenLmdb) -> None:
     assert accept_loss(files.crashed, all_mailboxes).folder is None
     assert not damaged_folders(files.crashed)

@@ -99,6 +99,7 @@ def test_pause_begins_after_the_commit_of_the_writer_thread(open_lmdb: OpenLmdb)
     assert writer.done == [b"running", b"during"]
 
 
+@pytest.mark.slow
 def test_rows_can_be_copied_one_by_one(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
     """For a data file that LMDB cannot copy compactly."""
     store = open_lmdb()

@@ -15,6 +15,7 @@ from mq9.protocol.message import StoredMessage
 BYTES = st.binary(max_size=40)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 1 << 60), BYTES, BYTES, BYTES, BYTES)
 def test_plain_message_has_same_record(create_ms: int, header: bytes, reply: bytes, payload: bytes, key: bytes) -> None:
     message = StoredMessage(create_ms, 0, header, b"", b"", reply, payload)

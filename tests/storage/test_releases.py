@@ -94,6 +94,7 @@ def check(client: RawClient) -> None:
     assert call("MSG.SEND.orders", b"one more")["msg_id"] == 13
 
 
+@pytest.mark.slow
 @needs_this_machine
 @pytest.mark.parametrize("release", single_releases)
 def test_server_serves_data_of_older_release(release: str, tmp_path: Path) -> None:

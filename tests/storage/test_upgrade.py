@@ -76,6 +76,7 @@ def test_newer_release_verifies_old_directory(newer_release: Path, tmp_path: Pat
     assert result.stdout.startswith(b'{"type":"done"'), result.stdout
 
 
+@pytest.mark.slow
 def test_missing_table_of_the_format_is_damage(tmp_path: Path, open_lmdb: OpenLmdb) -> None:
     """The store does not create such a table again: its rows would be lost without an error."""
     unpack_fixture(CURRENT, tmp_path / "data")
