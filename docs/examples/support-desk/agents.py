@@ -12,9 +12,7 @@ async def triage(ticket: dict[str, Any], task: mq9.RunningTask) -> Any:
         task.emit(f"{word} ")
         await asyncio.sleep(0.05)  # in place of a language model
     child = await task.submit("specialist", ticket, fair_key=ticket["customer"])
-    async for part in child.stream():
-        task.emit(part.text)
-    return await child.result()
+    return await task.relay(child)
 
 
 def digest(period: str) -> str:
