@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from mq9.client.files import File
 from mq9.client.sealing import stored_name
 from mq9.errors import error
 from mq9.limits import KEY_BYTES_MAX
@@ -173,6 +174,8 @@ def _outline(value: Any) -> Any:
     """What counts of a value that JSON cannot represent. Its address in memory differs in each run."""
     if hasattr(value, "model_dump") and not isinstance(value, type):  # pydantic
         return value.model_dump()
+    if isinstance(value, File):
+        return [value.name, getattr(value.source, "sha256", "")]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     return str.__str__(value) if isinstance(value, str) else type(value).__name__

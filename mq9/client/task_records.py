@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import base64
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
 import msgspec
+
+_VALUE_FIELDS: Final = frozenset({"result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"})  # see decision 0094
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -70,9 +73,12 @@ class Step(msgspec.Struct, frozen=True):
 
 
 def step_from(fields: dict[str, Any]) -> Step:
-    """One row in the reply to TASK.STEPS."""
+    """One row in the reply to TASK.STEPS. A worker without an mq9 client can store a value of any form."""
     value = fields.get("value")
-    result = result_in(value) if isinstance(value, dict) and not fields.get("object") else value
+    result = value
+    if isinstance(value, dict) and value.keys() <= _VALUE_FIELDS:
+        with suppress(KeyError, TypeError, ValueError):
+            result = result_in(value)
     return msgspec.convert({**fields, "result": result}, Step)
 
 
