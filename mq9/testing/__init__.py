@@ -1,4 +1,24 @@
-"""Test tools for users of mq9 and for mq9 itself: a clock that a test controls, and a broker without sockets.
+"""Test tools for users of mq9 and for mq9 itself.
 
-They replace the machine around the broker. The broker itself and its store are the real ones.
+simulate, simulate_crashes     run one function without a broker, and need only the packages of the client
+server.py, fixtures.py         a real server in this process, whose clock the test moves
+broker.py, clock.py            a real broker without sockets
 """
+
+from mq9.testing.crashes import CrashReport, Repeat, simulate_crashes, simulate_crashes_sync
+from mq9.testing.outcome import Outcome
+from mq9.testing.script import After, InOrder, ScriptError
+from mq9.testing.simulation import simulate, simulate_sync
+
+__all__ = [
+    "After",
+    "CrashReport",
+    "InOrder",
+    "Outcome",
+    "Repeat",
+    "ScriptError",
+    "simulate",
+    "simulate_crashes",
+    "simulate_crashes_sync",
+    "simulate_sync",
+]

@@ -20,10 +20,14 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from broker_node.installed import FullBroker
+from mq9.client.sync_task import SyncTask
+from mq9.client.task import Task
+from mq9.client.times import Duration, seconds
 from mq9.clock import Clock, SystemClock
 from mq9.extras import install_command
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
+from mq9.testing.rest import wait_for_rest
 
 try:
     from broker_node.base.event_loop import new_event_loop
@@ -36,6 +40,7 @@ except ModuleNotFoundError as missing:
 
 HOST: Final = "127.0.0.1"
 _TIMEOUT_S: Final = 60.0  # for the start and each step; only an error takes longer
+_SIBLINGS_S: Final = 60.0  # a broker continues a parent at most so long after the end of its first child
 T = TypeVar("T")
 
 
@@ -136,7 +141,7 @@ class MemoryServer:
         """Move the clock of the server forward. When this returns, everything that was due meanwhile has happened.
 
         Delays, times to live, retries and leases follow this clock. A message that a function processes at this moment loses its
-        lease if it is shorter than the step. Timeouts of clients follow the clock of the machine.
+        lease if it is shorter than the step. Timeouts of clients follow the clock of the machine. For a task, use `elapse`.
         """
 
         def move() -> None:
@@ -145,6 +150,26 @@ class MemoryServer:
             self._timers.run_due()
 
         self.on_loop(move)
+
+    async def elapse(self, task: Task, duration: Duration, *, timeout_s: float = 30.0) -> None:
+        """Let this time pass for a task: `await server.elapse(task, timedelta(days=1))`
+
+        The clock moves only while the task and its subtasks wait without a worker, and only to the end of the next wait.
+        This returns when they wait again, or have ended. Raises TimeoutError if they do not within `timeout_s` of real time.
+        """
+        left_s, earlier = seconds("the duration", duration), None
+        while (states := await wait_for_rest(task, self.clock.real_ms, timeout_s)) and left_s > 0:
+            steps_s = [max(0, state.due_ms - self.clock.real_ms()) / 1000 for state in states if state.due_ms]
+            if states != earlier and any(state.is_parent for state in states):
+                steps_s.append(_SIBLINGS_S)
+            step_s, earlier = min([left_s, *steps_s]), states
+            self.advance(step_s)
+            left_s -= step_s
+        self.advance(left_s)
+
+    def elapse_sync(self, task: SyncTask, duration: Duration, *, timeout_s: float = 30.0) -> None:
+        """`elapse` for a task of a synchronous client."""
+        task._wait(self.elapse(task._task, duration, timeout_s=timeout_s))  # noqa: SLF001  # on the loop of its client
 
     def stop(self) -> None:
         """Stop the server. Its messages are lost."""

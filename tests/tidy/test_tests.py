@@ -40,8 +40,8 @@ def test_no_mocks() -> None:
 
 
 def test_no_sleeping() -> None:
-    """A test waits for an event with a deadline, or controls the clock. A sleep is too short or too long."""
-    assert not [where for where, call in _calls() if call.split(".")[-1] == "sleep"]
+    """A test waits for an event with a deadline, or controls the clock. A sleep is too short or too long. A task can sleep."""
+    assert not [where for where, call in _calls() if call.split(".")[-1] == "sleep" and call != "task.sleep"]
 
 
 def test_no_patching() -> None:

@@ -1,0 +1,128 @@
+"""Runs a function with a crash after each of its steps in turn, and reports what it repeats."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Unpack
+
+from mq9.client.wire import Payload
+from mq9.testing.outcome import Outcome
+from mq9.testing.outside_calls import OutsideCalls
+from mq9.testing.script import ScriptError, ScriptOptions
+from mq9.testing.simulation import Simulation, run_to_end
+from mq9.testing.stand_in_client import SimulatedRun
+
+Effects = Mapping[str, Callable[[], int]]
+
+
+class Repeat(NamedTuple):
+    """With a crash `after` a step, `what` has happened `times` times, and without a crash `expected` times."""
+
+    what: str
+    after: str
+    times: int
+    expected: int
+
+
+@dataclass(frozen=True)
+class CrashReport:
+    """`outcome` is that without a crash, and `crashes` names the points. A correct function has no `repeats`.
+
+    `calls` are the calls outside of steps that a crash repeats, each with its file and line. They are harmless if they have no
+    effect, cost little, and always return the same.
+    """
+
+    outcome: Outcome
+    crashes: list[str]
+    repeats: list[Repeat]
+    calls: list[str]
+
+    def __str__(self) -> str:
+        lines = [f"{len(self.crashes)} crashes, {len(self.repeats)} repeats"]
+        lines += [f"{each.what}: {each.times} and not {each.expected}, with a crash after {each.after}" for each in self.repeats]
+        return "\n".join(lines + [f"outside of a step: {call}" for call in self.calls])
+
+
+class _Crashing(Simulation):
+    """Crashes the task once: when it has `row_count` rows, or else when its function returns. With 0, it does not crash."""
+
+    def __init__(self, function: Callable[..., Any], options: ScriptOptions, row_count: int) -> None:
+        super().__init__(function, options)
+        self.point = ""
+        self.calls = OutsideCalls()
+        self._row_count = row_count
+
+    async def perform(self, run: SimulatedRun) -> None:
+        if run.task is self.stand_in.root:
+            self.calls.include_current_task()
+        await super().perform(run)
+
+    def on_change(self) -> None:
+        root = self.stand_in.root
+        if root in self.runs and 0 < self._row_count <= len(root.rows):
+            row = root.rows[self._row_count - 1]
+            self._crash(self.runs[root], f"{row['kind']} {row['name']!r} (row {row['number']})")
+        super().on_change()
+
+    def on_returned(self, run: SimulatedRun) -> None:
+        if run.task is self.stand_in.root and self._row_count:
+            self._crash(run, "the last line")
+
+    def _crash(self, run: SimulatedRun, point: str) -> None:
+        self._row_count = 0
+        if run.has_message:  # otherwise the run has ended with this row
+            self.point = point
+            run.crash()
+
+    async def count(self, payload: Payload, effects: Effects) -> tuple[Outcome, Counter[str]]:
+        """Run the task, and count what has happened."""
+        before = {name: count() for name, count in effects.items()}
+        try:
+            with self.calls.recording():
+                outcome = await self.run(payload)
+        except ScriptError as failure:
+            if self.point:
+                failure.add_note(f"This has happened only with a crash after {self.point}.")
+            raise
+        counts = Counter({name: count() - before[name] for name, count in effects.items()})
+        counts.update(f"the step {step.name!r}" for step in (*outcome.steps, *outcome.cleanup) if not step.error)
+        counts.update(f"subtasks for {subtask.address}" for subtask in outcome.subtasks)
+        counts.update(f"the question {asked.name!r}" if asked.name else "questions" for asked in outcome.questions)
+        counts.update(f"messages to {message.address}" for message in outcome.sent)
+        counts[f"the state {outcome.state}"] += 1
+        return outcome, counts
+
+
+async def simulate_crashes(
+    function: Callable[..., Any], payload: Payload = None, *, effects: Effects | None = None, **script: Unpack[ScriptOptions]
+) -> CrashReport:
+    """Simulate the task once without a crash, and then once for each step, with a crash of the worker after this step.
+
+    Each of `effects` returns a count that the report compares: `effects={"e-mails": lambda: len(outbox)}`
+    The other arguments are those of `simulate`.
+    """
+    effects = effects or {}
+    if not all(map(callable, effects.values())):
+        raise TypeError('each effect needs a function that returns a count: effects={"e-mails": lambda: len(outbox)}')
+    calm = _Crashing(function, script, 0)
+    outcome, expected = await calm.count(payload, effects)
+    if outcome.error is not None and not script.get("cancel_at"):  # otherwise a function with a bug would repeat nothing
+        raise ScriptError(f"the task is {outcome.state} without any crash: {outcome.reason}") from outcome.error
+    crashes, repeats, calls = [], [], set[str]()
+    for row_count in range(1, len(calm.stand_in.root.rows) + 2):
+        crashing = _Crashing(function, script, row_count)
+        _, counts = await crashing.count(payload, effects)
+        if crashing.point:
+            crashes.append(crashing.point)
+            repeats += [Repeat(what, crashing.point, counts[what], expected[what]) for what in counts - expected]
+            calls.update(crashing.calls.counts() - calm.calls.counts())
+    return CrashReport(outcome, crashes, repeats, sorted(calls))
+
+
+def simulate_crashes_sync(
+    function: Callable[..., Any], payload: Payload = None, *, effects: Effects | None = None, **script: Unpack[ScriptOptions]
+) -> CrashReport:
+    """`simulate_crashes` for a test without `async`."""
+    return run_to_end(simulate_crashes(function, payload, effects=effects, **script))

@@ -1,0 +1,86 @@
+"""Finds the calls that a function makes outside of its steps, with the hook that Python has for profilers.
+
+The *plan* of an agent is the code that uses its task: the function, and its helpers that contain steps. Each run passes the plan
+again. So whatever else the plan calls is repeated. The hook does not see functions that are written in C.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Final
+
+from mq9.client.run import current_step
+
+_MACHINERY: Final = ("mq9", "asyncio", "contextlib", "concurrent", "threading", "logging", "enum", "typing", "abc", "importlib")
+_CAN_PAUSE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+
+_recorder: ContextVar[OutsideCalls | None] = ContextVar("recorder", default=None)
+
+
+class OutsideCalls:
+    """The calls of one simulation."""
+
+    def __init__(self) -> None:
+        self._calls: Counter[tuple[CodeType, int, CodeType]] = Counter()  # by the caller, its line, and what it calls
+        self._plan: set[CodeType] = set()
+        self._started: set[FrameType] = set()  # the hook also gets each continuation of a coroutine as a call
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """In this block, the hook is set for this thread and for new ones."""
+        here, elsewhere = sys.getprofile(), threading.getprofile()
+        sys.setprofile(_on_event)
+        threading.setprofile(_on_event)
+        try:
+            yield
+        finally:
+            sys.setprofile(here if callable(here) else None)  # a profiler in C cannot be set again
+            threading.setprofile(elsewhere)
+            self._started.clear()
+
+    def include_current_task(self) -> None:
+        """Record what this task of asyncio calls, and the tasks and threads that get its context."""
+        _recorder.set(self)
+
+    def on_call(self, caller: FrameType, frame: FrameType) -> None:
+        """The program calls a function outside of a step."""
+        if _package(frame) == "mq9":
+            self._add_to_plan(caller)
+        elif _package(frame) not in _MACHINERY and frame not in self._started:
+            self._calls[caller.f_code, caller.f_lineno, frame.f_code] += 1
+            if frame.f_code.co_flags & _CAN_PAUSE:
+                self._started.add(frame)
+
+    def _add_to_plan(self, frame: FrameType | None) -> None:
+        while frame is not None and _package(frame) not in _MACHINERY:
+            self._plan.add(frame.f_code)
+            frame = frame.f_back
+
+    def counts(self) -> Counter[str]:
+        """How often the plan has called other code, by a text such as `agent.py:12 send_email`."""
+        counts: Counter[str] = Counter()
+        for (caller, line, called), count in self._calls.items():
+            is_implicit = called.co_name.startswith(("<", "__")) and called.co_name != "__call__"  # such as a constructor
+            if caller in self._plan and called not in self._plan and not is_implicit:
+                counts[f"{Path(caller.co_filename).name}:{line} {called.co_qualname.rpartition('<locals>.')[2]}"] += count
+        return counts
+
+
+def _on_event(frame: FrameType, event: str, _argument: object) -> None:
+    if event != "call" or (recorder := _recorder.get()) is None or current_step.get() is not None:
+        return
+    caller = frame.f_back
+    if caller is not None and _package(caller) not in _MACHINERY:
+        recorder.on_call(caller, frame)
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]

@@ -1,0 +1,111 @@
+"""`simulate_crashes` finds what a function repeats after a crash, and blames no correct function."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import sys
+
+import pytest
+
+from mq9.testing import ScriptError, simulate_crashes, simulate_crashes_sync
+from tests.cluster.load import pause
+
+
+class World:
+    def __init__(self):
+        self.emails, self.prompts = [], []
+        self.effects = {"e-mails": lambda: len(self.emails), "model calls": lambda: len(self.prompts)}
+
+    def model(self, prompt):
+        self.prompts.append(prompt)
+        return secrets.token_hex(4)
+
+    async def slow_model(self, prompt):
+        text = self.model(prompt)
+        await pause(0.03)
+        return text
+
+    def send_email(self, text):
+        self.emails.append(text)
+
+
+@pytest.fixture
+def world():
+    return World()
+
+
+def called(report):
+    return [call.split()[1] for call in report.calls]
+
+
+@pytest.mark.anyio
+async def test_correct_function_repeats_nothing(world):
+    async def deliver(text, task):
+        if await task.ask(f"Send {text}?", name="approval"):
+            await task.step("send", world.send_email, text)
+
+    async def function(_, task):
+        texts = await asyncio.gather(task.step("plan", world.model, "plan"), task.step("draft", world.slow_model, "draft"))
+        await task.call("reader", texts[0], name="read")
+        await deliver(texts[1], task)
+        task.send("log", texts[1])
+        await task.sleep("night", 3600)
+
+    script = {"answers": {"approval": True}, "subtasks": {"reader": "notes"}}
+    report = await simulate_crashes(function, effects=world.effects, **script)
+    assert (report.repeats, report.calls, report.outcome.state) == ([], [], "completed")
+    assert [point.split()[0] for point in report.crashes] == [
+        "step",
+        "step",
+        "subtask",
+        "result",
+        "answer",
+        "step",
+        "sleep",
+        "the",
+    ]
+    assert len(world.emails) == 1 + len(report.crashes) + 1  # the row of `send` leaves with the end of a run
+
+
+@pytest.mark.parametrize("has_async", [True, False])
+def test_effect_outside_of_a_step_is_reported(world, has_async):
+    async def function(_, task):
+        world.send_email(await task.step("draft", world.model, "draft"))
+        await task.step("summary", world.model, "summary")
+
+    def without_async(_, task):
+        world.send_email(task.step("draft", world.model, "draft"))
+        task.step("summary", world.model, "summary")
+
+    report = simulate_crashes_sync(function if has_async else without_async, effects=world.effects)
+    assert {(each.what, each.times, each.expected) for each in report.repeats} == {("e-mails", 2, 1)}
+    assert called(report) == ["World.send_email"]
+    assert "e-mails: 2 and not 1, with a crash after step 'summary' (row 2)" in str(report)
+    assert "outside of a step: test_simulated_crashes.py:" in str(report)
+
+
+def test_model_outside_of_a_step_repeats_a_subtask(world):
+    async def function(_, task):
+        await task.call("reader", await world.slow_model("plan"))
+
+    hook = sys.getprofile()
+    report = simulate_crashes_sync(function, subtasks={"reader": "notes"})
+    assert report.repeats == [("subtasks for reader", "the last line", 2, 1)]
+    assert (called(report), sys.getprofile()) == (["World.slow_model"], hook)
+
+
+def test_gap_in_the_script_names_the_crash(world):
+    async def function(_, task):
+        world.model("plan")
+        await task.step("draft", str)
+        if len(world.prompts) > 2:
+            await task.ask("Again?")
+
+    with pytest.raises(ScriptError, match="only with a crash after step 'draft'"):
+        simulate_crashes_sync(function)
+
+
+def test_function_with_a_bug_is_no_success():
+    with pytest.raises(ScriptError, match="failed without any crash: ZeroDivisionError"):
+        simulate_crashes_sync(lambda number: 1 / number, 0)
