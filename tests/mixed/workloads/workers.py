@@ -23,7 +23,7 @@ KEYS: Final = "abc"
 BURST: Final = 3  # messages of one fair key that wait at the same time
 
 
-class _Followed(Workload):
+class Followed(Workload):
     """A caller submits work, and waits for each result in the background. `submitted` has the ids."""
 
     submitted: Ledger
@@ -49,7 +49,7 @@ class _Followed(Workload):
         )
 
 
-class Tasks(_Followed):
+class Tasks(Followed):
     """Each task completes once, with its own result, and its output is that of the same call of the function."""
 
     def __init__(self, context: Context) -> None:
@@ -103,7 +103,7 @@ def check_results(verdict: Verdict, subject: str, inputs: list[int], results: di
     verdict.report(subject, Kind.WRONG, "the output and the result are of different calls", others)
 
 
-class Groups(_Followed):
+class Groups(Followed):
     """A task group has each of its tasks once, and the results in their order."""
 
     def __init__(self, context: Context) -> None:
