@@ -104,12 +104,11 @@ def test_requests_survive_a_crash_before_their_replies(server: ServerProcess, tm
 
 @pytest.mark.slow
 def test_research_continues_after_a_crash_of_agent_and_broker(server: ServerProcess, tmp_path: Path) -> None:
-    """One program dies after its second note, and the broker after the third. Another program returns the report."""
+    """One program dies at the question, and then the broker. Another program continues behind the stored steps."""
     with Example("research", server.url, tmp_path) as first:
-        task = first.read_to("2 of 5 notes").partition(" ")[0]
+        task = first.read_to("^task: ").partition(" ")[2]
+        first.read_to("^question: ")
+    crash(server)
     with Example("research", server.url, tmp_path, server.url, task) as second:
-        second.read_to("3 of 5 notes")
-        crash(server)
-        assert second.finish() == RESULTS["research"]
-    notes = [line.partition(" working ")[2] for line in second.lines if line.endswith(" notes")]
-    assert notes == [f"{number} of 5 notes" for number in range(1, 6)]
+        assert second.finish().startswith("result: tea answer ")
+    assert not [line for line in second.lines if line.startswith(("reader:", "model: investigate", "e-mail: tea notify"))]
