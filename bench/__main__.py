@@ -17,6 +17,7 @@
     python -m bench.mqtt                 MQTT against mosquitto
     python -m bench.amqp                 AMQP against the quorum queues of RabbitMQ
     python -m bench.celery_tasks         Celery on mq9 and on Redis: tasks per second, and tasks after a kill -9
+    python -m bench.steps                tasks with steps beside Restate, DBOS and Temporal; a long task; sleeping tasks
     python -m bench.attacks              how long other clients wait while one program attacks the broker
     python -m bench.stream_sizes         the requests of JetStream with a thousand and with a million messages
     python -m bench.storage_bench        the store and the group commit alone
