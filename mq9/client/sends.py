@@ -46,9 +46,14 @@ async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] 
 def unsent(run: Run, sends: list[Send]) -> list[tuple[Send, Row]]:
     """The messages that no earlier run has sent, each with its new row. Equal payloads find their rows first."""
     history = run.history
-    calls = [(send, history.call(SEND, public_address(send.item["to"]), send.raw, has_place=True)) for send in sends]
+    calls = [(send, history.call(SEND, public_address(send.item["to"]), _input_of(send), has_place=True)) for send in sends]
     calls = [(send, call) for send, call in calls if history.take_equal(SEND, call) is None]
     return [(send, call.row(SEND)) for send, call in calls if history.take(SEND, call) is None]
+
+
+def _input_of(send: Send) -> bytes:
+    """A hash would let the broker guess a sealed payload."""
+    return b"" if send.options.get("seal_for") else send.raw
 
 
 async def address_of(link: TaskLink, text: str) -> str:

@@ -71,7 +71,9 @@ class Subtasks:
         """Start a child, or find it."""
         run = self._run
         _check(run, mail_address, name, options)
-        named = None if name is None or run.step is not None else await self._reserve(name, mail_address, payload)
+        named = None
+        if name is not None and run.step is None:  # a hash would let the broker guess a sealed payload
+            named = await self._reserve(name, mail_address, None if options.get("seal_for") else payload)
         await run.waits.enter()
         with run.waits.work():
             address = await address_of(run.link, mail_address)
@@ -234,6 +236,8 @@ class Subtask(Task):
     async def _record(self, outcome: dict[str, Any], failure: str = "") -> None:
         if self._needs_row and self._child.call is not None:
             self._needs_row = False
+            if self._seal is not None and self._run.link.head is None:  # the rows of a plain parent are plain
+                outcome = {}
             row = self._child.call.row(RESULT, {"id": self.id, **outcome})
             row.error = failure
             await self._run.record(row)

@@ -352,7 +352,7 @@ class Task:
                 if item["kind"] != "question":
                     yield self._part(item)
                 elif question := self._open_question(item["value"]):
-                    self._knows_own_question |= bool(_match_own_question(question.id))
+                    self._knows_own_question = bool(_match_own_question(question.id))
                     yield Part("question", question, cursor=item["cursor"])
             after = reply["next"]
             if reply.get("moved_to"):  # another agent has the task

@@ -340,3 +340,27 @@ async def test_sealed_task(clocked: MemoryServer, sdk: Driver) -> None:
     await until(task, state="failed")
     await task.retry(from_step="secret name")
     assert await run_step(await worker.event("run"), "secret name", "new") == "new"
+
+
+async def test_sealed_child_of_a_plain_parent(clocked: MemoryServer, sdk: Driver) -> None:
+    """X12: the rows of the parent have neither the result of a sealed child, nor a hash of its payload."""
+    planner, translator = await sdk.connect(clocked.url, **PLANNER), await sdk.connect(clocked.url, **TRANSLATOR)
+    box, other = await new_box(planner), await new_box(translator)
+    worker, specialist = await planner.work(box), await translator.work(other)
+    keys = set()
+    for _ in range(2):
+        await planner.submit(box, "go")
+        run, payload, secret = await worker.event("run"), model(), model()
+        child = await run.submit(other, payload, name="help", seal_for="translator")
+        await (await specialist.event("run")).finish(secret)
+        await until(child, state="completed")
+        assert await run.wait(child.ref) == secret
+        await run.fail("crash")
+        run = await worker.event("run")
+        assert await run.call(other, payload, name="help", seal_for="translator") == secret
+        await run.finish(None)
+        async with mq9.connect(clocked.url) as reader:
+            stored = await reader.command("TASK.STEPS", box, run.task.rpartition("/")[2], fields={"values": True})
+        assert secret not in json.dumps(stored)
+        keys.add(stored["steps"][0]["key"])
+    assert len(keys) == 1
