@@ -230,7 +230,7 @@ def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path
     ):
         client.connect()
         for address, _ in pairs:
-            _command(client, "MAILBOX.CREATE", {"name": address, "public": True})
+            _command(client, "MAILBOX.CREATE", {"name": address})
             _command(client, f"MSG.SEND.{address}", b"x", mq9_task="new")
         for address, other in pairs:
             message = _take(client, address)
@@ -239,5 +239,5 @@ def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path
             _update(client, message, "working", address, ack_wait_ms=600_000)
         server.advance(10)
         chromium.open(f"http://127.0.0.1:{server.server.monitor_port}/console/")
-        _see(chromium, " block each other", BOX, "stamps", "Start more workers")
+        _see(chromium, " and mailbox ", " block each other", "Start more workers")
         chromium.open("about:blank")

@@ -62,7 +62,8 @@ function deadlockItem({ mailboxes }) {
   const cause = mailboxes.length > 1 ? " block each other" : " blocks itself";
   const text = [
     [names, cause, ": all workers wait for subtasks that need one of these workers. "],
-    "Start more workers, remove their limit for concurrency, or give the subtasks names, so that the parents wait without a worker.",
+    "Start more workers, or remove their limit for concurrency. ",
+    "Parents that use steps, or give their subtasks names, wait without a worker.",
   ];
   return [text, mailboxLink(mailboxes[0], "open", "See the tasks")];
 }

@@ -10,7 +10,7 @@ const CLIENT_FIELDS = ["result", "parts", "bytes", "default"]; // of the value o
 const KINDS = {
   __proto__: null,
   step: ["step", "works"],
-  failure: ["failed try", "fails"],
+  failure: ["failed attempt", "fails"],
   sleep: ["sleep", "waits"],
   wait: ["waits for the signal", "waits"],
   signal: ["signal", "asks"],
@@ -27,7 +27,7 @@ export class Steps {
   #subject;
   #round;
   #shown = PAGE;
-  #failures = new Map(); // by name: the failed tries of a step that has no result yet
+  #failures = new Map(); // by name: the failed attempts of a step that has no result yet
   #opened = new Set(); // the numbers of the rows whose whole result is visible
 
   constructor(address, id) {
@@ -65,7 +65,10 @@ export class Steps {
       const request = { after: missing[0].number - 1, limit: Math.min(missing.length, PAGE), values: true };
       const found = new Map(((await client.request(this.#subject, request)).steps ?? []).map(each => [each.number, each]));
       if (!found.has(missing[0].number)) return; // a retry has dropped it
-      while (found.has(missing[0]?.number)) Object.assign(missing[0], found.get(missing.shift().number), { isRead: true });
+      while (found.has(missing[0]?.number)) {
+        const row = missing.shift();
+        Object.assign(row, found.get(row.number), { isRead: true });
+      }
     }
   }
 
@@ -87,13 +90,16 @@ export class Steps {
       const bar = h(`span.${kind}`);
       const [left, right] = [beginOf(row), kind === "waits" ? (row.due_ms ?? row.time_ms) : row.time_ms].map(percent);
       Object.assign(bar.style, { left: `${left}%`, width: `${Math.max(0, right - left)}%` });
-      const label = h("div", h(row.kind === "failure" ? "span.badge.failed" : "span.badge", word), " ", !isSealedTask && h("b", row.name));
+      const badge = h(row.kind === "failure" ? "span.badge.failed" : "span.badge", word);
+      const label = h("div", badge, " ", !isSealedTask && h("b", row.name));
       const times = set(h("span.hint", timesOf(row)), { title: new Date(row.time_ms).toLocaleString() });
-      return h("li", label, h("div.track", bar), times, !isSealedTask && [row.error && h("p.problem", row.error), this.#resultView(row)]);
+      const outcome = !isSealedTask && [row.error && h("p.problem", row.error), this.#resultView(row)];
+      return h("li", label, h("div.track", bar), times, outcome);
     };
+    const total = h("span", hidden > 0 && `the latest ${count(rows.length)} of `, h("b", count(this.rows.length)), " in total");
     return h(
       "figure.steps",
-      h("figcaption.legend", h("span", hidden ? `the latest ${count(rows.length)} of ` : "", h("b", count(this.rows.length)), " in total")),
+      h("figcaption.legend", total),
       hidden > 0 && h("div.bar", button("Show earlier steps", showMore)),
       h("ul.tree", rows.map(rowView)),
     );
@@ -128,6 +134,6 @@ function resultOf({ kind, value }) {
 function timesOf({ kind, tries, duration_ms: durationMs = 0, due_ms: dueMs, time_ms: timeMs }) {
   const due = dueMs && new Date(dueMs).toLocaleString();
   if (kind === "step") return `took ${elapsed(durationMs)}${tries > 1 ? `, ${tries} attempts` : ""}`;
-  if (kind === "failure") return `attempt ${tries} took ${elapsed(durationMs)}${due ? `; pause of ${elapsed(dueMs - timeMs)}` : ""}`;
+  if (kind === "failure") return `took ${elapsed(durationMs)}${due ? `, pause ${elapsed(dueMs - timeMs)}` : ""}`;
   return due ? `until ${due}` : new Date(timeMs).toLocaleTimeString();
 }

@@ -105,7 +105,9 @@ async function read(address, id, known) {
 /** The tree, in which the task itself waits from the end of each attempt that has ended with a wait. */
 function withWaits({ tree: [own, ...others], attempts = [] }) {
   const waits = attempts.filter(each => each.outcome === "waiting").map(each => ({ state: "submitted", time_ms: each.ended_ms }));
-  return [{ ...own, times: [...own.times, ...waits].sort((one, other) => one.time_ms - other.time_ms) }, ...others];
+  const times = [...own.times, ...waits].sort((one, other) => one.time_ms - other.time_ms);
+  const isWaiting = own.state === "working" && attempts.at(-1)?.outcome === "waiting";
+  return [{ ...own, times, state: isWaiting ? "submitted" : own.state }, ...others];
 }
 
 /** Where a task that runs again begins. The values are JSON for `from_step`. */

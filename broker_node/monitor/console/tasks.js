@@ -39,7 +39,7 @@ export const ACTIONS = [
     one: "Run again",
     participle: "submitted again",
     kind: "primary",
-    text: "A task starts again with its id and its input, and its dead letter is removed. Its stored steps and completed subtasks do not run again.",
+    text: "A task starts again with its id and its input, and its dead letter is removed. Finished steps and subtasks do not run again.",
     canBeginAtStep: true,
     suitable: each => !isOpen(each) && each.state !== "completed" && !each.moved_to,
     run: (address, { task, generation }, { from_step: start = "null" }) =>
