@@ -6,13 +6,12 @@ import math
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 
-from mq9.cli import arguments, output, task_show, task_stream
+from mq9.cli import arguments, output, task_show, task_stream, task_watch
 from mq9.cli.arguments import Type, duration, read_payload, typed
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.delayed import NewDelay, NewTime, new_time, print_due
@@ -31,9 +30,20 @@ from mq9.cli.send import (
     SessionAddress,
     work_options,
 )
-from mq9.cli.task_show import question_text, questions_in, tree_of
-from mq9.cli.task_values import Answer, AnswerType, TaskId, answer_value, as_builtins, as_text, event_text, one_line, printable
-from mq9.errors import Mq9Error, NotFound, TaskChanged, error
+from mq9.cli.task_show import questions_in, tree_of
+from mq9.cli.task_values import (
+    Answer,
+    AnswerType,
+    TaskId,
+    answer_value,
+    as_builtins,
+    as_text,
+    one_line,
+    printable,
+    signal_value,
+)
+from mq9.cli.task_watch import Save, wait_for_result
+from mq9.errors import NotFound, TaskChanged, error
 from mq9.text_files import decode_text, lines_of, read_text
 
 if TYPE_CHECKING:
@@ -43,16 +53,15 @@ if TYPE_CHECKING:
 app = Verbs(help="Submit tasks, see why they wait or fail, and answer them.")
 app.add_command(task_show.app.commands["show"])
 app.add_command(task_stream.app.commands["stream"])
+app.add_command(task_watch.app.commands["watch"])
 groups = Verbs("group", help="Follow, answer or cancel the tasks that `mq9 task submit-many` has submitted.")
 app.add_command(groups)
 
 ASKING = ("input-required", "auth-required")  # states in which a task waits for a person
 ENDED = ("completed", "failed", "rejected", "canceled")
 PAGE = 1000  # tasks in one reply
-EXPLAIN_S = 2.0  # between two looks at a task for which a person waits
 
 Wait = Annotated[bool, option("--wait", "-w", help="Wait for the result, and print it. Fails if the task fails.")]
-Save = Annotated[str | None, option(metavar="PATH", help="Wait for the result, and write it to this file.")]
 GroupId = Annotated[str, argument("The id that `mq9 task submit-many` has printed: ADDRESS/GROUP.")]
 Delay = Annotated[float, option(type=duration, help="Workers get the task after this time.")]
 Deadline = Annotated[float, option(type=duration, help="The task fails if it has not ended this long after it is due.")]
@@ -88,7 +97,7 @@ async def submit(
         with file_errors():
             task = await client.submit(address, value, **options)
         if wait or save is not None:
-            await _wait(session, task, save)
+            await wait_for_result(session, task, save)
         else:
             output.result({"id": task.id}, task.id, as_json=session.json)
 
@@ -170,7 +179,9 @@ async def ls(
         if len(tasks) > limit:
             output.note(f"there are more than {limit} tasks; see --limit")
             del tasks[limit:]
-        questions = {task.id: await _question(client, task) for task in tasks if task.state in ASKING}
+        questions = {
+            task.id: await _question(client, task) for task in tasks if task.waiting_code == "answer" or task.state in ASKING
+        }
     if session.json:
         output.json_line({"tasks": [{**as_builtins(task), "question": questions.get(task.id, "")} for task in tasks]})
         return
@@ -213,75 +224,35 @@ async def _tasks_of(client: Client, address: str, limit: float, **filters: objec
 
 
 async def _question(client: Client, task: TaskStatus) -> str:
-    """What a waiting task asks. This is its latest event."""
+    """What a waiting task asks. This is its latest event, or else the first question of a subtask."""
+    if task.state not in ASKING:
+        questions = questions_in(await tree_of(client.task(task.id)))
+        return f"{questions[0].agent or 'a subtask'} asks: {one_line(questions[0].value)}" if questions else ""
     events = client.task(task.id).events(after=task.generation - 1, follow=False)
     return "".join([one_line(event.value) async for event in events if event.state in ASKING])
 
 
-@command(app, "watch")
-async def watch(
-    session: Session,
-    task_id: TaskId,
-    after: Annotated[int, option(type=click.IntRange(0), help="Only events with a higher number.")] = 0,
-    save: Save = None,
-) -> None:
-    """Print what has happened to a task, then new events until it has ended, and then its result."""
-    async with session.client() as client:
-        task = client.task(task_id)
-        async for event in task.events(after=after):
-            output.result(as_builtins(event), event_text(event), as_json=session.json)
-            sys.stdout.flush()
-        await _print_result(session, task, save)
-
-
-async def _print_result(session: Session, task: Task, save: str | None, **fields: str) -> None:
-    if save is not None:
-        with file_errors():
-            await task.save_result(save)
-        output.result({**fields, "path": save}, None, as_json=session.json)
-        return
-    result = printable(await task.result())
-    output.result({**fields, "result": result}, as_text(result), as_json=session.json)
-
-
-async def _wait(session: Session, task: Task, save: str | None) -> None:
-    """Print only the result to standard output. The id and the reasons of a delay are notes."""
-    import asyncio  # noqa: PLC0415  # --help does not need it
-
-    async def explain() -> None:
-        told: list[str] = []
-        while True:
-            await asyncio.sleep(EXPLAIN_S)  # no event reports a new reason
-            with suppress(Mq9Error):  # the wait for the result reports what lasts
-                asked = [f"`mq9 task answer` for: {question_text(each)}" for each in questions_in(await tree_of(task))]
-                status = await task.status()
-                reasons = asked or [status.waiting_code, status.reason]
-                if reasons != told and (text := "; ".join(asked) or status.waiting):
-                    output.note(f"waiting: {text}")
-                told = reasons
-
-    output.note(f"task {task.id}")
-    explaining = asyncio.create_task(explain())
-    try:
-        await _print_result(session, task, save, id=task.id)
-    finally:
-        explaining.cancel()
-
-
 @command(app, "retry")
-async def retry(session: Session, task_id: Annotated[tuple[str, ...], argument("Ids of the tasks.")], wait: Wait = False) -> None:
-    """Run failed, rejected or canceled tasks again, with the same id and input."""
+async def retry(
+    session: Session,
+    task_id: Annotated[tuple[str, ...], argument("Ids of the tasks.")],
+    from_step: Annotated[
+        str | None, option(metavar="NAME", help='Also run this step and all later ones again; with "", all steps.')
+    ] = None,
+    wait: Wait = False,
+) -> None:
+    """Run failed, rejected or canceled tasks again, with the same id, input and steps."""
     async with session.client() as client:
         tasks = [client.task(each) for each in task_id]
         for task in tasks:
             try:
-                await task.retry()
+                await task.retry(from_step=from_step)
             except TaskChanged as failure:
                 failure.add_note("The task has not ended; `mq9 task show` says why.")
                 raise
         if wait:
             for task in tasks:
-                await _wait(session, task, None)
+                await wait_for_result(session, task, None)
         else:
             output.result({"retried": task_id}, None, as_json=session.json)
 
@@ -305,6 +276,26 @@ async def answer(
         if not await task.answer(answer_value(words, type_, asked), question=asked.id if asked else question):
             raise click.ClickException("the task does not wait for an answer")
     output.result({"answered": task_id}, None, as_json=session.json)
+
+
+@command(app, "signal")
+async def signal(
+    session: Session,
+    task_id: TaskId,
+    name: Annotated[str, argument("Name of the signal.")],
+    value: Annotated[str, argument("Its value; standard input if it is `-`.")] = "true",
+    type_: Annotated[
+        str | None,
+        option("--type", type=click.Choice(("json", "text")), help="Default: text; but true, false, objects and lists are JSON."),
+    ] = None,
+    msg_id: Annotated[str | None, option(help="Idempotency id: signals with the same id count once.")] = None,
+) -> None:
+    """Send a signal to a task. The task keeps it until it needs it."""
+    sent = signal_value(read_payload(value), type_)
+    async with session.client() as client:
+        if not await client.task(task_id).signal(name, sent, msg_id=msg_id):
+            raise click.ClickException("the task has ended")
+    output.result({"signaled": task_id}, None, as_json=session.json)
 
 
 async def _answer_own(task: Task, words: bytes, kind: str | None) -> bool:
@@ -415,10 +406,11 @@ async def group_questions(
     group_id: GroupId,
     follow: Annotated[bool, option("--follow", "-f", help="Also print new questions, until the group has ended.")] = False,
 ) -> None:
-    """Print the tasks of a group that wait for an answer: the index, the id for `mq9 task answer`, and the question."""
+    """Print the questions of the tasks of a group and of their subtasks: the index, the id of the task, and the question."""
     async with session.client() as client:
         async for task in client.task_group(group_id).questions(follow=follow):
             fields = {"index": task.index, "id": task.id, "question": as_builtins(task.question)}
+            fields["question_id"] = task._asked and task._asked.id  # noqa: SLF001  # for `mq9 task answer --question`
             output.result(fields, f"{task.index}\t{task.id}\t{one_line(task.question)}", as_json=session.json)
             sys.stdout.flush()
 
@@ -431,21 +423,22 @@ async def group_answer(
     payload: Answer = None,
     type_: AnswerType = None,
 ) -> None:
-    """Give the same answer to all waiting tasks of a group whose question contains a text, and print their ids."""
+    """Give the same answer to all questions in a group that contain a text, and print the ids of their tasks."""
     words = read_payload(payload)
     answered: list[str] = []
 
     async def answer_one(task: Task) -> None:
-        if await _answer_own(task, words, type_):
+        if await task.answer(answer_value(words, type_, task._asked)):  # noqa: SLF001  # its form says what the words mean
             answered.append(task.id)
             if not session.json:
                 output.line(task.id)
 
     async def matching(tasks: AsyncIterator[Task]) -> AsyncIterator[Task]:
-        seen: set[int | None] = set()  # a task can ask the same again
+        seen: set[tuple[int | None, str]] = set()  # a task or one of its subtasks can ask the same again
         async for task in tasks:
-            if task.index not in seen and question.casefold() in one_line(task.question).casefold():
-                seen.add(task.index)
+            asker = task.index, task._asked.id.partition(".")[0] if task._asked else ""  # noqa: SLF001  # as above
+            if asker not in seen and question.casefold() in one_line(task.question).casefold():
+                seen.add(asker)
                 yield task
 
     async with session.client() as client:

@@ -4,41 +4,52 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from heapq import merge
+from operator import itemgetter
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
 from mq9.cli import output
 from mq9.cli.command import Session, command, own_mailbox
 from mq9.cli.parameters import option
+from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields, span_text
 from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
-    from mq9 import Question, Task, TaskNode, TaskStatus
+    from mq9 import Question, Step, Task, TaskEvent, TaskNode, TaskStatus
 
 app = click.Group()
+
+FIRST_LINES: Final = 20  # of a timeline with many steps
+LAST_LINES: Final = 60
+_DETAILS: Final = ("agent", "key", "parent", "dead_letter", "attempts", "cleanup", "cleanup_of")
 
 
 @command(app, "show")
 async def show(
     session: Session,
     task_id: TaskId,
-    agent: Annotated[bool, option(help="With access control: use your agent key, and not a grant, for the tracebacks.")] = False,
+    agent: Annotated[
+        bool, option(help="With access control: use your agent key, and not a grant, for tracebacks and results of steps.")
+    ] = False,
+    all_: Annotated[bool, option("--all", "-a", help="Print all steps, with their complete results.")] = False,
 ) -> None:
-    """Describe a task: its input and result, why it waits, its attempts with their tracebacks, its subtasks and its events."""
+    """Describe a task: its input and result, why it waits, its attempts with their tracebacks, its subtasks, steps and events."""
     async with session.client() as client:
         task, address = client.task(task_id), task_id.rpartition("/")[0]
         status = await task.status()
         if (agent or not client.needs_credentials) and (own := await own_mailbox(client, address)):
             client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
         reply = await task._get(limit=0, details=True)  # noqa: SLF001  # the client has no methods for most details
-        details: dict[str, Any] = {
-            name: reply[name] for name in ("agent", "key", "parent", "dead_letter", "attempts") if name in reply
-        }
+        details: dict[str, Any] = {name: reply[name] for name in _DETAILS if name in reply}
         details["input"], tree = await task.input(), await tree_of(task)
         events = [event async for event in task.events(follow=False)]
+        steps = await StepReader(client, task, reply).read()
     if session.json:
+        details["steps"] = [each for each in steps if each.kind != ARRIVAL]
+        details["signals"] = [signal_fields(each) for each in steps if each.kind == ARRIVAL]
         output.json_line(as_builtins({**as_builtins(status), **details, "tree": tree, "events": events}))
         return
     output.fields(_summary(status, details) | {f"question {each.id}": question_text(each) for each in questions_in(tree)})
@@ -47,8 +58,21 @@ async def show(
         output.line("")
         output.table(("AGENT", "STATE", "TIME", "TASK", "REASON"), _tree_rows(tree, tree[0], 0))
     output.line("")
-    for event in events:
-        output.line(event_text(event))
+    _print_timeline(events, steps, is_complete=all_)
+
+
+def _print_timeline(events: Sequence[TaskEvent], steps: Sequence[Step], *, is_complete: bool) -> None:
+    texts = StepLines(is_complete=is_complete)
+    of_events = [(place_of_event(each), event_text(each)) for each in events]
+    of_steps = [(place_of_step(each), texts.line(each)) for each in steps]
+    lines = [line for _, line in merge(of_events, of_steps, key=itemgetter(0))]
+    hidden = 0 if is_complete or not steps else len(lines) - FIRST_LINES - LAST_LINES
+    if hidden > 1:
+        lines[FIRST_LINES:-LAST_LINES] = [f"... {hidden} more lines"]
+    for line in lines:
+        output.line(line)
+    if hidden > 1 or texts.has_shortened:
+        output.note("--all prints all steps with their complete results")
 
 
 async def tree_of(task: Task) -> Sequence[TaskNode]:
@@ -74,12 +98,14 @@ def question_text(question: Question) -> str:
 
 
 def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
-    parent = details.get("parent")
+    parent, address = details.get("parent"), status.id.rpartition("/")[0]
     optional = {
         "due": status.due_ms and output.time_text(status.due_ms / 1000), "waiting": status.waiting,
         "input": details["input"] is not None and as_text(details["input"]), "agent": details.get("agent"),
         "fair key": details.get("key"), "parent": parent and f"{parent['mail_address']}/{parent['task']}",
         "dead letter": details.get("dead_letter", {}).get("mail_address"),
+        "clean-up": "cleanup" in details and f"{address}/{details['cleanup']}",
+        "clean-up of": "cleanup_of" in details and f"{address}/{details['cleanup_of']}",
     }  # fmt: skip
     return {
         "task": status.id, "state": status.state, "reason": status.reason or "-",
@@ -108,12 +134,12 @@ def _tree_rows(tree: Sequence[TaskNode], node: TaskNode, depth: int) -> Iterator
     from mq9.client.task import ENDED  # noqa: PLC0415  # --help does not need it
 
     span = _span(node.created_ms, node.updated_ms if node.state in ENDED else None)
-    yield "  " * depth + (node.agent or node.mail_address), node.state, span, node.id or "-", output.Problem(node.reason)
+    reason = output.Problem(node.reason) if node.state in ENDED else node.reason  # an open task can also just wait
+    yield "  " * depth + (node.agent or node.mail_address), node.state, span, node.id or "-", reason
     for child in tree:
         if child.parent == node.node:
             yield from _tree_rows(tree, child, depth + 1)
 
 
 def _span(start_ms: int, end_ms: int | None) -> str:
-    seconds = max(0, (end_ms or time.time() * 1000) - start_ms) / 1000
-    return f"{seconds:.2f}s" if seconds < 60 else output.duration_text(seconds)
+    return span_text((end_ms or time.time() * 1000) - start_ms)

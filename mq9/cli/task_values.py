@@ -84,3 +84,10 @@ def answer_value(payload: bytes, kind: str | None, question: Question | None) ->
         if choices or wanted or text.startswith(("{", "[")):
             return json.loads(text)
     return text
+
+
+def signal_value(payload: bytes, kind: str | None) -> Any:
+    """As the answer to a question without a form, but never bytes."""
+    from mq9 import Question  # noqa: PLC0415  # --help does not need it
+
+    return answer_value(payload, kind, Question(id=""))

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import click
+from click.core import ParameterSource
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
@@ -35,7 +36,15 @@ def work(
     name: Annotated[str | None, option(help="Name of the agent; default: that of the function.")] = None,
     description: Annotated[str | None, option("--description", "-d", help="For searches; default: the docstring.")] = None,
     mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: like its name.")] = None,
-    concurrency: Annotated[int, option("--concurrency", "-c", type=click.IntRange(1), help="Tasks at the same time.")] = 1,
+    concurrency: Annotated[
+        int,
+        option(
+            "--concurrency",
+            "-c",
+            type=click.IntRange(1),
+            help="Tasks at the same time.",
+        ),
+    ] = 1,
     reload: Annotated[bool, option(help="After a change of its files, finish the running tasks and load the new code.")] = False,
     until_empty: Annotated[bool, option(help="End when the mailbox is empty.")] = False,
     max_deliver: Annotated[int | None, option(type=click.IntRange(1), help="Maximum attempts of a task.")] = None,
@@ -48,6 +57,10 @@ def work(
     import asyncio  # noqa: PLC0415  # --help needs neither
 
     from mq9.cli.function_source import FunctionSource  # noqa: PLC0415
+    from mq9.client.functions import ONE_AT_A_TIME  # noqa: PLC0415
+
+    if click.get_current_context().get_parameter_source("concurrency") == ParameterSource.DEFAULT:
+        concurrency = ONE_AT_A_TIME
 
     async def run(loaded: Callable[..., Any]) -> bool:
         text = (inspect.getdoc(loaded) or "") if description is None else description

@@ -164,3 +164,21 @@ def test_answers_have_the_type_of_their_question() -> None:
         (b"5", None, [], "", b"5"), (b"5", None, [], "integer", 5), (b"5", None, [5, 6], "", 5), (b"5", None, ["5"], "", "5"),
     ):  # fmt: skip
         assert repr(answer_value(words, kind, SimpleNamespace(id=".3", choices=choices, type=wanted))) == repr(value)
+
+
+PLACES = """
+async def places(text, task):
+    if text == "child":
+        return await task.ask("Sure?")
+    return text == "parent" and await task.call("approver", "child")
+"""
+
+
+@pytest.mark.slow
+def test_parent_gives_up_its_place_by_default(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "places.py").write_text(PLACES)
+    with running(cli, "work", "places:places", "--name", "approver") as child, running(cli, "work", "places:places") as parent:
+        for each in (child, parent):
+            read_until(each.stdout, "ready")
+        cli.ok("task", "submit", "places", "parent")
+        assert cli.ok("task", "submit", "places", "other", "--wait").out == "false\n"

@@ -96,6 +96,24 @@ async def test_answer_goes_to_the_subtask_that_the_model_has_heard(start_model: 
         assert (await ada("ask_agent", to=asked["task"], text="true"))["result"] == "[true, false]"
 
 
+async def test_model_learns_why_a_task_waits_and_gets_no_cleanup(shared_server: ServerProcess) -> None:
+    async def book(_: str, task: mq9.RunningTask) -> None:
+        await task.on_abort("release", print)
+        await task.wait_for("paid")
+
+    async with mq9.connect(shared_server.url) as client, AgentTools(client, f"model.{secrets.token_hex(4)}") as tools:
+        task = await client.submit(tools.address, "a room")
+        await client.work(tools.address, book, until_empty=True)
+        assert await tools.check_task(task.id) == {"task": task.id, "state": "working", "waiting": "waits for the signal paid"}
+        await task.cancel()
+        reading = asyncio.create_task(tools.read_inbox(wait_s=60))
+        cleanup = client.task(f"{tools.address}/{(await task._get(details=True))['cleanup']}")
+        with pytest.raises(mq9.TaskFailed, match="cannot clean up"):
+            await cleanup.result(timeout_s=60)
+        await client.send(tools.address, "hello")
+        assert [each["text"] for each in (await reading)["messages"]] == ["hello"]
+
+
 async def test_messages_and_replies(start_model: MakeModel) -> None:
     async with start_model() as ada, start_model() as bob:
         await ada("send_message", to=bob.address, text="The build is green.")

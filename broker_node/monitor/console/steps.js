@@ -1,6 +1,6 @@
-// The steps of a task on one time axis. The page knows all of them, but draws only the latest ones, and reads only their results.
+// The steps and signals of a task on one time axis. The page knows all, but draws and reads the results of only the latest ones.
 import { client, unless } from "./session.js";
-import { button, count, elapsed, h, json, set } from "./ui.js";
+import { button, count, elapsed, h, json, section, set } from "./ui.js";
 import { isSealed } from "./values.js";
 
 const PAGE = 100; // steps that the page draws at first, and then in addition
@@ -13,7 +13,8 @@ const KINDS = {
   failure: ["failed attempt", "fails"],
   sleep: ["sleep", "waits"],
   wait: ["waits for the signal", "waits"],
-  signal: ["signal", "asks"],
+  signal: ["has finished waiting for", "waits"], // also after its deadline
+  arrival: ["signal", "asks"], // no row: the function may take a signal later, or never
   answer: ["answer", "asks"],
   subtask: ["subtask", "works"],
   result: ["result of the subtask", "works"],
@@ -21,34 +22,43 @@ const KINDS = {
   cleanup: ["prepares the clean-up", "works"],
 };
 
-/** The rows of TASK.STEPS of one task. */
+/** The rows of TASK.STEPS of one task, and its signals. */
 export class Steps {
   rows = [];
-  #subject;
+  #signals = []; // in the form of rows
+  #path;
   #round;
   #shown = PAGE;
   #failures = new Map(); // by name: the failed attempts of a step that has no result yet
-  #opened = new Set(); // the numbers of the rows whose whole result is visible
+  #opened = new Set(); // the kinds and numbers of the rows whose whole result is visible
 
   constructor(address, id) {
-    this.#subject = `TASK.STEPS.${address}.${id}`;
+    this.#path = `${address}.${id}`;
   }
 
   /** Read the new rows. A broker of an earlier release has none. */
   async read() {
     await this.#readRows()
       .then(() => this.#readValues())
+      .then(() => this.#readSignals())
       .catch(unless("UNAVAILABLE", "UNKNOWN_COMMAND"));
   }
 
   async #readRows() {
     for (let hasMore = true; hasMore; ) {
-      const reply = await client.request(this.#subject, { after: this.rows.at(-1)?.number });
+      const reply = await client.request(`TASK.STEPS.${this.#path}`, { after: this.rows.at(-1)?.number });
       const isOutdated = this.rows.length > 0 && reply.round !== this.#round; // a retry has dropped rows
       this.#round = reply.round;
       if (isOutdated) [this.rows, this.#failures] = [[], new Map()];
       else for (const row of reply.steps ?? []) this.#add(row);
       hasMore = isOutdated || Boolean(reply.next);
+    }
+  }
+
+  async #readSignals() {
+    for (let reply = { more: true }; reply.more; ) {
+      reply = await client.request(`TASK.SIGNALS.${this.#path}`, { after: this.#signals.at(-1)?.number });
+      for (const each of reply.signals) this.#signals.push({ ...each, kind: "arrival" });
     }
   }
 
@@ -63,7 +73,8 @@ export class Steps {
     const missing = this.rows.slice(-this.#shown).filter(each => !each.isRead);
     while (missing.length) {
       const request = { after: missing[0].number - 1, limit: Math.min(missing.length, PAGE), values: true };
-      const found = new Map(((await client.request(this.#subject, request)).steps ?? []).map(each => [each.number, each]));
+      const { steps = [] } = await client.request(`TASK.STEPS.${this.#path}`, request);
+      const found = new Map(steps.map(each => [each.number, each]));
       if (!found.has(missing[0].number)) return; // a retry has dropped it
       while (found.has(missing[0]?.number)) {
         const row = missing.shift();
@@ -74,7 +85,8 @@ export class Steps {
 
   /** `redraw` is called when more rows have to be drawn. */
   view(isSealedTask, redraw) {
-    const rows = this.rows.slice(-this.#shown);
+    const latest = [...this.#signals.slice(-this.#shown), ...this.rows.slice(-this.#shown)];
+    const rows = latest.sort((one, other) => one.time_ms - other.time_ms).slice(-this.#shown);
     if (!rows.length) return null;
     const startMs = rows.reduce((first, each) => Math.min(first, beginOf(each)), Infinity);
     const spanMs = Math.max(1, rows.at(-1).time_ms - startMs);
@@ -84,7 +96,8 @@ export class Steps {
       await this.#readValues().catch(() => {}); // the rows appear without results
       redraw();
     };
-    const hidden = this.rows.length - rows.length;
+    const all = this.rows.length + this.#signals.length;
+    const hidden = all - rows.length;
     const rowView = row => {
       const [word, kind] = KINDS[row.kind] ?? [row.kind, "works"];
       const bar = h(`span.${kind}`);
@@ -96,26 +109,28 @@ export class Steps {
       const outcome = !isSealedTask && [row.error && h("p.problem", row.error), this.#resultView(row)];
       return h("li", label, h("div.track", bar), times, outcome);
     };
-    const total = h("span", hidden > 0 && `the latest ${count(rows.length)} of `, h("b", count(this.rows.length)), " in total");
-    return h(
+    const total = h("span", hidden > 0 && `the latest ${count(rows.length)} of `, h("b", count(all)), " in total");
+    const figure = h(
       "figure.steps",
       h("figcaption.legend", total),
       hidden > 0 && h("div.bar", button("Show earlier steps", showMore)),
       h("ul.tree", rows.map(rowView)),
     );
+    return section("Steps", figure);
   }
 
   /** A long result has one line, and is drawn completely only if a person opens it. */
   #resultView(row) {
     const result = resultOf(row);
-    if (row.object) return h("p.hint", "The result is large. Programs read it with task.steps().");
+    if (row.object) return h("p.hint", "The result is large, and stored as an object.");
     if (result === undefined || isSealed(result)) return null;
     const text = typeof result === "string" ? result : JSON.stringify(result);
     if (text.length <= PREVIEW_CHARS && !text.includes("\n")) return h("p.result", text);
-    const isOpen = this.#opened.has(row.number);
+    const name = `${row.kind} ${row.number}`;
+    const isOpen = this.#opened.has(name);
     const view = h("details", h("summary.result", `${text.slice(0, PREVIEW_CHARS)}…`), isOpen && json(result));
     const ontoggle = () => {
-      this.#opened[view.open ? "add" : "delete"](row.number);
+      this.#opened[view.open ? "add" : "delete"](name);
       if (view.open && view.children.length === 1) view.append(json(result));
     };
     return set(view, { open: isOpen, ontoggle });
@@ -126,6 +141,7 @@ const beginOf = row => row.time_ms - (row.duration_ms ?? 0);
 
 /** The clients store an object with `result`. Workers that use HTTP can store the result itself. */
 function resultOf({ kind, value }) {
+  if (kind === "arrival") return value;
   if (!["step", "answer", "result"].includes(kind)) return undefined;
   const isOfClient = value?.constructor === Object && Object.keys(value).every(each => CLIENT_FIELDS.includes(each));
   return isOfClient ? value.result : value;

@@ -29,7 +29,7 @@ export async function task({ parts: [address, id], refresh, isShown }) {
     causeView(address, found),
     questionViews(address, found, refresh),
     found.tree.length > 0 && section("Timeline", treeView(withWaits(found), Date.now())),
-    steps.rows.length > 0 && section("Steps", steps.view(isSealedTask(found), redraw)),
+    steps.view(isSealedTask(found), redraw),
     found.attempts?.length > 0 && section("Attempts", found.attempts.toReversed().map(attemptView)),
     found.input && section("Input", messageValueView(found.input)),
     found.result !== undefined && section("Result", valueView(found.result, found.result_object || found.result_files)),

@@ -30,7 +30,9 @@ async def agent(client: mq9.Client) -> AsyncIterator[RemoteAgent]:
     async def pay(text: str, task: mq9.RunningTask) -> Any:
         if text == "later":
             raise mq9.RetryLater(3600, "the bank is closed")
-        approvals = await asyncio.gather(*(task.call(f"{name}.approve", amount) for amount in (1, 2)))
+        if text == "sleep":
+            await task.sleep("rest", 3600)
+        approvals = await asyncio.gather(*(task.call(f"{name}.approve", amount, name=f"pay {amount}") for amount in (1, 2)))
         return " ".join(f"{amount}:{approval}" for amount, approval in enumerate(approvals, 1))
 
     async with (
@@ -90,8 +92,10 @@ async def test_subscriber_sees_the_question_that_its_message_answers(agent: Remo
     assert (await agent.get(task.id, None)).artifacts[0].parts[0].text == "1:True 2:False"
 
 
-async def test_task_that_waits_is_working(agent: RemoteAgent, client: mq9.Client) -> None:
-    task = await send(agent, request("", "later", is_immediate=True))
-    await anext(each async for each in client.task(f"{agent._mail_address}/{task.id}").events() if each.reason)
+@pytest.mark.parametrize("how", ["later", "sleep"])
+async def test_task_that_waits_is_working(agent: RemoteAgent, client: mq9.Client, how: str) -> None:
+    task = await send(agent, request("", how, is_immediate=True))
+    while (await client.task(f"{agent._mail_address}/{task.id}").status()).waiting_code != "sleep":
+        await client.task(f"{agent._mail_address}/{task.id}")._get(after=1 << 40, max_wait_ms=100)  # a wait has no event
     assert (await agent.get(task.id, None)).status.state == TaskState.TASK_STATE_WORKING
     assert len((await agent.list(ListTasksRequest(status=TaskState.TASK_STATE_WORKING), None)).tasks) == 1

@@ -66,6 +66,17 @@ def test_errors_are_repeated_up_to_the_limit(site: Site) -> None:
     assert site.command(f"MAILBOX.INFO.{NAME}.dead")["messages"] == 1
 
 
+def test_cleanup_is_not_taken_for_new_work(site: Site) -> None:
+    site.command("MAILBOX.CREATE", name=NAME)
+    task = site.submit()
+    [message] = site.command(f"MSG.FETCH.{NAME}", group_name="default", config={"fence": True})["messages"]
+    site.command(f"TASK.UPDATE.{task}", fence=message["fence"], state="failed", steps=[{"kind": "cleanup", "name": "undo"}])
+    service = Service(site)
+    site.advance(3)
+    cleanup = site.command(f"TASK.GET.{task}", details=True)["cleanup"]
+    assert (service.take(), site.outcome(f"{NAME}.{cleanup}")[0]) == ([], "rejected")
+
+
 def test_what_cannot_work_is_rejected(site: Site) -> None:
     service = Service(site, max_payload="1KB", attachments_ok="false")
     for payload in (b"x" * 1024, b"\xff", b'{"prompt":""}', b'{"prompt":"a","attachments":[{}]}'):

@@ -1,0 +1,127 @@
+"""The steps and signals of a task as lines for people, for `mq9 task show` and `mq9 task watch`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from heapq import merge
+from typing import TYPE_CHECKING, Any, Final
+
+from mq9.cli import output
+from mq9.cli.task_values import one_line
+from mq9.errors import Mq9Error
+
+if TYPE_CHECKING:
+    from mq9 import Client, Step, Task, TaskEvent
+
+RESULT_CHARS: Final = 200  # of a result, unless the person asks for all
+ARRIVAL: Final = "arrival"  # the kind for a signal that the broker has stored. The function may take it later, or never
+_WORDS: Final = {
+    ARRIVAL: "signal",
+    "signal": "has finished waiting for the signal",  # also after its deadline
+    "failure": "step",
+    "wait": "waits for the signal",
+    "result": "result of the subtask",
+    "send": "message to",
+    "cleanup": "prepares the clean-up",
+}
+
+
+class StepReader:
+    """Reads the new steps and signals of a task. Those of a sealed task have only kinds and times."""
+
+    def __init__(self, client: Client, task: Task, details: dict[str, Any]) -> None:
+        """`details`: the reply of a TASK.GET with this field."""
+        self._client, self._task = client, task
+        self._is_sealed = any(name.lower() == "mq9-sealed" for name in details.get("input", {}).get("headers") or ())
+        self._last_step = self._last_signal = 0
+
+    async def read(self) -> list[Step]:
+        """In the order of their times. A broker of an earlier release has none."""
+        from msgspec.structs import replace  # noqa: PLC0415  # --help does not need it
+
+        try:
+            steps, signals = await self._task.steps(after=self._last_step), await self._signals()
+        except Mq9Error as failure:
+            if failure.code in ("UNKNOWN_COMMAND", "UNAVAILABLE"):
+                return []
+            raise
+        self._last_step = steps[-1].number if steps else self._last_step
+        self._last_signal = signals[-1].number if signals else self._last_signal
+        found = list(merge(signals, steps, key=place_of_step))
+        return [replace(each, name="", error="", result=None) for each in found] if self._is_sealed else found
+
+    async def _signals(self) -> list[Step]:
+        from mq9 import Step  # noqa: PLC0415  # --help does not need it
+
+        address, task = self._task._address, self._task._task  # noqa: SLF001  # only workers read signals with the client
+        signals: list[Step] = []
+        reply: dict[str, Any] = {"next": self._last_signal, "more": True}
+        while reply.get("more"):
+            reply = await self._client.command("TASK.SIGNALS", address, task, fields={"after": reply["next"]})
+            signals += [
+                Step(each["number"], ARRIVAL, each["name"], time_ms=each["time_ms"], result=each.get("value"))
+                for each in reply["signals"]
+            ]
+        return signals
+
+
+def signal_fields(signal: Step) -> dict[str, object]:
+    """A step of the kind ARRIVAL, as TASK.SIGNALS has it."""
+    return {"number": signal.number, "name": signal.name, "time_ms": signal.time_ms, "value": signal.result}
+
+
+def place_of_step(step: Step) -> tuple[int, int]:
+    """Its place in the timeline. In one millisecond, it is after the event that begins a run, and before the one that ends it.
+
+    A signal is before the event that it causes.
+    """
+    return step.time_ms, -1 if step.kind == ARRIVAL else 1
+
+
+def place_of_event(event: TaskEvent) -> tuple[int, int]:
+    """As `place_of_step`."""
+    begins_run = event.state in ("submitted", "working") and not event.reason
+    return event.time_ms, 0 if begins_run else 2
+
+
+class StepLines:
+    """Gets all steps of a task in their order, because it counts the attempts of each."""
+
+    def __init__(self, *, is_complete: bool = False) -> None:
+        """`is_complete`: long results are not shortened."""
+        self.has_shortened = False
+        self._is_complete = is_complete
+        self._failures: Counter[str] = Counter()  # by name, of the steps that have no result yet
+
+    def line(self, step: Step) -> str:
+        """Always one line, so that a name or a result cannot look like another step."""
+        title = f"{_WORDS.get(step.kind, step.kind)} {one_line(step.name) or '(sealed)'}"
+        result = "" if step.result is None else f"= {self._result_text(step.result)}"
+        text = "  ".join(filter(None, (output.time_text(step.time_ms / 1000), title, self._outcome(step), result)))
+        return output.Problem(text) if step.kind == "failure" else text
+
+    def _outcome(self, step: Step) -> str:
+        took, due = span_text(step.duration_ms), step.due_ms and output.time_text(step.due_ms / 1000)
+        if step.kind == "step":
+            attempts = self._failures.pop(step.name, 0) + 1
+            return f"{took}, {attempts} attempts" if attempts > 1 else took
+        if step.kind == "failure":
+            self._failures[step.name] += 1
+            failed = f"attempt {self._failures[step.name]} has failed after {took}"
+            return failed + (f": {one_line(step.error)}" if step.error else "") + (f"; next attempt at {due}" if due else "")
+        return f"until {due}" if due else ""
+
+    def _result_text(self, result: object) -> str:
+        if isinstance(result, dict) and result.keys() == {"$object"}:
+            return "(large: it is stored as an object)"
+        text = one_line(result)
+        if self._is_complete or len(text) <= RESULT_CHARS:
+            return text
+        self.has_shortened = True
+        return f"{text[:RESULT_CHARS]}... ({len(text)} characters)"
+
+
+def span_text(milliseconds: float) -> str:
+    """A duration that is precise enough for short work."""
+    seconds = max(0, milliseconds) / 1000
+    return f"{seconds:.2f}s" if seconds < 60 else output.duration_text(seconds)

@@ -1,0 +1,143 @@
+"""`mq9 task watch`, and the option `--wait`: follows one task until it has ended."""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Annotated, Final
+
+import click
+
+from mq9.cli import output
+from mq9.cli.command import Session, command
+from mq9.cli.files import file_errors
+from mq9.cli.parameters import option
+from mq9.cli.task_show import question_text, questions_in, tree_of
+from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields
+from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, printable
+from mq9.errors import Mq9Error
+
+if TYPE_CHECKING:
+    from mq9 import Step, Task, TaskEvent
+
+app = click.Group()
+
+LOOK_S: Final = 2.0  # between two looks at a task for which a person waits: no event reports a new step or reason
+
+Save = Annotated[str | None, option(metavar="PATH", help="Wait for the result, and write it to this file.")]
+
+
+@command(app, "watch")
+async def watch(
+    session: Session,
+    task_id: TaskId,
+    after: Annotated[int, option(type=click.IntRange(0), help="Only events with a higher number, and later steps.")] = 0,
+    save: Save = None,
+) -> None:
+    """Print what has happened to a task, then new events and steps until it has ended, and then its result."""
+    async with session.client() as client:
+        task = client.task(task_id)
+        details = await task._get(after=max(0, after - 1), limit=1, details=True)  # noqa: SLF001  # as in `show`
+        timeline = _Timeline(StepReader(client, task, details), details["generation"], as_json=session.json)
+        await timeline.read_steps()
+        if after:
+            timeline.skip_until(details["events"][0]["time_ms"] if details["events"] else details["updated_ms"])
+        async with _looking(timeline.print_new_steps, _Reasons(task).print_if_new):
+            async for event in task.events(after=after):
+                await timeline.print_event(event)
+        await _print_result(session, task, save)
+
+
+async def wait_for_result(session: Session, task: Task, save: str | None) -> None:
+    """Print only the result to standard output. The id and the reasons of a delay are notes."""
+    output.note(f"task {task.id}")
+    async with _looking(_Reasons(task).print_if_new):
+        await _print_result(session, task, save, id=task.id)
+
+
+async def _print_result(session: Session, task: Task, save: str | None, **fields: str) -> None:
+    if save is not None:
+        with file_errors():
+            await task.save_result(save)
+        output.result({**fields, "path": save}, None, as_json=session.json)
+        return
+    result = printable(await task.result())
+    output.result({**fields, "result": result}, as_text(result), as_json=session.json)
+
+
+@asynccontextmanager
+async def _looking(*looks: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
+    """Call these functions again and again during the block."""
+    import asyncio  # noqa: PLC0415  # --help does not need it
+
+    async def repeat() -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            for look in looks:
+                with suppress(Mq9Error):  # the block reports what lasts
+                    await look()
+
+    repeating = asyncio.create_task(repeat())
+    try:
+        yield
+    finally:
+        repeating.cancel()
+
+
+class _Reasons:
+    """Says why a task waits, in notes."""
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._told: list[str] = []
+
+    async def print_if_new(self) -> None:
+        asked = [f"`mq9 task answer` for: {question_text(each)}" for each in questions_in(await tree_of(self._task))]
+        status = await self._task.status()
+        is_planned = status.waiting_code in ("sleep", "signal")  # the other texts contain numbers that change often
+        reasons = asked or [status.waiting if is_planned else status.waiting_code, status.reason]
+        if reasons != self._told and (text := "; ".join(asked) or status.waiting):
+            output.note(f"waiting: {text}")
+        self._told = reasons
+
+
+class _Timeline:
+    """Prints the events and the steps of a task in the order of their times."""
+
+    def __init__(self, reader: StepReader, generation: int, *, as_json: bool) -> None:
+        """The first `read_steps` gets all steps before the events up to this `generation`."""
+        import asyncio  # noqa: PLC0415  # --help does not need it
+
+        self._reader, self._past, self._as_json = reader, generation, as_json
+        self._lines = StepLines()
+        self._unprinted: list[Step] = []
+        self._reading = asyncio.Lock()
+
+    async def read_steps(self) -> None:
+        async with self._reading:
+            steps = await self._reader.read()
+            self._unprinted += steps
+
+    def skip_until(self, time_ms: int) -> None:
+        self._unprinted = [each for each in self._unprinted if each.time_ms > time_ms]
+
+    async def print_event(self, event: TaskEvent) -> None:
+        if event.generation > self._past:
+            with suppress(Mq9Error):  # the events continue while a broker restarts
+                await self.read_steps()
+        self._print_steps(bisect(self._unprinted, place_of_event(event), key=place_of_step))
+        output.result(as_builtins(event), event_text(event), as_json=self._as_json)
+        sys.stdout.flush()
+
+    async def print_new_steps(self) -> None:
+        await self.read_steps()
+        self._print_steps(len(self._unprinted))
+
+    def _print_steps(self, count: int) -> None:
+        for step in self._unprinted[:count]:
+            fields = {"signal": signal_fields(step)} if step.kind == ARRIVAL else {"step": step}
+            output.result(as_builtins(fields), self._lines.line(step), as_json=self._as_json)
+        del self._unprinted[:count]
+        sys.stdout.flush()
