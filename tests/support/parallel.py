@@ -41,6 +41,8 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
     count = min(session.config.getoption("processes"), len(session.items))
     if count < 2 or session.testsfailed or session.config.getoption("collectonly"):
         return None
+    # The results of the processes alternate, so that the names of their files would fill thousands of lines.
+    session.config.pluginmanager.getplugin("terminalreporter").showfspath = False
     Run(session, count).run()
     if session.shouldfail:
         raise session.Failed(session.shouldfail)
