@@ -116,11 +116,12 @@ def sleepers(options: argparse.Namespace) -> Table:
         empty = _at_rest(site.pids[0], options.seconds)
         [opening] = _cases(site, directory, ["sleepers", options.sleepers], 1).values()
         full = _at_rest(site.pids[0], options.seconds)
-    return {"no tasks": empty | {"to open s": 0}, f"{options.sleepers:,} sleeping tasks": full | {"to open s": opening["s"]}}
+    costs = {"opening s": opening["s"], "its program s": opening["program"], "its server s": opening["server"]}
+    return {"no tasks": empty, f"{options.sleepers:,} sleeping tasks": full | costs}
 
 
 def _print(table: Table) -> None:
-    print(f"{'':28}" + "".join(f"{column:>15}" for column in next(iter(table.values()), {})))
+    print(f"{'':28}" + "".join(f"{column:>15}" for column in max(table.values(), key=len, default={})))
     for row, figures in table.items():
         print(f"{row:28}" + "".join(f"{value:>15,.{0 if value >= 100 else 2}f}" for value in figures.values()))
     print(flush=True)
