@@ -20,7 +20,7 @@ import mq9
 from tests.cluster.load import pause
 from tests.mixed.verdict import Kind, Verdict
 
-KINDS: Final = {"step": 6, "retried": 1, "ask": 2, "call": 2, "sleep": 2, "signal": 2, "parallel": 2}  # with their weights
+KINDS: Final = {"step": 6, "retried": 1, "ask": 2, "call": 2, "sleep": 2, "signal": 4, "parallel": 2}  # with their weights
 NAMES: Final = ("a", "b")  # so few that calls share them
 SLEEPS_S: Final = (0, 0.05, 1.2)  # only the last one is long enough to end a run
 PAUSES_S: Final = (0, 0, 0.3, 1.3)  # of the caller before a signal
@@ -59,7 +59,7 @@ def random_program(seed: object) -> list[Operation]:
         for kind in rng.choices(list(KINDS), weights, k=rng.randint(1, 3) if depth else rng.randint(2, 6)):
             operations.append(operation := Operation(kind, next(numbers), rng.choice(NAMES)))
             if kind in ("sleep", "signal"):  # they have no input, so only their names tell branches apart
-                operation.name, operation.seconds = f"{operation.name}{own}", rng.choice(SLEEPS_S)
+                operation.name, operation.seconds = f"{kind}{own}", rng.choice(SLEEPS_S)
             if kind in ("ask", "call") and rng.random() < 0.3:
                 operation.name = None
             if kind == "step":
@@ -173,7 +173,8 @@ class Interpreter:
                 await task.sleep(name, operation.seconds)
                 return f"sleep {number}"
             case "signal":
-                return await task.wait_for(name)
+                # A wait that has given up must not swallow the signal.
+                return await task.wait_for(name, timeout_s=operation.seconds) or await task.wait_for(name)
         texts = await asyncio.gather(*(self._sequence(label, branch, text, task) for branch in operation.branches))
         return f"branches {number} <{''.join(each.partition('<')[2][:4] for each in texts)}>"
 
