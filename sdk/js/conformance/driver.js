@@ -2,7 +2,7 @@
 
 import { createInterface } from "node:readline";
 import { buffer } from "node:stream/consumers";
-import { Attachment, Capability, connect, FileResult, Mailbox, Mq9Error, RetryLater, TaskFailed } from "mq9";
+import { Attachment, Capability, connect, currentTask, FileResult, Mailbox, Mq9Error, RetryLater, TaskFailed } from "mq9";
 import { ownKey } from "../dist/esm/agent-key.js";
 import { addressOf, ownerToken } from "../dist/esm/agent-names.js";
 import { InflightMessages } from "../dist/esm/inflight.js";
@@ -21,7 +21,19 @@ function emit(answer) {
 }
 
 // Python has these fields in milliseconds too.
-const MOMENTS = ["create_time", "created", "updated", "deadline", "time", "due", "next", "last", "started", "ended"];
+const MOMENTS = [
+  "create_time",
+  "created",
+  "updated",
+  "deadline",
+  "time",
+  "due",
+  "next",
+  "last",
+  "started",
+  "ended",
+  "duration",
+];
 // These contain what the programs have stored.
 const OPAQUE = ["headers", "value", "result", "agents", "snapshot", "states", "question", "choices", "default"];
 
@@ -141,64 +153,121 @@ function failureOf(text, { state, delay_s: delayS, at, abrupt }) {
   return state ? new TaskFailed(text, state) : new Error(text);
 }
 
-/** A function for a worker: the suite says what each run does. */
+/** A function for a worker: the suite says what each run does, and each of its branches and steps. */
 function scriptedFunction(worker) {
   let number = 0;
-  return async (value, task) => {
-    const run = `${worker}.${++number}`;
-    const requests = [];
-    let wake = () => {};
-    let lastFailure;
-    let lingers = false;
-    objects.set(run, {
-      push(request) {
-        requests.push(request);
-        wake();
-      },
-    });
-    task.signal.addEventListener("abort", () => (lingers ? emit({ event: "stopped", on: run }) : wake()));
-    const { snapshot = null, message } = task;
-    const record = { value: plain(value), snapshot, task: task.id, message: toJson(message) };
-    emit({ event: "run", on: worker, id: run, ok: { $record: record } });
-    for (;;) {
-      if (task.signal.aborted && !lingers) {
-        emit({ event: "stopped", on: run });
-        throw task.signal.reason;
-      }
-      const request = requests.shift();
-      if (!request) {
-        await new Promise((resolve) => {
-          wake = resolve;
-        });
-        continue;
-      }
-      const { id, call, args, options } = request;
-      if (["finish", "fail", "rethrow"].includes(call)) emit({ id, ok: null });
-      if (call === "finish") return args[0];
-      if (call === "linger") {
-        lingers = true;
-        emit({ id, ok: null });
-        continue;
-      }
-      if (call === "block") {
-        for (const endMs = performance.now() + args[0] * 1000; performance.now() < endMs; );
-        emit({ id, ok: null });
-        continue;
-      }
-      if (call === "rethrow") throw lastFailure;
-      if (call === "fail") throw failureOf(args[0], options);
-      try {
-        await answer(request, call === "file" ? message : task);
-      } catch (failure) {
-        if (failure.name === "Suspended") {
-          emit({ id, ok: null });
-          throw failure;
-        }
-        lastFailure = failure;
-        emit({ id, error: errorOf(failure) });
-      }
-    }
+  const announce = (event, on, record) => {
+    const actor = new Actor(`${worker}.${++number}`, { worker, announce });
+    emit({ event, on, id: actor.id, ok: { $record: record } });
+    return actor.act();
   };
+  return (value, { snapshot = null, id, message }) =>
+    announce("run", worker, { value: plain(value), snapshot, task: id, message: toJson(message) });
+}
+
+/** Executes the requests for a run, a branch or a try of a step. */
+class Actor {
+  #requests = [];
+  #wake = () => {};
+  #task = currentTask();
+  #signal = this.#task.signal;
+  #lingers = false;
+  #running; // the id of the call
+  #lastFailure;
+
+  constructor(id, script) {
+    this.id = id;
+    this.script = script;
+    objects.set(id, this);
+  }
+
+  push(request) {
+    this.#requests.push(request);
+    this.#wake();
+  }
+
+  async act() {
+    const onAbort = () => this.#onAbort();
+    this.#signal.addEventListener("abort", onAbort);
+    try {
+      for (;;) {
+        const request = await this.#next();
+        const { id, call, args, options } = request;
+        if (["finish", "fail", "rethrow"].includes(call)) emit({ id, ok: null });
+        if (call === "finish") return args[0];
+        if (call === "fail" || call === "rethrow") {
+          const failure = call === "fail" ? failureOf(args[0], options) : this.#lastFailure;
+          throw options.grouped ? new AggregateError([failure], "branches") : failure;
+        }
+        await this.#answer(request);
+      }
+    } finally {
+      this.#signal.removeEventListener("abort", onAbort);
+    }
+  }
+
+  /** The promise of a call that ends a durable run never settles. */
+  #onAbort() {
+    if (this.#running && this.#signal.reason.name === "Suspended") emit({ id: this.#running, ok: null });
+    else if (this.#lingers) emit({ event: "stopped", on: this.id });
+    else this.#wake();
+  }
+
+  async #next() {
+    for (;;) {
+      if (this.#signal.aborted && !this.#lingers) {
+        emit({ event: "stopped", on: this.id });
+        throw this.#signal.reason;
+      }
+      if (this.#requests.length) return this.#requests.shift();
+      await new Promise((resolve) => {
+        this.#wake = resolve;
+      });
+    }
+  }
+
+  async #answer(request) {
+    const { id } = request;
+    this.#running = id;
+    try {
+      await this.#call(request);
+    } catch (failure) {
+      if (failure.name === "Suspended") {
+        emit({ id, ok: null });
+        throw failure;
+      }
+      this.#lastFailure = failure;
+      emit({ id, error: errorOf(failure) });
+    } finally {
+      this.#running = undefined;
+    }
+  }
+
+  async #call(request) {
+    const { id, call, args, options } = request;
+    const task = this.#task;
+    if (call === "linger") {
+      this.#lingers = true;
+      emit({ id, ok: null });
+    } else if (call === "block") {
+      for (const endMs = performance.now() + args[0] * 1000; performance.now() < endMs; );
+      emit({ id, ok: null });
+    } else if (call === "branch") {
+      new Actor(id, this.script).act().catch(() => {});
+      emit({ id, ok: { $record: {} } });
+    } else if (call === "step" || call === "on_abort") {
+      const [method, event, on] = call === "step" ? ["step", "try", this.id] : ["onAbort", "cleanup", this.script.worker];
+      const tryOnce = () => this.script.announce(event, on, { name: args[0], key: currentTask().stepKey });
+      emit({ id, ok: plain(await task[method](args[0], tryOnce, toOptions(options))) });
+    } else if (call === "sleep") {
+      emit({ id, ok: plain(await task.sleep(args[0], args.length > 1 ? args[1] * 1000 : new Date(toOptions(options).at))) });
+    } else if (call === "wait" || call === "relay") {
+      const child = objects.get(args[0]);
+      emit({ id, ok: plain(await (call === "wait" ? child.result() : task.relay(child))) });
+    } else {
+      await answer(request, call === "file" ? task.message : task);
+    }
+  }
 }
 
 /** Execute a request on an object, and write the result. */
@@ -239,7 +308,9 @@ async function answer({ id, on, call, args, options: given }, target) {
     calls.delete(id);
   }
   objects.set(id, value);
-  const isData = ["json", "result", "results", "command", "inflight", "ask", "value", "call", "input"].includes(call);
+  const isData = ["json", "result", "results", "command", "inflight", "ask", "value", "call", "input", "wait_for"].includes(
+    call,
+  );
   emit({ id, ok: isData ? plain(value) : toJson(value) });
 }
 
@@ -247,6 +318,6 @@ for await (const line of createInterface({ input: process.stdin })) {
   const request = JSON.parse(line, reviveArgument);
   const target = request.on ? objects.get(request.on) : functions;
   if (request.cancel) calls.get(request.cancel)?.abort();
-  else if (request.on?.includes(".")) target.push(request);
+  else if (target instanceof Actor) target.push(request);
   else answer(request, target).catch((failure) => emit({ id: request.id, error: errorOf(failure) }));
 }

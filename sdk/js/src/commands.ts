@@ -165,6 +165,8 @@ export class CommandClient {
   protected readonly sealedCalls = new Set<Promise<unknown>>();
   /** The running calls that send a file. They make more requests, so the client must not close before their end. @internal */
   protected readonly fileCalls = new Set<Promise<unknown>>();
+  /** A worker waits so long for a task, because that is cheaper than a new run. @internal */
+  lingerMs = 1000;
   protected isClosing = false;
   readonly #ids = new IdSource();
   readonly #ackIds = new AckIds(this.#ids);

@@ -48,7 +48,7 @@ export interface ConsumeOptions extends StartOptions {
 }
 
 export interface WorkOptions extends ConsumeOptions {
-  /** How many calls of the function run at the same time: 1. */
+  /** How many calls of the function run at the same time. By default 1, and a parent whose subtasks are blocked does not count. */
   concurrency?: number;
   /**
    * By default, the function gets the content of a message by reference, up to 256 MiB. With false, its input is always
@@ -114,7 +114,7 @@ export class Consumer implements AsyncIterable<Message> {
     this.#groupName = options.groupName || GROUP_DEFAULT;
     this.#inflight = new InflightMessages(Math.min(numMsgs, FETCH_MESSAGES_MAX), concurrency);
     this.#acks = new AckSender(client, this.#inflight, () => this.#hasRoom.set());
-    if (work) this.#workers = new Workers(client, this, work, concurrency, options.loadInput ?? true);
+    if (work) this.#workers = new Workers(client, this, work, options);
     if (!isPattern(this.mailAddress)) return;
     if (!work) throw invalidRequest("`consume` reads one mailbox; use `work` for a pattern");
     this.#pattern = new Pattern(client, this.mailAddress, Boolean(options.untilEmpty), (address) => {

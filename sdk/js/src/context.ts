@@ -1,33 +1,75 @@
 /**
- * Knows whether code was called by the function of a worker, directly or by something that the function has started.
+ * Knows whether code was called by the function of a worker or by one of its steps, directly or by something that they have started.
  *
- * Node.js, Deno and Bun have such a context; browsers have none.
+ * Node.js, Deno and Bun have such a context. Browsers have none, so there it lasts only until the first `await`.
  */
 
+import type { Run, StepScope } from "./run.js";
+import type { RunningTask } from "./running-task.js";
+import type { TaskLink } from "./task-link.js";
+
+/** Where code runs. */
+export interface Scope {
+  task: RunningTask;
+  link: TaskLink;
+  step?: StepScope;
+  /** The run, if it only collects a clean-up. The task has another one afterwards. */
+  collecting?: Run;
+}
+
 interface Context {
-  run<T>(isFunction: boolean, call: () => T): T;
-  getStore(): boolean | undefined;
+  run<T>(scope: Scope | undefined, call: () => T): T;
+  getStore(): Scope | undefined;
 }
 
 interface Hooks {
   AsyncLocalStorage: new () => Context;
 }
 
+class SynchronousContext implements Context {
+  #scope?: Scope;
+
+  run<T>(scope: Scope | undefined, call: () => T): T {
+    const outer = this.#scope;
+    this.#scope = scope;
+    try {
+      return call();
+    } finally {
+      this.#scope = outer;
+    }
+  }
+
+  getStore(): Scope | undefined {
+    return this.#scope;
+  }
+}
+
 const { process } = globalThis as { process?: { getBuiltinModule?(name: string): Hooks | undefined } };
 const hooks = process?.getBuiltinModule?.("node:async_hooks");
-const context = hooks && new hooks.AsyncLocalStorage();
+const context: Context = hooks ? new hooks.AsyncLocalStorage() : new SynchronousContext();
 
-/** Call the function of a worker. */
-export function runFunction<T>(call: () => T): T {
-  return context ? context.run(true, call) : call();
+/** Call the function of a worker or of a step. */
+export function runFunction<T>(scope: Scope, call: () => T): T {
+  return context.run(scope, call);
 }
 
 /** Call something that continues after the end of the function. */
 export function runOutside<T>(call: () => T): T {
-  return context ? context.run(false, call) : call();
+  return context.run(undefined, call);
 }
 
 /** Whether the caller belongs to the function of a worker. Waiting for the end of the work would then last for ever. */
 export function isInFunction(): boolean {
-  return context?.getStore() ?? false;
+  return context.getStore() !== undefined;
+}
+
+/** The scope of the caller, if it belongs to this run. */
+export function scopeOf(link: TaskLink): Scope | undefined {
+  const scope = context.getStore();
+  return scope?.link === link ? scope : undefined;
+}
+
+/** The running task of the function that has called this code, for example a tool. Undefined outside such a function. */
+export function currentTask(): RunningTask | undefined {
+  return context.getStore()?.task;
 }

@@ -1,8 +1,7 @@
 /** The errors of mq9. The class of an error says what a program can do; its code is stable. */
 
+import { DELAY_MS_MAX } from "./limits.js";
 import { describe } from "./reason.js";
-
-const DELAY_MS_MAX = 365 * 86_400_000; // one year
 
 export class Mq9Error extends Error {
   override name = "Mq9Error";

@@ -13,7 +13,9 @@ export type {
 export type { ConnectOptions, Logger, TlsOptions } from "./connection.js";
 export type { ConsumeOptions, Consumer, WorkOptions } from "./consumer.js";
 export { Attachment, FileResult, type FileSource } from "./content.js";
+export { currentTask } from "./context.js";
 export * from "./errors.js";
+export type { StepKind } from "./history.js";
 export type { MailboxOptions, MailboxSettings } from "./mailbox-options.js";
 export {
   type Address,
@@ -36,9 +38,13 @@ export type { ReceiveOptions } from "./receive.js";
 export type { CallOptions } from "./retry.js";
 export type { RunningTask } from "./running-task.js";
 export type { Schedule, ScheduleOptions } from "./schedules.js";
+export { type Outcome, type Script, simulate } from "./simulation.js";
+export type { RunningStep, StepFunction, StepOptions, StepResult } from "./steps.js";
+export type { SubtaskOptions } from "./subtasks.js";
 export type { WatchOptions } from "./tail.js";
-export type { Attempt, Part, Task, TaskEvent, TaskNode, TaskPage, TaskState, TaskStatus } from "./task.js";
+export type { Attempt, Part, StoredStep, Task, TaskEvent, TaskNode, TaskPage, TaskState, TaskStatus } from "./task.js";
 export type { GroupTask, TaskGroup, TaskGroupStatus } from "./task-group.js";
+export type { WaitForOptions } from "./task-signals.js";
 export type { DueOptions, Moment } from "./times.js";
 export type { Webhook } from "./webhooks.js";
 export type { AttemptOptions, SendItem, SendOptions, StartOptions } from "./wire.js";

@@ -17,7 +17,7 @@ import { parseJson } from "./values.js";
 const PART_BYTES_MAX = 64 * 1024; // as JSON; the limit of the broker
 const REQUEST_PARTS_MAX = 1000; // the limit of the broker
 const REQUEST_BYTES_MAX = 128 * 1024; // of the parts of one request; well below the maximum payload
-const UNSENT_BYTES_MAX = 1024 * 1024; // with more, the client drops the oldest parts
+export const UNSENT_BYTES_MAX = 1024 * 1024; // with more, the client drops the oldest parts
 
 const encoder = new TextEncoder();
 
@@ -35,6 +35,8 @@ export class PartSender {
   #closing?: AbortController; // from the first request on, because aborting is expensive
   #unsentBytes = 0;
   #number = 1; // of the first unsent part
+  #first?: number; // the parts before this number are void
+  #isRestartUnsent = false;
   #isFlushing = false;
   #hasWarned = false;
 
@@ -65,6 +67,19 @@ export class PartSender {
       this.#takeOldest();
       this.#warn("the function emits them faster than the broker takes them");
     }
+    this.#start();
+  }
+
+  /** Make all earlier parts void. */
+  restart(): void {
+    if (this.#isClosed) return;
+    while (this.#unsent.size) this.#takeOldest();
+    this.#first = this.#number;
+    this.#isRestartUnsent = true;
+    this.#start();
+  }
+
+  #start(): void {
     if (!this.#idle.isSet) return;
     this.#idle.clear();
     void this.#sendAll();
@@ -81,15 +96,17 @@ export class PartSender {
   /** The attempt has ended: drop all parts. */
   close(): void {
     this.#unsent.clear();
+    this.#isRestartUnsent = false;
     this.#isClosed = true;
     this.#closing?.abort();
   }
 
   async #sendAll(): Promise<void> {
-    while (this.#unsent.size) {
-      const number = this.#number;
+    while (this.#unsent.size || this.#isRestartUnsent) {
+      const numbers = { number: this.#number, first: this.#first };
+      this.#isRestartUnsent = false;
       try {
-        await this.#send(number, await Promise.all(this.#takeBatch().map((part) => this.#valueOf(part))));
+        await this.#send(numbers, await Promise.all(this.#takeBatch().map((part) => this.#valueOf(part))));
       } catch (failure) {
         this.#warn(failure); // the next parts may be accepted
       }
@@ -121,7 +138,7 @@ export class PartSender {
   }
 
   /** Send one request. Repeat it while the function runs and no broker is available: the broker ignores known numbers. */
-  async #send(number: number, parts: unknown[]): Promise<void> {
+  async #send(numbers: { number: number; first?: number }, parts: unknown[]): Promise<void> {
     if (this.#isClosed) return;
     this.#closing ??= new AbortController();
     const { signal } = this.#closing;
@@ -130,7 +147,7 @@ export class PartSender {
         await this.client.command(
           "TASK.EMIT",
           [lease.mailAddress, this.task],
-          { fence: lease.fence, number, parts },
+          { fence: lease.fence, ...numbers, parts },
           { signal },
         );
         return;

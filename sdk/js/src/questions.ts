@@ -16,6 +16,8 @@ const TYPES = {
 
 /** The options of `RunningTask.ask`. */
 export interface AskOptions {
+  /** With a name, a later run finds the answer although the wording of the question has changed. */
+  name?: string;
   /** The answer must be one of these values. */
   choices?: readonly unknown[];
   type?: keyof typeof TYPES;
@@ -40,8 +42,7 @@ export interface Question {
 
 /** The field `ask` of a TASK.UPDATE. Of a sealed task, the broker gets only the deadline. Throws INVALID_REQUEST. */
 export function askFields({ choices, type, timeoutMs, default: preset }: AskOptions, isSealed: boolean): Fields | undefined {
-  if (type !== undefined && !Object.hasOwn(TYPES, type))
-    throw invalidRequest(`\`type\` must be one of ${Object.keys(TYPES).join(", ")}`);
+  checkType(type);
   if (choices !== undefined && !(Array.isArray(choices) && choices.length))
     throw invalidRequest("`choices` must be an array with values");
   if (preset !== undefined && timeoutMs === undefined) throw invalidRequest("`default` needs `timeoutMs`");
@@ -49,6 +50,12 @@ export function askFields({ choices, type, timeoutMs, default: preset }: AskOpti
     throw invalidRequest("a sealed task has no `default`: the broker cannot sign an answer");
   const fields = { ...(!isSealed && { choices, type }), timeout_ms: wholeMs(timeoutMs), default: preset };
   return Object.values(fields).some((value) => value !== undefined) ? fields : undefined;
+}
+
+/** Throws INVALID_REQUEST. */
+export function checkType(type: AskOptions["type"]): void {
+  if (type !== undefined && !Object.hasOwn(TYPES, type))
+    throw invalidRequest(`\`type\` must be one of ${Object.keys(TYPES).join(", ")}`);
 }
 
 /** The broker checks this too, unless the task is sealed or the broker is older. */

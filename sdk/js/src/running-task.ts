@@ -1,77 +1,52 @@
 /**
- * What a function can do while it processes a message: save its state, report progress, emit output, ask, and pass work on.
+ * What a function can call while it processes a message, and what its worker calls before and after it.
  *
- * **Questions free the worker.** `ask` stores the question and ends the run. When the answer arrives, any worker of the group,
- * also one in another language, runs the function again from the beginning, with the same input and the last snapshot, and `ask`
- * returns the answer. For this purpose, `ask` stores a *record* as the snapshot of the task: the first message, the questions
- * with their answers, and the snapshot of the function. A snapshot that is too large for a request becomes an object of the task.
+ * After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input. Each call
+ * then returns what it has returned before. This file has the interface; the others each have one job:
  *
- * **A sealed task** has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot for this agent.
+ *     history.ts, step-store.ts       the rows of earlier runs
+ *     steps.ts, sleeps.ts, task-signals.ts, asking.ts, subtasks.ts, sends.ts, cleanup.ts       one kind of call each
+ *     waits.ts                        when a run ends
+ *     snapshots.ts, task-link.ts      the snapshot, and the requests
+ *
+ * **A sealed task** has a sealed first message. Its events, parts and result are sealed for the caller, and its snapshot and rows
+ * for this agent.
  */
 
-import { Parcel } from "./attachments.js";
-import type { AckOptions, CommandClient, CommandOptions } from "./commands.js";
-import { type FileSource, isLocalFile, loadContent, resultContent, resultValue } from "./content.js";
-import {
-  DeliveryLost,
-  invalidRequest,
-  isError,
-  Mq9Error,
-  notSealed,
-  RequestError,
-  TaskEnded,
-  TaskFailed,
-  UnavailableError,
-} from "./errors.js";
+import { ask } from "./asking.js";
+import { addCleanup, CLEANUP_OF, cleanUp, collect } from "./cleanup.js";
+import type { CommandClient } from "./commands.js";
+import { runFunction, type Scope, scopeOf } from "./context.js";
+import { DeliveryLost, invalidRequest, isError, Mq9Error, TaskEnded, TaskFailed } from "./errors.js";
+import { hasCode } from "./failures.js";
+import { History, type Row } from "./history.js";
 import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
-import { type Address, Capability, type Message, type Payload } from "./message.js";
-import { type Reference, referenceFields, referenceIn } from "./objects.js";
-import { type AskOptions, askFields, fits } from "./questions.js";
+import type { Address, Message, Payload } from "./message.js";
+import type { AskOptions } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
-import { Backoff, Closed, Event } from "./retry.js";
-import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
-import { Subtasks } from "./subtasks.js";
+import { Closed } from "./retry.js";
+import { Run } from "./run.js";
+import { RunOutput, Source } from "./run-output.js";
+import { newSend, type Send, type SendItems, sendItems, unsent } from "./sends.js";
+import { sleep } from "./sleeps.js";
+import { loadSnapshot, Snapshot } from "./snapshots.js";
+import { StepStore } from "./step-store.js";
+import { planStep, Step, type StepFunction, type StepOptions, type StepPlan, type StepResult } from "./steps.js";
+import { type Place, type SubtaskOptions, Subtasks } from "./subtasks.js";
 import { GENERATION_MAX, type Task, WAIT_MS } from "./task.js";
-import { encodeJson, isEqual, jsonCopy } from "./values.js";
-import {
-  base64,
-  checkMailbox,
-  encodeMessage,
-  FILES,
-  type Fields,
-  fromBase64,
-  header,
-  messageFrom,
-  messageItem,
-  OBJECT,
-  type SendItem,
-  type SendOptions,
-  sendHeaders,
-  sendItem,
-} from "./wire.js";
+import { TaskLink } from "./task-link.js";
+import { storeResult } from "./task-results.js";
+import { Signals, type WaitForOptions } from "./task-signals.js";
+import { encodeJson, jsonCopy } from "./values.js";
+import { Suspended, type Wait, Waits, waitFields } from "./waits.js";
+import { checkMailbox, type Fields, header, type SendOptions } from "./wire.js";
 
-const RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
-const BASE64 = "base64"; // marks an answer that is bytes in a record
-const DEFAULT = "default"; // marks an answer that the broker has given at the deadline
-const VALUES = ["event", "result", "snapshot"]; // the fields of a TASK.UPDATE that a sealed task encrypts
-const REFERENCE_BYTES = 1024; // a smaller snapshot gains nothing as an object
-const ROOM_WAIT_MS = 3_600_000; // how long a finished function waits for a broker that cannot store its result
-
-/** A question, its answer if there is one, and the mark of this answer. */
-type Question = [question: unknown, answer?: unknown, mark?: typeof BASE64 | typeof DEFAULT];
-
-/** Messages for the next request. Those that need a seal or an address are promises. */
-type Sends = (SendItem | Promise<SendItem>)[];
-
-/** Ends the run of a function that has asked a question. */
-class Suspended extends Error {
-  override name = "Suspended";
-}
+const FINISH_MS = 60_000; // after an error in one branch, the steps of the others have this time to end and to be stored
 
 /**
- * One run of a function for a message. If the message belongs to no task, no caller can see `progress` and `emit` or answer `ask`,
- * and `save` has no effect.
+ * One run of a function for a message. If the message belongs to no task, it has no caller and cannot wait, and `step` and `save`
+ * store nothing.
  */
 export class RunningTask {
   /** The id of the task, or "". */
@@ -82,199 +57,350 @@ export class RunningTask {
   // biome-ignore lint/suspicious/noExplicitAny: the program knows what it has saved
   snapshot: any;
   /** @internal */
-  isSuspended = false;
-  /** @internal */
   isLoaded = false;
-  /** Why the program must stop its work. @internal */
-  stoppedBy?: Mq9Error;
   /** When the time limit of the attempt ends, by `nowS`. @internal */
   limitEndS = Number.POSITIVE_INFINITY;
-  readonly #current: Message; // the message that the broker has delivered: the first one, or an answer
-  readonly #answered = new Set<number>(); // the questions that this run has asked again
-  readonly #calls = new Set<Promise<unknown>>(); // that still run
-  #stopping?: AbortController; // from its first use on, because a signal is expensive
-  #asking?: Promise<void>;
-  #questions: Question[] = [];
-  #sends: Sends = [];
-  #seal?: TaskSeal;
-  #output?: PartSender;
+  readonly #link: TaskLink;
+  readonly #place: Place;
+  readonly #cleanupOf?: string;
+  readonly #cleanups: StepPlan[] = [];
+  readonly #calls = new Set<Promise<unknown>>(); // that still run, without steps
+  #stored = new Snapshot();
+  #sends: Send[] = [];
+  #leave?: (result: undefined) => void; // the worker continues without the function
+  // Most functions need none of these:
+  #output?: RunOutput;
+  #run?: Run;
+  #signals?: Signals;
   #subtasks?: Subtasks;
-  #hasLateSends = false;
-  #hasEnded = false;
 
   /** `lease` returns the lease of the message, or undefined if it has ended. @internal */
-  constructor(
-    private readonly client: CommandClient,
-    message: Message,
-    private readonly lease: () => Lease | undefined,
-    private readonly freeWorker: () => void,
-  ) {
-    this.id = message.task;
-    this.message = this.#current = message;
+  constructor(client: CommandClient, message: Message, lease: () => Lease | undefined, place: Place) {
+    this.#link = new TaskLink(client, message, lease, (reason) => this.#onStopped(reason));
+    this.#place = place;
+    this.#cleanupOf = message.task ? header(message.headers, CLEANUP_OF) : undefined;
+    // In a clean-up, the function must make the same calls as for the first task.
+    this.id = this.#cleanupOf ? `${this.#link.address}/${this.#cleanupOf}` : message.task;
+    this.message = message;
   }
-
-  // --- For the function -----------------------------------------------------------------------------------------
 
   /**
-   * Aborted when the function must stop: the task was canceled, the attempt has reached its time limit, another worker has the
-   * message, or the program ends. Pass it to everything that the function waits for.
+   * Aborted when the function must stop: the task was canceled or waits in the broker, the attempt has reached its time limit,
+   * another worker has the message, or the program ends. Pass it to everything that the function waits for.
    */
   get signal(): AbortSignal {
-    this.#stopping ??= new AbortController();
-    return this.#stopping.signal;
+    return this.#link.signal;
   }
 
-  /** Store the state of the work, which JSON can represent. After a crash, the next run gets it as `task.snapshot`. */
-  save(snapshot: unknown): Promise<void> {
-    return this.#call("save", async () => {
-      const stored = jsonCopy(snapshot, "snapshot");
-      this.snapshot = snapshot;
-      if (this.id) await this.#update({ snapshot: this.#questions.length ? this.#record() : stored, sends: this.#takeSends() });
+  // --- For the function: steps and waits ------------------------------------------------------------------------
+
+  /**
+   * Call a function, and store its result for all later runs: `const draft = await task.step("draft", () => write(topic))`
+   *
+   * The result is anything that JSON can represent, or bytes. From the first step on, a long wait ends the run: its promise never
+   * settles, and the function runs again when the task continues.
+   */
+  step<T>(name: string, work: StepFunction<T>, options: StepOptions = {}): Promise<StepResult<T>> {
+    const run = this.#openRun();
+    const result = async () => {
+      const plan = this.#checked("step", () => planStep("step", name, work, options));
+      return this.#step(run, plan) as Promise<StepResult<T>>;
+    };
+    return run.forFunction(result());
+  }
+
+  #step(run: Run, plan: StepPlan): Promise<unknown> {
+    const scope = scopeOf(this.#link) ?? { task: this, link: this.#link };
+    return new Step(run, plan, scope, () => this.#liveOutput()).result();
+  }
+
+  /** The `key` of the step in which the caller runs, for example for a tool. Undefined outside a step. */
+  get stepKey(): string | undefined {
+    return this.#run?.step?.key;
+  }
+
+  /** Wait for so many milliseconds or until a Date, up to a year, without a worker: `await task.sleep("follow-up", 86_400_000)` */
+  sleep(name: string, when: number | Date, options: { signal?: AbortSignal } = {}): Promise<void> {
+    return this.#call("sleep", (run) => sleep(run, name, when, options.signal));
+  }
+
+  /** The value of the next signal with this name, from `Task.signal`. The task waits for it without a worker. */
+  // biome-ignore lint/suspicious/noExplicitAny: the program knows what it waits for
+  waitFor<T = any>(name: string, options: WaitForOptions = {}): Promise<T> {
+    return this.#call("waitFor", (run) => {
+      this.#signals ??= new Signals(run);
+      return this.#signals.waitFor(name, options) as Promise<T>;
     });
+  }
+
+  /**
+   * Ask the caller, and return the answer.
+   *
+   * The run ends here. When the answer has arrived, the function starts again, and this call returns the answer. Without a `name`,
+   * the question must be the same in each run. A function without steps and names ends with an error, which it must not catch.
+   */
+  // biome-ignore lint/suspicious/noExplicitAny: the program knows what it has asked for
+  ask(question: unknown, options: AskOptions = {}): Promise<any> {
+    return this.#call("ask", (run) => ask(run, this.#stored, question, options));
+  }
+
+  /**
+   * Add a step that runs only if the task is canceled or fails, also while it waits. The last one runs first.
+   *
+   * Call this before the step that it undoes, because the task can end during that step.
+   */
+  onAbort(name: string, work: StepFunction<unknown>, options: StepOptions = {}): Promise<void> {
+    return this.#call("onAbort", (run) => addCleanup(run, planStep("onAbort", name, work, options), this.#cleanups));
+  }
+
+  // --- For the function: other agents ---------------------------------------------------------------------------
+
+  /**
+   * Start a subtask. The end of this task cancels it.
+   *
+   * In a later run, the same call returns the same subtask. If the payload can differ between runs, the call needs a `name`.
+   */
+  submit(mailAddress: Address, payload: Payload, options: SubtaskOptions = {}): Promise<Task> {
+    return this.#call("submit", (run) =>
+      this.#children(run).submit(checkMailbox(mailAddress, "task.submit"), payload, options),
+    );
+  }
+
+  /**
+   * Start a subtask as `submit` does, and wait for its result. Throws TaskFailed if it has none.
+   *
+   * With a `name`, or after a step, the task waits without a worker.
+   */
+  // biome-ignore lint/suspicious/noExplicitAny: the programs define it
+  call(mailAddress: Address, payload: Payload, options: SubtaskOptions = {}): Promise<any> {
+    const run = this.#openRun();
+    const result = this.submit(mailAddress, payload, options).then((child) =>
+      this.#children(run).result(String(mailAddress), (signal) => child.result({ signal }), options.signal),
+    );
+    return run.forFunction(result);
+  }
+
+  /** Pass on the live output of a subtask, and return its result as `call` does. Failed attempts are withdrawn. */
+  // biome-ignore lint/suspicious/noExplicitAny: the programs define it
+  relay(child: Task): Promise<any> {
+    const run = this.#openRun();
+    const result = async () => {
+      this.#checked("relay", () => {
+        if (typeof child?.stream !== "function") throw invalidRequest("`relay` needs the result of `await task.submit(...)`");
+      });
+      const address = child.id.slice(0, child.id.lastIndexOf("/"));
+      return this.#children(run).result(address, (signal) => this.#passOn(child, signal));
+    };
+    return run.forFunction(result());
+  }
+
+  async #passOn(child: Task, signal: AbortSignal): Promise<unknown> {
+    const source = new Source();
+    let result: unknown;
+    try {
+      for await (const { kind, value, text } of child.stream({ signal })) {
+        if (kind === "restart") this.#output?.withdraw(source);
+        if (kind === "part" || text) this.#emit(value, source);
+        result = value;
+      }
+    } catch (failure) {
+      if (failure instanceof TaskFailed) this.#output?.withdraw(source);
+      throw failure;
+    }
+    return result;
+  }
+
+  /**
+   * Send a message together with the running step, or else with the result, the next wait or the next `save`. The broker stores
+   * both or nothing. So the message arrives exactly once, even if this program crashes.
+   */
+  send(mailAddress: Address, payload: Payload, options: SendOptions = {}): void {
+    const run = this.#callersRun();
+    if (run?.isDurable && run.waits.isSuspended) return; // the next run sends it
+    const send = this.#checked("send", () => newSend(this.#link, mailAddress, payload, options));
+    (run?.step?.sends ?? this.#sends).push(send);
+  }
+
+  // --- For the function: progress and output --------------------------------------------------------------------
+
+  /**
+   * Store the state of the work, which JSON can represent. After a crash, the next run gets it as `task.snapshot`.
+   *
+   * It replaces the steps and answers before it, so the function must continue from the snapshot.
+   */
+  save(snapshot: unknown): Promise<void> {
+    return this.#call("save", async (run) => {
+      const copy = jsonCopy(snapshot, "snapshot");
+      this.snapshot = snapshot;
+      if (!this.id) return;
+      const sends = this.#takeSends();
+      await run.waits.enter();
+      await run.waits.work(() => this.#save(run, { snapshot, copy, sends }));
+    });
+  }
+
+  async #save(run: Run, { snapshot, copy, sends }: { snapshot: unknown; copy: unknown; sends?: SendItems }): Promise<void> {
+    const link = this.#link;
+    await run.flush();
+    const floor = run.history.floorForSnapshot();
+    if (!run.isCollecting) {
+      const first = link.first === link.current ? undefined : this.message;
+      await link.update({ snapshot: this.#stored.stored(copy, { first, floor }), sends });
+      this.#stored.onSaved(snapshot, copy, floor);
+    }
+    run.onSaved(floor);
   }
 
   /** Tell everyone who watches the task how far it is. `value` is anything that JSON can represent. */
   progress(value: unknown): Promise<void> {
-    return this.#call("progress", async () => {
-      if (this.id) await this.#update({ event: value ?? null }); // JSON omits undefined
+    return this.#call("progress", async (run) => {
+      if (!this.id || run.isRepeating) return;
+      const event = jsonCopy(value, "event");
+      await run.waits.enter();
+      await run.waits.work(() => this.#link.update({ event }));
     });
   }
 
   /**
    * Add a part to the live output that `Task.stream` returns, for example some words of a model.
    *
-   * This never waits. `value` is anything that JSON can represent, up to 64 KiB. The broker does not store parts on its disk, so
+   * This never waits. `value` is anything that JSON can represent, up to 64 KiB. The broker stores parts only with their step, so
    * the result must be complete without them. After the function has ended or must stop, this has no effect.
    */
   emit(value: unknown): void {
+    this.#emit(value);
+  }
+
+  #emit(value: unknown, source?: Source): void {
     // No error: the listener of a stream often calls this, and an error in a listener ends the process.
-    if (this.#hasEnded || this.stoppedBy) return;
+    if (this.#link.hasEnded || this.stoppedBy) return;
     const json = encodeJson(value, "part");
-    if (!this.id) return;
-    this.#output ??= new PartSender(this.client, this.#name, this.lease, this.#seal);
-    this.#output.add(json);
+    const run = this.#callersRun();
+    const step = run?.step;
+    if (this.id && !run?.isCollecting && step?.state !== "failed") this.#liveOutput().add(json, step?.source, source);
   }
 
-  /**
-   * Ask the caller, and return the answer.
-   *
-   * The run ends here, with an error that the function must not catch. When the answer has arrived, the function starts again,
-   * and this call returns the answer. To continue and not repeat its work, the function calls `save` before it asks. The question
-   * must be the same in each run.
-   */
-  // biome-ignore lint/suspicious/noExplicitAny: the program knows what it has asked for
-  ask(question: unknown, options: AskOptions = {}): Promise<any> {
-    return this.#call("ask", async () => {
-      if (!this.id) throw new TaskFailed("nobody can answer, because the message was not sent with `submit`");
-      const copy = jsonCopy(question, "question"); // as the next run finds it
-      const ask = askFields(options, Boolean(this.#seal));
-      for (const [index, [asked, stored, mark]] of this.#questions.entries()) {
-        if (stored === undefined || !isEqual(asked, copy) || this.#answered.has(index)) continue;
-        this.#answered.add(index);
-        const answer = mark === BASE64 ? fromBase64(String(stored)) : stored;
-        if (mark === DEFAULT || fits(answer, options)) return answer;
+  /** Run a call of the function. */
+  #call<T>(name: string, call: (run: Run) => Promise<T>): Promise<T> {
+    const run = this.#openRun();
+    const noted = async () => {
+      try {
+        return await this.#checked(name, () => call(run));
+      } catch (failure) {
+        throw this.#link.noted(failure);
       }
-      // If the function asks several questions at the same time, each run asks one of them.
-      this.#asking ??= this.#suspend(copy, ask);
-      await this.#asking;
-      throw new Suspended("the function runs again when the answer arrives");
-    });
-  }
-
-  async #suspend(question: unknown, ask?: Fields): Promise<void> {
-    if (this.#output) await this.flushOutput();
-    await this.#update({
-      state: "input-required",
-      event: question,
-      ask,
-      snapshot: this.#record([question]),
-      sends: this.#takeSends(),
-    });
-    this.isSuspended = true;
-  }
-
-  /**
-   * Send a message together with the result, or with the next `save`. The broker stores both or nothing. So the message arrives
-   * exactly once, even if this program crashes.
-   */
-  send(mailAddress: Address, payload: Payload, options: SendOptions = {}): void {
-    this.#checkRunning("send");
-    checkSealOptions(options, "sealFor");
-    const { names, sealer } = this.client;
-    const { sealFor, session = "", msgId } = options;
-    const [raw, headers] = encodeMessage(payload, sendHeaders(options));
-    const isSealed = sealFor !== undefined && sealFor !== null;
-    if (isSealed && mailAddress instanceof Capability) throw invalidRequest("`sealFor` and `Capability` exclude each other");
-    const build = (data: Uint8Array) => {
-      const address = names.known(String(mailAddress));
-      if (session) headers["mq9-session"] = names.known(String(session));
-      if (!isSealed) return sendItem(address, [data, headers]);
-      return sealer
-        .sealMessage(sealFor, newHead("message", address, newId(msgId)), [data, headers])
-        .then((sealed) => sendItem(address, sealed));
     };
-    let item = build(raw); // mistakes of the program throw at once
-    const unknown = [mailAddress, session].map(String).filter((text) => names.isUnknown(text));
-    if (unknown.length) {
-      const lookups = unknown.map((text) => this.#repeat(() => names.lookUp(text, {})));
-      item = Promise.all([new Uint8Array(raw), item, ...lookups]).then(([copy]) => build(copy));
-    }
-    this.#sends.push(item);
-    if (!(item instanceof Promise)) return;
-    item.catch(() => {}); // the request that contains the message reports the error
-    this.#hasLateSends = true;
-  }
-
-  /**
-   * Start a subtask. The end of this task cancels it.
-   *
-   * In a later run, the same call returns the same subtask. If the payload can differ between runs, name the call with `msgId`.
-   */
-  submit(mailAddress: Address, payload: Payload, options: SendOptions = {}): Promise<Task> {
-    return this.#call("submit", () => {
-      this.#subtasks ??= new Subtasks(this.client, {
-        id: this.id,
-        submit: (fields, call) => this.#command("TASK.SUBMIT", fields, call),
-        repeat: (request) => this.#repeat(request),
-        freeWorker: this.freeWorker,
-      });
-      return this.#subtasks.submit(checkMailbox(mailAddress, "task.submit"), payload, options);
-    });
-  }
-
-  /** Start a subtask as `submit` does, and wait for its result. Throws TaskFailed if it has none. */
-  // biome-ignore lint/suspicious/noExplicitAny: the programs define it
-  call(mailAddress: Address, payload: Payload, options: SendOptions = {}): Promise<any> {
-    const result = this.submit(mailAddress, payload, options).then((task) =>
-      this.#subtasks?.result(task, String(mailAddress), options.signal),
-    );
-    result.catch(() => {}); // the function can end without it
-    return result;
-  }
-
-  /** Run a call of the function. If the function does not wait for it, its error must not end the process. */
-  #call<T>(name: string, call: () => Promise<T>): Promise<T> {
-    const running = (async () => {
-      this.#checkRunning(name);
-      return call();
-    })();
+    const running = noted();
     this.#calls.add(running);
     running.catch(() => {}).finally(() => this.#calls.delete(running));
-    return running;
+    return run.forFunction(running);
   }
 
-  #checkRunning(name: string): void {
-    if (!this.#hasEnded) return;
-    const advice = "the function must wait for everything that it starts";
-    throw invalidRequest(`\`${name}\` was called after the function had ended; ${advice}`);
+  /** Run the synchronous part of a call. */
+  #checked<T>(name: string, call: () => T): T {
+    const run = this.#callersRun();
+    if (run?.isDurable && run.waits.isSuspended) throw new Suspended();
+    this.#link.checkRunning(name);
+    try {
+      return call();
+    } catch (failure) {
+      throw this.#link.noted(failure);
+    }
   }
 
   // --- For the worker -------------------------------------------------------------------------------------------
 
+  /** Why the program must stop its work. @internal */
+  get stoppedBy(): Mq9Error | undefined {
+    return this.#link.stoppedBy;
+  }
+
+  /** Whether the broker has the task back, because it asks or waits. @internal */
+  get isSuspended(): boolean {
+    return this.#run?.waits.isSuspended ?? false;
+  }
+
+  /** Whether the function has acknowledged its message itself. @internal */
+  get isAcknowledged(): boolean {
+    return !this.#link.lease() && !this.stoppedBy;
+  }
+
+  /** Whether another run would repeat the work, and get this error again. @internal */
+  isFinal(failure: unknown): boolean {
+    return hasCode(failure, "TASK_FAILED") || hasCode(failure, "POLICY_VIOLATION") || this.#link.isInvalidCall(failure);
+  }
+
+  /** Get what earlier runs have stored. Throws NOT_SEALED if the message and the snapshot do not belong together. @internal */
+  async load(): Promise<void> {
+    const link = this.#link;
+    const mayHaveSnapshot = link.current.sealedHead || (this.id && link.current.attempt !== 1);
+    if (mayHaveSnapshot) this.#stored = await loadSnapshot(link);
+    const { value, stepCount, isRecord } = this.#stored;
+    this.message = link.first;
+    this.snapshot = value;
+    this.isLoaded = true;
+    if (!stepCount && !isRecord) return;
+    const store = new StepStore(link, link.name);
+    this.#run = this.#newRun(store, stepCount ? await store.load() : []);
+  }
+
+  /** Run the function, or the clean-up of its task. Returns early if a durable run ends. @internal */
+  async execute(work: () => unknown): Promise<unknown> {
+    let result: unknown;
+    try {
+      result = await (this.#cleanupOf ? this.#cleanUp(work, this.#cleanupOf) : this.#untilSuspended(work));
+    } catch (failure) {
+      const needsSteps = this.#cleanups.length || !hasCode(failure, "TASK_FAILED");
+      if (this.#run?.isDurable) await this.#run.waits.finish(needsSteps ? FINISH_MS : 0);
+      throw failure;
+    }
+    const answers = this.#run?.isDurable && !this.isSuspended ? this.#run.history.unused("answer").length : 0;
+    if (answers)
+      this.#link.client.logger.warn(`a task ends without using ${answers} of its answers: its questions have changed`);
+    return result;
+  }
+
+  #untilSuspended(work: () => unknown, collecting?: Run): Promise<unknown> {
+    const scope: Scope = { task: this, link: this.#link, collecting };
+    return new Promise((resolve, reject) => {
+      this.#leave = resolve;
+      Promise.resolve(runFunction(scope, work)).then(resolve, reject);
+    });
+  }
+
+  async #cleanUp(work: () => unknown, name: string): Promise<unknown> {
+    const link = this.#link;
+    const ownRun = this.#openRun();
+    const store = new StepStore(link, name);
+    const history = new History(await store.load(), 0, this.message.sealedId);
+    const waits = new Waits({
+      ...ownRun.waits.owner,
+      isInAHurry: async () => !history.unused("cleanup").length,
+      handOver: async () => {}, // this run only ends
+    });
+    const collecting = new Run(link, store, history, waits);
+    collecting.isCollecting = true;
+    collecting.becomeDurable();
+    this.#run = collecting;
+    try {
+      await collect(collecting, this.#untilSuspended(work, collecting));
+    } finally {
+      this.#subtasks?.end(new Suspended());
+      this.#run = ownRun;
+      this.#signals = this.#subtasks = undefined;
+      this.#sends = [];
+    }
+    return this.#untilSuspended(() => cleanUp(collecting, this.#cleanups, (plan) => this.#step(ownRun, plan)));
+  }
+
   /** The function has ended. Waits for its calls, because the broker accepts nothing after the result. @internal */
   async end(): Promise<void> {
-    this.#hasEnded = true;
-    this.#subtasks?.end(invalidRequest("the function has ended before its subtask"));
+    const run = this.#run;
+    this.#link.hasEnded = true;
+    if (!run) return;
+    await run.waits.finish(0);
+    if (run.tries.size) run.abortTries(new Suspended());
+    this.#subtasks?.end(run.isDurable ? new Suspended() : invalidRequest("the function has ended before its subtask"));
     if (this.#calls.size) await Promise.allSettled(this.#calls);
   }
 
@@ -283,73 +409,24 @@ export class RunningTask {
    * remaining time is reserved for the result. @internal
    */
   async flushOutput(): Promise<void> {
-    if (this.#output) await this.#output.flush(((this.limitEndS - nowS()) * 1000) / 2);
+    if (this.#output) await this.#output.sender.flush(((this.limitEndS - nowS()) * 1000) / 2);
   }
 
   /** The attempt has ended: send no more parts. @internal */
   closeOutput(): void {
-    this.#output?.close();
-  }
-
-  /** Whether the function has acknowledged its message itself. @internal */
-  get isAcknowledged(): boolean {
-    return !this.lease() && !this.stoppedBy;
+    this.#output?.sender.close();
   }
 
   /** @internal */
   stop(reason: Mq9Error): void {
-    this.stoppedBy = reason;
+    this.#link.stop(reason);
+  }
+
+  #onStopped(reason: Mq9Error): void {
+    this.#run?.waits.stop(reason);
+    this.#run?.abortTries(reason);
     this.#subtasks?.end(reason);
     this.closeOutput();
-    this.#stopping ??= new AbortController();
-    this.#stopping.abort(reason);
-  }
-
-  /** Get what an earlier run has saved. Throws NOT_SEALED if the message and the snapshot do not belong together. @internal */
-  async load(): Promise<void> {
-    const { sealedHead: head, sender, attempt } = this.#current;
-    if (this.id && attempt !== 1) this.snapshot = await this.#storedSnapshot();
-    if (head) this.#seal = { address: head.to, id: await this.#openSnapshot(head), agent: sender };
-    else if (isSealedValue(this.snapshot)) throw notSealed("a message of a sealed task is plain");
-    this.isLoaded = true;
-    const record = this.snapshot?.[RECORD];
-    if (!record) return;
-    this.message = messageFrom(record.message);
-    this.client.objects.attach(this.message);
-    this.message.sender = sender;
-    this.message.sealedId = this.#seal?.id ?? "";
-    this.snapshot = record.snapshot;
-    this.#questions = record.questions;
-    const latest = this.#questions.at(-1);
-    if (latest?.length === 1) {
-      const answer = await this.#current.loadValue({ signal: this.signal });
-      if (answer instanceof Uint8Array) latest.push(base64(answer), BASE64);
-      else if (!head && header(this.#current.headers, "mq9-default")) latest.push(answer, DEFAULT);
-      else latest.push(answer);
-    }
-  }
-
-  async #storedSnapshot(): Promise<unknown> {
-    const reply = await this.#command("TASK.GET", { limit: 0, objects: true });
-    if (!reply.snapshot_object) return reply.snapshot;
-    const content = this.client.objects.content(referenceIn(reply.snapshot));
-    return resultValue(await this.#repeat(() => loadContent(content, "save less", { signal: this.signal })), "json");
-  }
-
-  /** Returns the id of the first message. This message needs its own snapshot or none; an answer needs its question. */
-  async #openSnapshot(head: Head): Promise<string> {
-    const { sealer } = this.client;
-    const isAnswer = head.kind === "answer";
-    if (!isAnswer && (this.snapshot ?? null) === null) return head.id;
-    const expected = { address: head.to, id: isAnswer ? "" : head.id, agent: sealer.ownName };
-    const { value, head: saved } = await sealer.openValue(this.snapshot, "snapshot", expected);
-    this.snapshot = value;
-    const record = this.snapshot?.[RECORD];
-    const isWaiting = record?.questions?.at(-1)?.length === 1;
-    if (saved.caller !== this.#current.sender || Boolean(record) !== isAnswer || (isWaiting && head.re !== saved.id)) {
-      throw notSealed("the message and the snapshot do not belong together");
-    }
-    return saved.re ?? "";
   }
 
   /**
@@ -361,8 +438,8 @@ export class RunningTask {
   async complete(result: unknown): Promise<boolean> {
     const sends = this.#takeSends();
     try {
-      if (this.id) await this.#storeResult(result ?? null, sends);
-      else if (sends) await this.#acknowledge({ outcome: "done", sends: await Promise.all(sends) });
+      if (this.id) await storeResult(this.#link, result ?? null, sends);
+      else if (sends) await this.#link.acknowledge({ outcome: "done", sends: await Promise.all(sends) });
     } catch (failure) {
       if (failure instanceof Closed || failure instanceof DeliveryLost || failure instanceof TaskEnded) throw failure;
       const text = failure instanceof Mq9Error ? failure.text : describe(failure);
@@ -375,41 +452,15 @@ export class RunningTask {
     return Boolean(this.id || sends);
   }
 
-  /** The result is in the request if it fits, so that also older clients can read it. */
-  async #storeResult(value: unknown, sends?: Sends): Promise<void> {
-    if (isLocalFile(value)) return this.#storeObject(value.source, "bytes", sends);
-    const parcel = new Parcel(value, "result");
-    const stored = parcel.hasFiles ? await parcel.store(Boolean(this.#seal), (source) => this.#upload(source)) : undefined;
-    const result = (stored ?? parcel).value;
-    const content = this.#seal && resultContent(result); // sealing a very large value for nothing would block the program
-    if (content && content[0].length > this.client.objects.payloadMax())
-      return this.#storeObject(...content, sends, stored?.headers);
-    try {
-      await this.#update({ state: "completed", result, sends }, stored?.headers);
-    } catch (failure) {
-      if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
-      await this.#storeObject(...resultContent(result), sends, stored?.headers);
-    }
-  }
-
-  async #storeObject(source: FileSource, type: string, sends?: Sends, files?: Record<string, string>): Promise<void> {
-    const [result, headers] = referenceFields({ ...(await this.#upload(source)), type });
-    await this.#update({ state: "completed", result, sends }, { ...headers, ...files });
-  }
-
-  async #upload(source: FileSource, isSealed = Boolean(this.#seal)): Promise<Reference> {
-    const address = await this.#repeat(async (lease) => lease.mailAddress);
-    return this.client.objects.store(address, source, { isSealed, signal: this.signal }, (put) => this.#repeat(put));
-  }
-
   /** Report that another attempt would fail too. @internal */
   async fail({ state, reason }: TaskFailed, traceback?: string): Promise<void> {
+    const link = this.#link;
     const known = ["failed", "rejected", "canceled"].includes(state) ? state : "failed";
     const end = (fields: Fields) =>
-      this.id ? this.#update({ state: known, ...fields }) : this.#acknowledge({ outcome: "dead", reason: fields.reason });
+      this.id ? link.update({ state: known, ...fields }) : link.acknowledge({ outcome: "dead", reason: fields.reason });
     const text = shortReason(reason);
     try {
-      await end(this.#seal ? { reason: "TaskFailed", result: text } : { reason: text, traceback }); // only the caller can open a result
+      await end(link.seal ? { reason: "TaskFailed", result: text } : { reason: text, traceback }); // only the caller can open a result
     } catch (failure) {
       if (!(failure instanceof Mq9Error && failure.code === "POLICY_VIOLATION")) throw failure;
       await end({ reason: shortReason(failure.text) });
@@ -420,104 +471,93 @@ export class RunningTask {
   async waitForEnd(signal: AbortSignal): Promise<void> {
     const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: WAIT_MS, objects: true };
     try {
-      while (this.id) await this.#command("TASK.GET", fields, { waitMs: WAIT_MS, signal });
+      while (this.id) await this.#link.command("TASK.GET", fields, { waitMs: WAIT_MS, signal });
     } catch {
       // The run or the task has ended; `stoppedBy` says which.
     }
   }
 
-  // --- Requests -------------------------------------------------------------------------------------------------
+  // --- The parts of a run ---------------------------------------------------------------------------------------
 
-  /** The id of the task without its address. */
-  get #name(): string {
-    return this.id.slice(this.id.lastIndexOf("/") + 1);
+  /** A branch that a collecting run has left must not make its calls in the clean-up. */
+  #callersRun(): Run | undefined {
+    return (this.#cleanupOf && scopeOf(this.#link)?.collecting) || this.#run;
   }
 
-  /** The state of the run as the broker stores it, with a new question if there is one. */
-  #record(...latest: Question[]): object {
-    const questions = [...this.#questions, ...latest];
-    return { [RECORD]: { message: messageItem(this.message), questions, snapshot: jsonCopy(this.snapshot, "snapshot") } };
+  #openRun(): Run {
+    this.#run ??= this.#newRun(new StepStore(this.#link, this.#link.name), []);
+    return this.#callersRun() as Run;
   }
 
-  #takeSends(): Sends | undefined {
+  /** The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again. */
+  #newRun(store: StepStore, rows: Row[]): Run {
+    const link = this.#link;
+    const stored = this.#stored;
+    const known = new Set(rows.filter((row) => row.kind === "answer").map((row) => row.ref));
+    stored.answered = stored.answered.filter(({ row }) => !known.has(row.ref));
+    const history = new History(rows.concat(stored.answered.map(({ row }) => row)), stored.floor, this.message.sealedId);
+    const waits = new Waits({
+      lingerMs: link.client.lingerMs,
+      isInAHurry: () => this.#hasBacklog(),
+      handOver: (waits) => this.#handOver(run, waits),
+      onSuspended: () => {
+        this.#leave?.(undefined);
+        link.abort(new Suspended());
+      },
+    });
+    const run: Run = new Run(link, store, history, waits);
+    if (rows.length) run.becomeDurable();
+    if (link.stoppedBy) waits.stop(link.stoppedBy);
+    return run;
+  }
+
+  #children(run: Run): Subtasks {
+    this.#subtasks ??= new Subtasks(run, this.#place);
+    return this.#subtasks;
+  }
+
+  #liveOutput(): RunOutput {
+    const { client, name, lease, seal } = this.#link;
+    this.#output ??= new RunOutput(new PartSender(client, name, lease, seal));
+    return this.#output;
+  }
+
+  /** For a request after which no run calls `send` for these messages again. */
+  #takeSends(): SendItems | undefined {
     const sends = this.#sends;
     this.#sends = [];
-    return sends.length ? sends : undefined;
+    return sendItems(this.#run?.isDurable ? unsent(this.#run, sends) : sends);
   }
 
-  /** `headers` are those of a result by reference or with files. */
-  async #update(fields: Fields, headers?: Record<string, string>): Promise<void> {
-    const needsSeal = this.#seal || this.#hasLateSends;
-    const body = needsSeal ? await this.client.sealer.inOrder(this.#sealed(fields, headers)) : fields;
+  async #hasBacklog(): Promise<boolean> {
     try {
-      await this.#command("TASK.UPDATE", body, { msgId: this.client.nextId(), headers });
-    } catch (failure) {
-      if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
-      const json = new TextEncoder().encode(encodeJson(body.snapshot ?? null, "snapshot"));
-      if (json.length <= REFERENCE_BYTES) throw failure;
-      const reference = await this.#upload(json, false); // its value is sealed already
-      const [snapshot, headers] = referenceFields({ ...reference, type: "json" });
-      await this.#command("TASK.UPDATE", { ...body, snapshot }, { msgId: this.client.nextId(), headers }).catch((refusal) => {
-        throw isError(refusal, "INVALID_REQUEST") ? failure : refusal; // an older broker accepts an object only for a result
-      });
+      return Boolean((await this.#link.readQueue()).backlog);
+    } catch {
+      return false; // the end of the run reports the error
     }
   }
 
-  /** The fields for the broker. All values have the same id: so an answer that names its question also names the record. */
-  async #sealed(fields: Fields, headers: Record<string, string> = {}): Promise<Fields> {
-    const { sealer } = this.client;
-    const updateId = newId();
-    const values = VALUES.filter((name) => fields[name] !== undefined).map(async (name) => {
-      if (!this.#seal) return [name, jsonCopy(fields[name], name)];
-      const { address, id, agent } = this.#seal;
-      const head = newHead(name === "result" && fields.state !== "completed" ? "reason" : name, address, updateId, id);
-      if (name === "snapshot") head.caller = agent;
-      if (name === "result" && headers[OBJECT]) head.object = true;
-      if (name === "result" && headers[FILES]) head.files = true;
-      return [name, await sealer.sealValue(name === "snapshot" ? sealer.ownName : agent, head, encodeJson(fields[name], name))];
-    });
-    const sealed = Object.fromEntries(await Promise.all(values));
-    return { ...fields, ...sealed, sends: fields.sends && (await Promise.all(fields.sends)) };
-  }
-
-  async #acknowledge(options: AckOptions): Promise<void> {
-    const { msgId } = this.#current;
-    await this.#repeat((lease) =>
-      this.client.ack(lease.mailAddress, lease.groupName, msgId, { ...options, fence: lease.fence }),
-    );
-  }
-
-  /** Send a command about the task, with the fencing token of its current message. */
-  #command(name: string, fields: Fields, options: CommandOptions = {}): Promise<Fields> {
-    return this.#repeat((lease) => {
-      const ackWaitMs = name === "TASK.UPDATE" ? lease.lengthMs : undefined;
-      const body = { fence: lease.fence, ack_wait_ms: ackWaitMs, ...fields };
-      return this.client.command(name, [lease.mailAddress, this.#name], body, options);
-    });
-  }
-
-  /**
-   * Send a request, and repeat it until the broker has replied or the lease has ended.
-   *
-   * After the end of the function, this also waits for a broker whose disk or mailbox is full, for up to ROOM_WAIT_MS.
-   */
-  async #repeat<T>(request: (lease: Lease) => Promise<T>): Promise<T> {
-    const endMs = performance.now() + ROOM_WAIT_MS;
-    for (const backoff = new Backoff(); ; ) {
-      const lease = this.lease();
-      if (!lease || this.stoppedBy)
-        throw this.stoppedBy ?? new DeliveryLost("DELIVERY_LOST", "the lease of this message has ended");
-      try {
-        return await request(lease);
-      } catch (failure) {
-        if (failure instanceof DeliveryLost || failure instanceof TaskEnded) this.stop(failure);
-        if (!(failure instanceof Mq9Error) || failure instanceof RequestError || failure instanceof Closed) throw failure;
-        if (!(failure instanceof UnavailableError)) {
-          if (!this.#hasEnded || performance.now() >= endMs) throw failure;
-          this.client.logger.warn(`cannot store the result for message ${this.#current.msgId}: ${failure}; retrying`);
-        }
-      }
-      await new Event().wait(backoff.next());
+  /** Give the task back to the broker, with what it waits for. Of several questions, the next runs ask the others. */
+  async #handOver(run: Run, waits: Wait[]): Promise<void> {
+    const stored = this.#stored;
+    const asked = waits.find((wait) => wait.question)?.question;
+    await run.flush();
+    const sends = run.isDurable ? unsent(run, this.#sends) : this.#sends;
+    const fields: Fields = { sends: sendItems(sends) };
+    if (run.isDurable) {
+      fields.wait = waitFields(waits, Boolean(asked));
+      if (sends.length) fields.steps = await Promise.all(sends.map(({ row }) => run.store.item(row as Row)));
     }
+    // The next run repeats what a durable one has done to the saved object. Other runs store their changes with a question.
+    const isAsSaved = run.isDurable && this.snapshot === stored.value;
+    const value = isAsSaved ? stored.copy : jsonCopy(this.snapshot, "snapshot");
+    if (asked) {
+      Object.assign(fields, { state: "input-required", event: asked.question, ask: asked.fields });
+      fields.snapshot = stored.stored(value, { first: this.message, asked });
+    } else if (stored.isRecord) {
+      fields.snapshot = stored.stored(value); // the next run gets the first message, and no answer
+    }
+    await this.flushOutput();
+    await this.#link.update(fields);
   }
 }

@@ -64,12 +64,12 @@ export class TaskGroup {
 
   /**
    * Each task that waits for an answer, once for each question, until the group has ended. With `follow: false`, only those that
-   * wait now. `task.question` is what it asks, and `task.answer` answers this question.
+   * wait now. `task.question` is what it or one of its subtasks asks, and `task.answer` answers this question.
    */
   async *questions(options: { follow?: boolean; signal?: AbortSignal } = {}): AsyncGenerator<GroupTask, void, void> {
     const { follow = true, signal } = options;
     // No end of a task ends the wait. The first request does not wait, so that an older broker is an error at once.
-    const fields = { after: TASKS_MAX, questions_after: 0, limit: BATCH_REQUESTS_MAX, max_wait_ms: 0 };
+    const fields = { after: TASKS_MAX, questions_after: 0, limit: BATCH_REQUESTS_MAX, max_wait_ms: 0, subtasks: true };
     for (;;) {
       const reply = await followRequest(this.#client, `task group ${this.id}`, Number.POSITIVE_INFINITY, () =>
         this.#command("TASKGROUP.GET", fields, { signal }),
@@ -77,7 +77,8 @@ export class TaskGroup {
       if (!reply.questions) throw invalidRequest("the broker lists no questions, and must be upgraded");
       for (const item of reply.questions) {
         const task = this.#task(item) as GroupTask;
-        if (await task.readQuestion(item.generation, signal)) yield task;
+        const isOpen = item.question ? task.setQuestion(item.question) : task.readQuestion(item.generation, signal);
+        if (await isOpen) yield task;
       }
       if (reply.ended || (reply.next_question === fields.questions_after && !follow)) return;
       fields.questions_after = reply.next_question;

@@ -4,6 +4,7 @@ import type { CommandClient } from "./commands.js";
 import { type Content, inlineContent, loadContent, openContent, resultContent, resultValue, saveContent } from "./content.js";
 import {
   invalidRequest,
+  isError,
   NotFound,
   noKey,
   notSealed,
@@ -13,6 +14,7 @@ import {
   TaskFailed,
   UnavailableError,
 } from "./errors.js";
+import { checkName, resultIn, type StepKind, storedName } from "./history.js";
 import { type Payload, publicAddress } from "./message.js";
 import { fileIn, type Reference, referenceIn } from "./objects.js";
 import { type Question, questionFrom } from "./questions.js";
@@ -20,13 +22,15 @@ import { describe, shortReason } from "./reason.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
 import { type DueOptions, dueFields } from "./times.js";
-import { decodePayload } from "./values.js";
+import { decodePayload, encodeJson, jsonCopy, kindOf } from "./values.js";
 import { type Fields, header, messageFrom, messagePayload, OBJECT, SEALED } from "./wire.js";
 
 export const WAIT_MS = 30_000; // one TASK.GET waits this long
 export const GENERATION_MAX = 2 ** 53; // no task has so many events: a TASK.GET for later ones waits for the end of the task
 const EVENTS_MAX = 1000;
 const WHY_MS = 1000; // after its deadline, `result` waits this long for the reason
+const VALUE_FIELDS = ["result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"]; // of a row
+const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 const OWN_QUESTION = /^\.(\d+)$/; // with its generation
 const SEALED_ID = /^([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})$/; // the task, the key of its agent, its first message
 
@@ -96,11 +100,37 @@ export interface Attempt {
   traceback: string;
 }
 
+/** What a function has stored. Of a sealed task, `name` is a hash, and there is no result. */
+export interface StoredStep {
+  number: number;
+  /** `failure` is one try of a step, `wait` the start of a wait for a signal, and `result` that of a subtask. */
+  kind: StepKind;
+  name: string;
+  timeMs: number;
+  attempt: number;
+  durationMs: number;
+  dueMs: number;
+  error: string;
+  /** Only clients that may receive from the mailbox get it. A large one is a reference. */
+  // biome-ignore lint/suspicious/noExplicitAny: the programs define it
+  result: any;
+}
+
+/** The result of a task as its status has it. */
+export type Completed = Pick<TaskStatus, "result" | "resultObject"> & { hasFiles?: boolean };
+
+export interface StreamOptions {
+  /** The `cursor` of an earlier item. */
+  after?: string | null;
+  questions?: boolean;
+  signal?: AbortSignal;
+}
+
 /** One item of `Task.stream`. */
 export interface Part {
   /**
-   * `part`: the function has emitted `value`. `summary`: `value` is the joined text of older parts. `restart`: a new attempt has
-   * begun, and the earlier parts are void. `result`: `value` is the result of the task, and this is the last item.
+   * `part`: the function has emitted `value`. `summary`: `value` is the joined text of older parts. `restart`: the earlier parts
+   * are void, for example of a failed attempt. `result`: `value` is the result of the task, and this is the last item.
    * `question`: `value` is a Question.
    */
   kind: "part" | "summary" | "restart" | "result" | "question";
@@ -139,6 +169,8 @@ export class Task {
   readonly #seal?: TaskSeal;
   #lastEvent = 0;
   #question: unknown; // the value of this event, as the broker has it
+  #knowsOwnQuestion = false; // then an answer without an id is never for a subtask
+  #subtaskQuestion?: string; // its id, if `TaskGroup.questions` has returned the task
 
   /** @internal */
   constructor(
@@ -151,6 +183,11 @@ export class Task {
     this.#task = name;
     this.index = index;
     if (keyId) this.#seal = { address, id: sealedId, agent: client.sealer.nameOf(keyId) };
+  }
+
+  /** @internal */
+  protected get isSealed(): boolean {
+    return this.#seal !== undefined;
   }
 
   /** The state of the task now. Throws NotFound if it does not exist. */
@@ -194,6 +231,19 @@ export class Task {
       after = reply.next;
     } while (after);
     return nodes;
+  }
+
+  /** What the function has stored: steps, failed tries, sleeps, signals ... `after` is the `number` of a known one. */
+  async steps({ after, ...options }: CallOptions & { after?: number } = {}): Promise<StoredStep[]> {
+    await this.#get({ limit: 0 }, options); // finds the current address
+    await this.client.openWithKey(this.#address); // only the owner gets results
+    const steps: StoredStep[] = [];
+    do {
+      const reply = await this.client.command("TASK.STEPS", [this.#address, this.#task], { after, values: true }, options);
+      steps.push(...(reply.steps ?? []).map(storedStep));
+      after = reply.next;
+    } while (after);
+    return steps;
   }
 
   /** Of a sealed task, only its own questions have a signature that the caller can check. */
@@ -244,11 +294,15 @@ export class Task {
    */
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   async result(options: CallOptions = {}): Promise<any> {
-    let { result, resultObject, hasFiles } = await this.#completed(options);
+    return this.loaded(await this.completed(options), options.signal);
+  }
+
+  /** @internal */
+  protected async loaded({ result, resultObject, hasFiles }: Completed, signal?: AbortSignal): Promise<unknown> {
     if (resultObject) {
       const reference = this.#referenceIn(result);
       const advice = "read it with `openResult` or `saveResult`";
-      const data = await loadContent(this.client.objects.content(reference), advice, { signal: options.signal });
+      const data = await loadContent(this.client.objects.content(reference), advice, { signal });
       result = resultValue(data, reference.type);
     }
     return hasFiles ? this.client.objects.withFiles(result) : result;
@@ -265,7 +319,7 @@ export class Task {
   }
 
   async #resultContent(options: CallOptions): Promise<Content> {
-    const { result, resultObject } = await this.#completed(options);
+    const { result, resultObject } = await this.completed(options);
     return resultObject ? this.client.objects.content(this.#referenceIn(result)) : inlineContent(resultContent(result)[0]);
   }
 
@@ -275,16 +329,20 @@ export class Task {
     return reference;
   }
 
-  async #completed({
-    timeoutMs = Number.POSITIVE_INFINITY,
-    signal,
-  }: CallOptions): Promise<TaskStatus & { hasFiles?: boolean }> {
+  /** Throws TaskFailed if the task has ended without a result. Undefined if it is open. @internal */
+  protected async completedNow(options: CallOptions): Promise<Completed | undefined> {
+    const reply = await this.#follow(Number.POSITIVE_INFINITY, () => this.#get({ limit: 0 }, options));
+    return completedIn(await this.#status(reply));
+  }
+
+  /** @internal */
+  protected async completed({ timeoutMs = Number.POSITIVE_INFINITY, signal }: CallOptions): Promise<Completed> {
     const endMs = performance.now() + timeoutMs;
     for (let isQuestionLogged = false; ; ) {
       const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: waitMsUntil(endMs) };
       const { status, hasFiles } = await this.#status(await this.#follow(endMs, () => this.#get(fields, { signal })));
-      if (status.state === "completed") return { ...status, hasFiles };
-      if (status.hasEnded) throw new TaskFailed(status.reason, status.state as TaskFailed["state"]);
+      const completed = completedIn({ status, hasFiles });
+      if (completed) return completed;
       if (performance.now() >= endMs) {
         const text = `no result after ${timeoutMs / 1000} s: the task is ${status.state}`;
         const reason = (await this.status({ timeoutMs: WHY_MS, signal }).catch(() => status)).waiting || status.reason;
@@ -317,6 +375,7 @@ export class Task {
         const opened = await this.#event(event);
         this.#lastEvent = after;
         this.#question = event.event;
+        this.#knowsOwnQuestion ||= isAsking(event.state);
         yield opened;
       }
       if (after < reply.generation) continue;
@@ -328,11 +387,15 @@ export class Task {
   /**
    * The live output of the function, and at last the result. Throws TaskFailed as `result` does.
    *
-   * With `questions`, also the open questions of the task and its subtasks. `after` is the `cursor` of an earlier item.
+   * With `questions`, also the open questions of the task and its subtasks.
    */
-  async *stream(
-    options: { after?: string | null; questions?: boolean; signal?: AbortSignal } = {},
-  ): AsyncGenerator<Part, void, void> {
+  async *stream(options: StreamOptions = {}): AsyncGenerator<Part, void, void> {
+    const cursor = yield* this.parts(options);
+    yield newPart("result", await this.result({ signal: options.signal }), { cursor });
+  }
+
+  /** Returns the cursor at the end. @internal */
+  protected async *parts(options: StreamOptions): AsyncGenerator<Part, string | undefined, void> {
     const { questions, signal } = options;
     let after = options.after || undefined;
     for (let address = this.#address; ; ) {
@@ -342,13 +405,13 @@ export class Task {
       );
       for (const item of reply.parts ?? []) {
         const part = await this.#part(item);
+        if (part.kind === "question" && part.value) this.#knowsOwnQuestion = OWN_QUESTION.test(part.value.id);
         if (part.kind !== "question" || part.value) yield part;
       }
       after = reply.next;
       if (reply.moved_to) address = this.#address = reply.moved_to;
-      else if (reply.ended) break;
+      else if (reply.ended) return after;
     }
-    yield newPart("result", await this.result({ signal }), { cursor: after });
   }
 
   /** Of a sealed task, only values that its agent has sealed: the broker could invent all others. Throws NOT_SEALED. */
@@ -369,24 +432,34 @@ export class Task {
     this.question = (await this.#event(reply.events[0])).value;
     this.#lastEvent = generation;
     this.#question = reply.events[0].event;
+    this.#knowsOwnQuestion = true;
     return true;
+  }
+
+  /** Set `question` to that of a subtask. False: only its parent can answer it. @internal */
+  async setQuestion(fields: Fields): Promise<boolean> {
+    const question = await this.#openQuestion(fields);
+    this.question = question?.value;
+    this.#subtaskQuestion = question?.id;
+    return question !== null;
   }
 
   /**
    * Answer the question of the worker: the latest one, or that of the last event from `events`. With the `id` of a Question
-   * as `question`, answer that one, which can belong to a subtask.
+   * as `question`, answer that one, which can belong to a subtask. If only one subtask asks, its `id` is not necessary.
    *
    * Returns false if the task does not wait for this answer any more, for example because somebody else has answered.
    */
-  async answer(payload: Payload, { question: id, ...options }: CallOptions & { question?: string } = {}): Promise<boolean> {
+  async answer(payload: Payload, { question: given, ...options }: CallOptions & { question?: string } = {}): Promise<boolean> {
     if (!this.#seal) checkSealOptions(options);
     const { state, generation } = await this.#get({ limit: 0 }, options);
+    let id = given || this.#subtaskQuestion;
+    if (!id && state === "working" && !this.#knowsOwnQuestion) id = await this.#onlyQuestionOfSubtask(options);
     if (id && !OWN_QUESTION.test(id)) {
       if (this.#seal) throw invalidRequest("the caller of a sealed task can answer only the questions of this task");
       return isAccepted(this.#change("TASK.ANSWER", { id, answer: payload ?? null }, options));
     }
-    const isAsking = state === "input-required" || state === "auth-required";
-    if (!isAsking || (id ? Number(id.slice(1)) : this.#lastEvent || generation) !== generation) return false;
+    if (!isAsking(state) || (id ? Number(id.slice(1)) : this.#lastEvent || generation) !== generation) return false;
     let question = this.#question;
     if (this.#lastEvent !== generation)
       question = (await this.#get({ after: generation - 1, limit: 1 }, options)).events?.[0]?.event;
@@ -395,15 +468,49 @@ export class Task {
     return isAccepted(this.client.post(this.#address, payload, { ...options, sealFor: this.#seal?.agent }, headers, head));
   }
 
-  /** Run a task again under its id, if it has ended without a result. Throws TaskChanged if it is open, and TaskEnded. */
-  async retry(options: CallOptions = {}): Promise<void> {
+  async #onlyQuestionOfSubtask(options: CallOptions): Promise<string | undefined> {
+    const nodes = await this.tree(options).catch((failure) => {
+      if (isError(failure, "UNKNOWN_COMMAND") || isError(failure, "INVALID_REQUEST")) return []; // the broker has no subtasks
+      throw failure;
+    });
+    const ids = nodes.slice(1).flatMap(({ question }) => question?.id ?? []);
+    if (ids.length <= 1) return ids[0];
+    throw invalidRequest(`${ids.length} subtasks ask, so the answer needs \`question\`: an id from \`stream\` or \`tree\``);
+  }
+
+  /**
+   * Send a named value, `true` by default. The function gets it from `waitFor`, also if it calls this later.
+   *
+   * Signals with the same `msgId` count once. Returns false if the task has ended.
+   */
+  async signal(name: string, value?: unknown, options: CallOptions & { msgId?: string } = {}): Promise<boolean> {
+    checkName(name, "signal");
+    const fields = { name: this.#storedName(name), value: jsonCopy(value === undefined ? true : value, "value") };
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.#change("TASK.RETRY", {}, options);
+    if (this.#seal) {
+      const head = newHead("signal", this.#seal.address, newId(), this.#seal.id);
+      fields.value = await this.client.sealer.sealValue(this.#seal.agent, head, encodeJson(fields, "value"));
+    }
+    return isAccepted(this.#change("TASK.SIGNAL", fields, options, options.msgId));
+  }
+
+  /**
+   * Run a task again under its id, if it has ended without a result. Throws TaskChanged if it is open, and TaskEnded.
+   *
+   * The task keeps its steps. With `fromStep`, it forgets the first one with this name and all later ones; with "", all.
+   */
+  async retry({ fromStep, ...options }: CallOptions & { fromStep?: string } = {}): Promise<void> {
+    await this.#get({ limit: 0 }, options); // finds the current address
+    await this.#change("TASK.RETRY", { from_step: fromStep && this.#storedName(fromStep) }, options);
     this.#lastEvent = 0;
   }
 
-  #change(name: string, fields: Fields, options: CallOptions): Promise<Fields> {
-    return this.client.command(name, [this.#address, this.#task], fields, { ...options, msgId: this.client.nextId() });
+  #storedName(name: string): string {
+    return storedName(this.#seal?.id ?? "", name);
+  }
+
+  #change(name: string, fields: Fields, options: CallOptions, msgId?: string): Promise<Fields> {
+    return this.client.command(name, [this.#address, this.#task], fields, { ...options, msgId: msgId || this.client.nextId() });
   }
 
   /** A sealed answer names its question, so that the broker cannot use it for another one. */
@@ -509,6 +616,26 @@ function newPart(kind: Part["kind"], value: unknown, { omitted = 0, cursor = "" 
     cursor,
     text: typeof value === "string" && (kind === "part" || kind === "summary") ? value : "",
   };
+}
+
+function completedIn({ status, hasFiles }: { status: TaskStatus; hasFiles?: boolean }): Completed | undefined {
+  if (status.state === "completed") return { ...status, hasFiles };
+  if (status.hasEnded) throw new TaskFailed(status.reason, status.state as TaskFailed["state"]);
+  return undefined;
+}
+
+/** One row in the reply to TASK.STEPS. */
+function storedStep(item: Fields): StoredStep {
+  const { number, kind, name, attempt = 0, error = "", value = null } = item;
+  const times = { timeMs: item.time_ms ?? 0, durationMs: item.duration_ms ?? 0, dueMs: item.due_ms ?? 0 };
+  // A worker without an mq9 client can store a value of any form.
+  const hasOwnForm = kindOf(value) === "Object" && Object.keys(value).every((key) => VALUE_FIELDS.includes(key));
+  const isReadable = hasOwnForm && (!value.bytes || BASE64.test(value.result));
+  return { number, kind, name, attempt, error, ...times, result: isReadable ? resultIn(value) : value };
+}
+
+function isAsking(state: TaskState): boolean {
+  return state === "input-required" || state === "auth-required";
 }
 
 function hasEnded(state: TaskState): boolean {

@@ -5,19 +5,22 @@
  *     returns a value                  completed, with this result           acknowledged
  *     throws TaskFailed                failed or rejected                    moved to the dead-letter mailbox
  *     gets POLICY_VIOLATION            failed                                moved to the dead-letter mailbox
+ *     makes an invalid call of `task`  failed                                moved to the dead-letter mailbox
  *     throws RetryLater                tried again later; no attempt         tried again later; no attempt
  *     throws another error             tried again later                     tried again later
- *     asks a question                  waits, without a worker               -
+ *     asks a question, or only waits   waits, without a worker               -
  *     runs until its time limit        the broker counts a failed attempt    the broker counts a failed attempt
  *
+ * An AggregateError counts as the error in it that decides most.
  * The text of an error can contain a part of the message. So for a sealed message, the broker and the log get only its class.
  */
 
 import type { CommandClient } from "./commands.js";
-import type { Consumer } from "./consumer.js";
+import type { Consumer, WorkOptions } from "./consumer.js";
 import { discard, isLocalFile } from "./content.js";
-import { runFunction, runOutside } from "./context.js";
-import { DeliveryLost, type Mq9Error, type RetryLater, TaskFailed, unavailable } from "./errors.js";
+import { runOutside } from "./context.js";
+import { DeliveryLost, type Mq9Error, type RetryLater, type TaskFailed, unavailable } from "./errors.js";
+import { asTaskFailed, deciding, hasCode } from "./failures.js";
 import { nowS } from "./leases.js";
 import type { Message } from "./message.js";
 import { className, describe, stackFrames, traceback } from "./reason.js";
@@ -40,19 +43,23 @@ export type WorkFunction<Input = any> = (input: Input, task: RunningTask) => unk
 export class Workers {
   readonly #running = new Map<RunningTask, number>(); // with the id of the message, which two attempts can share
   readonly #loops = new Set<Promise<unknown>>();
+  readonly #concurrency?: number; // only a number of the program is a limit
+  readonly #loadsInput: boolean;
   #leftCount = 0; // the functions for which no worker waits any more
 
   constructor(
     private readonly client: CommandClient,
     private readonly consumer: Consumer,
     private readonly work: WorkFunction,
-    private readonly concurrency: number,
-    private readonly loadsInput: boolean,
-  ) {}
+    { concurrency, loadInput }: WorkOptions,
+  ) {
+    this.#concurrency = concurrency;
+    this.#loadsInput = loadInput ?? true;
+  }
 
   /** Process messages until the consumer has no more. */
   async run(): Promise<void> {
-    for (let count = 0; count < Math.trunc(this.concurrency); count++) this.#addLoop();
+    for (let count = 0; count < Math.trunc(this.#concurrency ?? 1); count++) this.#addLoop();
     while (this.#loops.size) await Promise.all(this.#loops);
   }
 
@@ -79,17 +86,18 @@ export class Workers {
     task.stop(reason);
   }
 
-  /** A run with a subtask for its own mailbox could wait for itself. So a new loop replaces this one. */
+  /** If another task needs the place of a parent, such as its child, a new loop replaces this one. */
   async #processMessages(): Promise<void> {
     let isReplaced = false;
-    const freeWorker = () => {
+    const giveUp = () => {
       if (isReplaced) return;
       isReplaced = true;
       this.consumer.addParents(1);
       runOutside(() => this.#addLoop());
     };
+    const place = { giveUp, isLimited: this.#concurrency !== undefined };
     for (let message = await this.consumer.nextMessage(); message; message = await this.consumer.nextMessage()) {
-      const task = new RunningTask(this.client, message, this.consumer.leaseOf.bind(this.consumer, message), freeWorker);
+      const task = new RunningTask(this.client, message, this.consumer.leaseOf.bind(this.consumer, message), place);
       let result: unknown;
       try {
         result = await this.#run(task, message);
@@ -120,10 +128,10 @@ export class Workers {
       await task.load();
       const { message } = task;
       let input: unknown;
-      if (this.loadsInput) input = message.isReference ? await message.loadValue({ signal: task.signal }) : message.value;
+      if (this.#loadsInput) input = message.isReference ? await message.loadValue({ signal: task.signal }) : message.value;
       if (task.stoppedBy) throw task.stoppedBy;
-      const result = runFunction(() => this.work(input, task));
-      return await (limit === undefined ? result : this.#waitOrLeave(Promise.resolve(result), isLate));
+      const result = task.execute(() => this.work(input, task));
+      return await (limit === undefined ? result : this.#waitOrLeave(result, isLate));
     } catch (failure) {
       await task.end();
       if (!task.isSuspended) throw failure;
@@ -180,11 +188,11 @@ export class Workers {
   async #onFailed(task: RunningTask, message: Message, thrown: unknown): Promise<void> {
     const { logger } = this.client;
     const where = `message ${message.msgId} of ${this.consumer.mailAddress}`;
-    // Another run would repeat the work, and the policy would reject it again.
-    const failure = hasCode(thrown, "POLICY_VIOLATION") ? new TaskFailed(thrown.message) : thrown;
+    const decided = deciding(thrown, (each) => task.isFinal(each));
+    const failure = task.isFinal(decided) ? asTaskFailed(decided) : decided;
     const hidden = message.sealedHead && className(failure);
-    const logged = hidden && `${hidden} (no text, because the message is sealed)${stackFrames(thrown)}`;
-    const trace = task.id && !hidden ? traceback(thrown) : undefined;
+    const logged = hidden && `${hidden} (no text, because the message is sealed)${stackFrames(decided)}`;
+    const trace = task.id && !hidden ? traceback(decided) : undefined;
     try {
       if (hasCode(failure, "NOT_SEALED") && !task.isLoaded) {
         await this.consumer.refuse(message, `NOT_SEALED: ${failure.message}`);
@@ -207,9 +215,4 @@ export class Workers {
       this.consumer.onDropped(message);
     }
   }
-}
-
-/** The class of an error can come from another copy of this package, so its code decides. */
-function hasCode<T extends Error = Mq9Error>(failure: unknown, code: string): failure is T {
-  return failure instanceof Error && (failure as { code?: unknown }).code === code;
 }

@@ -1,0 +1,75 @@
+/** Tests of `simulate`, and of what only JavaScript does with steps. They need no broker; habits.js runs them. */
+
+import assert from "node:assert/strict";
+import { currentTask, simulate, TaskFailed } from "mq9";
+
+const DAY_MS = 86_400_000;
+const model = () => `text ${Math.random()}`;
+
+// A crash repeats only what is outside steps, and a day passes at once.
+for (const crashAfterEachStep of [false, true]) {
+  const counts = { model: 0, outside: 0 };
+  const write = () => {
+    counts.model += 1;
+    currentTask().emit(".");
+    return model().repeat(10_000); // it becomes an object
+  };
+  const research = async (topic, task) => {
+    const drafts = await Promise.all(["a", "b"].map((input) => task.step("draft", write, { input })));
+    counts.outside += 1;
+    const review = await task.call("Reviewer", drafts[0].slice(0, 20), { name: "review" });
+    const isApproved = await task.ask(model(), { name: "approval", type: "boolean" });
+    await task.step("mail", (step) => step.send("outbox", { topic }));
+    await task.sleep("follow-up", DAY_MS);
+    const late = await task.ask("More?", { timeoutMs: DAY_MS, default: "no" });
+    return [review, isApproved, late, await task.waitFor("paid"), await task.waitFor("paid", { timeoutMs: DAY_MS })];
+  };
+  const script = { answers: { approval: true }, subtasks: { Reviewer: "good" }, signals: { paid: 5 }, crashAfterEachStep };
+  const outcome = await simulate(research, "bees", script);
+  assert.deepEqual(outcome.result, ["good", true, "no", 5, null]);
+  assert.deepEqual(outcome.sent, [{ address: "outbox", value: { topic: "bees" } }]);
+  assert.deepEqual([outcome.subtasks.length, outcome.output, Math.round(outcome.elapsedMs / DAY_MS)], [1, [".", "."], 3]);
+  assert.equal(counts.model, 2);
+  assert.ok(counts.outside >= outcome.runs - 1 && outcome.runs >= (crashAfterEachStep ? 7 : 5));
+}
+
+// No `catch` gets the end of a durable run, and a branch that nobody awaits yet does not end the process.
+const caught = [];
+const twoWaits = async (_, task) => {
+  const [one, two] = [1, 2].map(async (days) => task.sleep("wait", days * DAY_MS).catch((failure) => caught.push(failure)));
+  const three = (async () => task.sleep("other", DAY_MS))();
+  await one;
+  await two;
+  await three;
+};
+assert.deepEqual([(await simulate(twoWaits, "go")).runs, caught], [3, []]);
+
+// The clean-up gets the results of steps, and a result has the form of JSON in the first run too.
+const undone = [];
+const trip = async (_, task) => {
+  const booking = await task.step("book", () => ({ day: new Date(0) }));
+  assert.equal(typeof booking.day, "string");
+  await task.onAbort("cancel", () => undone.push(booking.day));
+  await task.call("Airline", "Paris");
+};
+const full = () => Promise.reject(new TaskFailed("no seat"));
+const failed = await simulate(trip, "go", { subtasks: { Airline: full }, crashAfterEachStep: true });
+assert.deepEqual([failed.state, undone], ["failed", ["1970-01-01T00:00:00.000Z"]]);
+assert.match(failed.reason, /no seat/);
+
+// Mistakes in the script, and in the calls.
+const mistakes = [
+  [(_, task) => task.ask("Which day?"), /no answer to "Which day\?"/],
+  [(_, task) => task.call("Nobody", 1).catch(() => "hidden"), /no subtask for Nobody/],
+  [(_, task) => task.waitFor("paid"), /no further signal paid/],
+];
+for (const [work, text] of mistakes) await assert.rejects(simulate(work, "go"), text);
+const invalidCalls = [
+  [(_, task) => task.step("draft", model()), /needs a function/],
+  [(_, task) => task.step(model), /needs a name first/],
+  [(_, task) => task.step("draft", model, "bees"), /pass arguments with/],
+  [(_, task) => task.step("draft", () => new Set()), /cannot be stored.*use an array/],
+  [(_, task) => task.sleep("pause", "1 day"), /milliseconds or a Date/],
+  [(_, task) => task.sleep("pause", Date.now() + DAY_MS), /as a Date/],
+];
+for (const [work, text] of invalidCalls) assert.match((await simulate(work, "go")).reason, text);

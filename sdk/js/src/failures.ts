@@ -1,0 +1,31 @@
+/** What the error of a function or a step means for its task. No IO. */
+
+import { type Mq9Error, type RetryLater, TaskFailed } from "./errors.js";
+
+const LEAVES_MAX = 10_000; // an AggregateError can contain itself
+
+/** The class of an error can come from another copy of this package, so its code decides. */
+export function hasCode<T extends Error = Mq9Error>(failure: unknown, code: string): failure is T {
+  return failure instanceof Error && (failure as { code?: unknown }).code === code;
+}
+
+/** The error that stands for an AggregateError: a final one, or the longest RetryLater if there are no other errors. */
+export function deciding(failure: unknown, isFinal: (failure: unknown) => boolean): unknown {
+  const leaves = leavesOf(failure);
+  const waits = leaves.filter((each) => hasCode<RetryLater>(each, "RETRY_LATER"));
+  const longest = waits.length === leaves.length ? waits.sort((one, other) => other.delayMs - one.delayMs)[0] : undefined;
+  return leaves.find(isFinal) ?? longest ?? failure;
+}
+
+/** For an error that no attempt can repair. */
+export function asTaskFailed(failure: unknown): TaskFailed {
+  return hasCode<TaskFailed>(failure, "TASK_FAILED") ? failure : new TaskFailed((failure as Error).message);
+}
+
+function leavesOf(failure: unknown): unknown[] {
+  const all = [failure];
+  for (const each of all) {
+    if (each instanceof AggregateError && all.length < LEAVES_MAX) all.push(...each.errors.slice(0, LEAVES_MAX));
+  }
+  return all.filter((each) => !(each instanceof AggregateError));
+}

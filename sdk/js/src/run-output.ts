@@ -1,0 +1,55 @@
+/**
+ * The live output of one run, and where each part comes from: a try of a step, or the output of a subtask.
+ *
+ * If such a source fails, its parts are void. The broker can only make all parts void, so the run then sends the others again.
+ * live-output.ts sends them.
+ */
+
+import { type PartSender, UNSENT_BYTES_MAX } from "./live-output.js";
+import { Json } from "./values.js";
+
+const KEPT_PARTS_MAX = 65_536; // the broker joins no more than these
+
+interface Emitted {
+  json: string;
+  isVoid: boolean;
+}
+
+export class Source {
+  readonly emitted: Emitted[] = [];
+
+  /** Those that are not void. */
+  parts(): Json[] {
+    return this.emitted.filter((part) => !part.isVoid).map((part) => new Json(part.json));
+  }
+}
+
+export class RunOutput {
+  readonly #kept = new Map<number, Emitted>(); // the newest parts, by number
+  #oldest = 0;
+  #keptChars = 0;
+
+  constructor(readonly sender: PartSender) {}
+
+  /** Send a part. Throws PAYLOAD_TOO_LARGE. */
+  add(json: string, ...sources: (Source | undefined)[]): void {
+    this.sender.add(json);
+    const part = { json, isVoid: false };
+    for (const source of sources) source?.emitted.push(part);
+    this.#kept.set(this.#oldest + this.#kept.size, part);
+    this.#keptChars += json.length;
+    while (this.#keptChars > UNSENT_BYTES_MAX || this.#kept.size > KEPT_PARTS_MAX) {
+      this.#keptChars -= (this.#kept.get(this.#oldest) as Emitted).json.length;
+      this.#kept.delete(this.#oldest++);
+    }
+  }
+
+  /** Readers get `restart`, and then the parts of all other sources. */
+  withdraw(source: Source): void {
+    const parts = source.emitted.splice(0);
+    if (!parts.length) return;
+    for (const part of parts) part.isVoid = true;
+    this.sender.restart();
+    for (const part of this.#kept.values()) if (!part.isVoid) this.sender.add(part.json);
+  }
+}

@@ -1,0 +1,176 @@
+/**
+ * The snapshot of a task as the broker stores it: that of the function, or a *record* that contains it.
+ *
+ *     {"$mq9": {"snapshot": ...,
+ *               "message": ...,                       the first message, if the next run gets an answer in its place
+ *               "questions": [[question, answer]],    the last one has no answer while the task asks; BASE64 or DEFAULT can follow
+ *               "marks": [{...}],                     for each question, the fields of `Marks`
+ *               "steps": 7}}                          the snapshot replaces the rows up to this number
+ *
+ * A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
+ */
+
+import { notSealed } from "./errors.js";
+import { type Call, newRow, type Row, unnamedQuestion, valueWith } from "./history.js";
+import type { Message } from "./message.js";
+import { type Head, isSealedValue } from "./sealing.js";
+import type { TaskLink } from "./task-link.js";
+import { jsonCopy } from "./values.js";
+import { type Fields, header, messageFrom, messageItem, withoutHeaders } from "./wire.js";
+
+export const RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
+const BASE64 = "base64"; // marks an answer that is bytes
+const DEFAULT = "default"; // marks an answer that the broker has given at the deadline
+export const CONTINUED = "mq9-continued"; // the header of the first message, if the task has waited
+
+/** What a record knows of a question beside its text. Only a question with a name has the fields of a call. */
+interface Marks extends Partial<Call> {
+  /** That of its row; by default its position in the record, from 1. */
+  ref?: number;
+  /** Its deadline. */
+  until_ms?: number;
+  saved?: boolean;
+}
+
+/** A question of the task. Its row has a value if it has an answer. */
+export interface Asked {
+  question: unknown;
+  row: Row;
+  untilMs: number;
+  /** `ask` of the TASK.UPDATE, if this run asks it. */
+  fields?: Fields;
+}
+
+/** What the broker has stored for a task. */
+export class Snapshot {
+  value: unknown;
+  /** The value before the function could change it. */
+  copy: unknown = null;
+  floor = 0;
+  answered: Asked[] = [];
+  /** Another wait has ended before the answer has come. */
+  interrupted?: Asked;
+  /** At the start of the run. */
+  isRecord = false;
+  stepCount = 0;
+
+  /** The next snapshot for the broker. With `floor`, the function saves. With `asked`, it asks. */
+  stored(value: unknown, { first, asked, floor }: { first?: Message; asked?: Asked; floor?: number } = {}): unknown {
+    const kept = this.answered.filter(({ row }) => isNeeded(row)).concat(asked ?? []);
+    const marks = kept.map((each, index) => marksOf(each, index + 1, floor !== undefined));
+    const steps = (floor ?? this.floor) || undefined;
+    if (!kept.length && !steps && !first) return value;
+    const hasMarks = marks.some((each) => Object.values(each).some(Boolean));
+    const message = first && messageItem(first);
+    return { [RECORD]: { message, questions: kept.map(entryOf), snapshot: value, marks: hasMarks ? marks : undefined, steps } };
+  }
+
+  /** The broker has the result of `stored` for this value and floor. */
+  onSaved(value: unknown, copy: unknown, floor: number): void {
+    this.value = value;
+    this.copy = copy;
+    this.floor = floor;
+    for (const { row } of this.answered) row.isSaved ||= row.isUsed;
+  }
+}
+
+/** Not if the answer has a row in the broker, or the function has skipped its question. */
+function isNeeded(row: Row): boolean {
+  return !row.number && (row.isUsed || !row.isSaved);
+}
+
+/** An element of `questions`. */
+function entryOf({ question, row: { value } }: Asked): unknown[] {
+  if (!value) return [question];
+  if (value.bytes) return [question, value.result, BASE64];
+  return value.default ? [question, value.result, DEFAULT] : [question, value.result];
+}
+
+function marksOf({ row, untilMs }: Asked, position: number, isSaving: boolean): Marks {
+  const { name, key, place, ref } = row;
+  return {
+    ...(place ? { name, key, place } : {}),
+    ref: ref === position ? undefined : ref,
+    until_ms: untilMs || undefined,
+    saved: row.isSaved || (isSaving && row.isUsed) || undefined,
+  };
+}
+
+/** Also sets `link.first` and `link.seal`. Throws NOT_SEALED if the message and the snapshot do not belong together. */
+export async function loadSnapshot(link: TaskLink): Promise<Snapshot> {
+  const { current } = link;
+  const { sealedHead: head } = current;
+  const reply = current.task && current.attempt !== 1 ? await link.command("TASK.GET", { limit: 0, objects: true }) : {};
+  let stored = reply.snapshot_object ? await link.downloadJson(reply.snapshot) : reply.snapshot;
+  const isContinued = header(current.headers, CONTINUED) !== undefined;
+  if (isContinued) current.headers = withoutHeaders(current.headers, [CONTINUED]);
+  if (head) {
+    const { value, firstId } = await open(link, stored, { head, isContinued });
+    stored = value;
+    link.seal = { address: head.to, id: firstId, agent: current.sender };
+  } else if (isSealedValue(stored)) {
+    throw notSealed("a message of a sealed task is plain");
+  }
+  const record = stored?.[RECORD];
+  const snapshot = new Snapshot();
+  snapshot.value = record ? record.snapshot : stored;
+  snapshot.copy = jsonCopy(snapshot.value, "snapshot");
+  snapshot.stepCount = reply.steps ?? 0;
+  if (!record) return snapshot;
+  snapshot.isRecord = true;
+  snapshot.floor = record.steps ?? 0;
+  snapshot.answered = questionsIn(record, link.seal?.id ?? "");
+  if (record.message && !isContinued) link.first = firstMessage(link, record.message);
+  const last = snapshot.answered.at(-1);
+  if (!last || last.row.value) return snapshot;
+  if (isContinued) snapshot.interrupted = snapshot.answered.pop();
+  else await addAnswer(link, last);
+  return snapshot;
+}
+
+/** The current message answers this question. */
+async function addAnswer({ current, seal, signal }: TaskLink, asked: Asked): Promise<void> {
+  const answer = await current.loadValue({ signal });
+  const isDefault = !seal && header(current.headers, "mq9-default");
+  asked.row.value = { ...valueWith(answer, "answer"), default: isDefault ? true : undefined };
+  asked.untilMs = 0;
+}
+
+function questionsIn(record: Fields, secret: string): Asked[] {
+  return record.questions.map(([question, ...answer]: unknown[], index: number) => {
+    const { name, key = "", place = 0, ref, until_ms: untilMs = 0, saved }: Marks = record.marks?.[index] ?? {};
+    const call = name ? { name, key, place } : unnamedQuestion(secret, question);
+    const row = newRow("answer", call, { ref: ref || index + 1, isUsed: false, isSaved: saved });
+    const [result, remark] = answer;
+    if (answer.length) row.value = { result, bytes: remark === BASE64 || undefined, default: remark === DEFAULT || undefined };
+    return { question, row, untilMs };
+  });
+}
+
+function firstMessage(link: TaskLink, item: Fields): Message {
+  const message = messageFrom(item);
+  link.client.objects.attach(message);
+  message.sender = link.current.sender;
+  message.sealedId = link.seal?.id ?? "";
+  return message;
+}
+
+/** The snapshot, and the id of the first message. That needs its own snapshot or none; an answer needs its question. */
+async function open(
+  link: TaskLink,
+  stored: unknown,
+  { head, isContinued }: { head: Head; isContinued: boolean },
+): Promise<{ value: unknown; firstId: string }> {
+  const { sealer } = link.client;
+  const isAnswer = head.kind === "answer";
+  if (!isAnswer && (stored ?? null) === null) return { value: stored, firstId: head.id };
+  const expected = { address: head.to, id: isAnswer ? "" : head.id, agent: sealer.ownName };
+  const { value, head: saved } = await sealer.openValue(stored, "snapshot", expected);
+  const record = (value as Fields | null)?.[RECORD];
+  const expectsAnswer = Boolean(record?.message) && !isContinued;
+  const isWaiting = expectsAnswer && record.questions?.at(-1)?.length === 1;
+  if (saved.caller !== link.current.sender || expectsAnswer !== isAnswer || (isWaiting && head.re !== saved.id)) {
+    throw notSealed("the message and the snapshot do not belong together");
+  }
+  return { value, firstId: saved.re ?? "" };
+}

@@ -1,0 +1,108 @@
+/** Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent. */
+
+import { notSealed, TaskFailed } from "./errors.js";
+import type { Row } from "./history.js";
+import { newHead, newId } from "./sealing.js";
+import type { SendItems } from "./sends.js";
+import type { TaskLink } from "./task-link.js";
+import { encodeJson, isEqual, Json } from "./values.js";
+import type { Fields } from "./wire.js";
+
+const INLINE_BYTES_MAX = 128 * 1024; // each later run loads all rows, and a larger value only if it needs it
+
+/** What the broker gets together with a row. */
+export interface RowExtras {
+  sends?: SendItems;
+  durationMs?: number;
+  delayMs?: number;
+  atMs?: number;
+}
+
+/** The rows of the task `name`, which is in the mailbox of `link`. */
+export class StepStore {
+  /** How often a retry has dropped rows. */
+  round = 0;
+  /** The number of the last row before the latest retry. */
+  retriedAt = 0;
+  #offsetMs = Date.now() - performance.now();
+
+  constructor(
+    private readonly link: TaskLink,
+    readonly name: string,
+  ) {}
+
+  /** The time of the broker. */
+  nowMs(): number {
+    return Math.round(performance.now() + this.#offsetMs);
+  }
+
+  /** A reply contains the time of the broker. */
+  onReply(reply: Fields): void {
+    this.#offsetMs = reply.now_ms - performance.now();
+  }
+
+  /** All rows, in their order. */
+  async load(): Promise<Row[]> {
+    const rows: Row[] = [];
+    let reply: Fields = {};
+    do {
+      reply = await this.link.read("TASK.STEPS", this.name, { after: reply.next, values: true });
+      for (const item of reply.steps ?? []) rows.push(rowFrom(item));
+    } while (reply.next);
+    this.round = reply.round ?? 0;
+    this.retriedAt = reply.retried_at ?? 0;
+    this.onReply(reply);
+    return rows;
+  }
+
+  /** The value of a row. Throws NOT_SEALED if this agent has not sealed it for this row. */
+  async value(row: Row): Promise<Fields> {
+    const { seal, client } = this.link;
+    const stored = row.isObject ? await this.link.downloadJson(row.value) : row.value;
+    if (!seal || row.isOwn) return stored ?? {};
+    const { value, head } = await client.sealer.openValue(stored, "step", { ...seal, agent: client.sealer.ownName });
+    const content = value as Fields;
+    const isForRow = head.caller === seal.agent && isEqual(content.row, signedFields(row));
+    if (!isForRow) throw notSealed("the value belongs to another step");
+    return content;
+  }
+
+  /** Store a row, in one commit with `sends`. Sets its `number` and `dueMs`. */
+  async add(row: Row, { sends, durationMs, delayMs, atMs }: RowExtras = {}): Promise<void> {
+    const { link } = this;
+    const item: Fields = { ...(await this.item(row)), duration_ms: durationMs, delay_ms: delayMs, at_ms: atMs };
+    const json = new TextEncoder().encode(item.value?.text);
+    let headers: Record<string, string> | undefined;
+    if (json.length > Math.min(INLINE_BYTES_MAX, link.client.objects.payloadMax() / 2)) {
+      [item.value, headers] = await link.uploadJson(json);
+    }
+    const reply = await link.sendUpdate({ steps: [item], sends: sends && (await Promise.all(sends)) }, headers);
+    if (!reply.last_step) throw new TaskFailed("the broker cannot store steps: upgrade it, and then retry the task");
+    this.onReply(reply);
+    row.number = reply.last_step;
+    row.dueMs = delayMs === undefined ? (atMs ?? 0) : reply.now_ms + delayMs;
+  }
+
+  /** A row as an element of `steps`. */
+  async item(row: Row): Promise<Fields> {
+    const { seal, client } = this.link;
+    const { kind, name, key, place, ref, error } = row;
+    let value: object | undefined = row.value;
+    if (seal) {
+      const head = { ...newHead("step", seal.address, newId(), seal.id), caller: seal.agent };
+      const content = encodeJson({ ...value, row: signedFields(row) }, "step");
+      value = await client.sealer.sealValue(client.sealer.ownName, head, content);
+    }
+    const json = value && new Json(encodeJson(value, "step"));
+    return { kind, name, key, place: place || undefined, ref: ref || undefined, error: error || undefined, value: json };
+  }
+}
+
+function rowFrom(item: Fields): Row {
+  const { kind, name, key = "", place = 0, ref = 0, value, error, number, due_ms: dueMs = 0, object: isObject } = item;
+  return { kind, name, key, place, ref, value, error, number, dueMs, isObject };
+}
+
+function signedFields({ kind, name, key, place, ref }: Row): unknown[] {
+  return [kind, name, key, place, ref];
+}

@@ -1,0 +1,215 @@
+/**
+ * The requests of one run about its task: each has the fencing token, and its values are sealed if the task is.
+ *
+ * While the broker is not available, all methods wait and retry. They give up only when the lease of the message has ended.
+ */
+
+import type { AckOptions, CommandClient, CommandOptions } from "./commands.js";
+import { type FileSource, loadContent, resultValue } from "./content.js";
+import { DeliveryLost, invalidRequest, isError, Mq9Error, RequestError, TaskEnded, UnavailableError } from "./errors.js";
+import type { Lease } from "./leases.js";
+import type { Message } from "./message.js";
+import { type Reference, referenceFields, referenceIn } from "./objects.js";
+import { Backoff, Closed, Event } from "./retry.js";
+import { newHead, newId, type TaskSeal } from "./sealing.js";
+import { encodeJson, jsonCopy } from "./values.js";
+import { FILES, type Fields, OBJECT } from "./wire.js";
+
+const VALUES = ["event", "result", "snapshot"]; // the fields of a TASK.UPDATE that a sealed task encrypts
+const REFERENCE_BYTES = 1024; // a smaller snapshot gains nothing as an object
+const ROOM_WAIT_MS = 3_600_000; // how long finished work waits for a broker that cannot store its result
+const FINAL_CODES = ["INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE"];
+
+export class TaskLink {
+  /** The input of the task. After a question, it differs from `current`. */
+  first: Message;
+  seal?: TaskSeal;
+  /** Whether the function has ended. */
+  hasEnded = false;
+  /** Why the program must stop its work. */
+  stoppedBy?: Mq9Error;
+  /** Whether `sends` of a request can contain promises. */
+  hasLateSends = false;
+  #finalErrors?: WeakSet<Error>;
+  #stopping?: AbortController; // from its first use on, because a signal is expensive
+
+  /** `current` is the message that the broker has delivered. `lease` returns undefined if its lease has ended. */
+  constructor(
+    readonly client: CommandClient,
+    readonly current: Message,
+    readonly lease: () => Lease | undefined,
+    private readonly onStopped: (reason: Mq9Error) => void,
+  ) {
+    this.first = current;
+  }
+
+  /** The public address of the mailbox. */
+  get address(): string {
+    return this.current.task.slice(0, this.current.task.lastIndexOf("/"));
+  }
+
+  /** The id of the task without its address. */
+  get name(): string {
+    return this.current.task.slice(this.current.task.lastIndexOf("/") + 1);
+  }
+
+  /** See `RunningTask.signal`. */
+  get signal(): AbortSignal {
+    this.#stopping ??= new AbortController();
+    return this.#stopping.signal;
+  }
+
+  abort(reason: Error): void {
+    this.#stopping ??= new AbortController();
+    this.#stopping.abort(reason);
+  }
+
+  /** The steps of a clean-up run after the end of the function, so they need another signal. */
+  renewSignal(): void {
+    if (!this.stoppedBy) this.#stopping = undefined;
+  }
+
+  stop(reason: Mq9Error): void {
+    this.stoppedBy = reason;
+    this.onStopped(reason);
+    this.abort(reason);
+  }
+
+  checkRunning(call: string): void {
+    if (!this.hasEnded) return;
+    const advice = "the function must wait for everything that it starts";
+    throw invalidRequest(`\`${call}\` was called after the function had ended; ${advice}`);
+  }
+
+  /** A call of the running task has failed: remember an error that no attempt can repair. Returns this error. */
+  noted(failure: unknown): unknown {
+    if (!(failure instanceof Mq9Error)) return failure;
+    const isTreeFull = failure.code === "LIMIT_EXCEEDED" && failure.text.includes("subtasks");
+    if (FINAL_CODES.includes(failure.code) || isTreeFull) {
+      this.#finalErrors ??= new WeakSet();
+      this.#finalErrors.add(failure);
+    }
+    return failure;
+  }
+
+  /** Whether `noted` has remembered this error. */
+  isInvalidCall(failure: unknown): boolean {
+    return this.#finalErrors?.has(failure as Error) ?? false;
+  }
+
+  // --- Values ---------------------------------------------------------------------------------------------------
+
+  /** Send a TASK.UPDATE. `headers` are those of a result by reference or with files. */
+  async update(fields: Fields, headers?: Record<string, string>): Promise<void> {
+    const needsSeal = this.seal || this.hasLateSends;
+    const body = needsSeal ? await this.client.sealer.inOrder(this.#sealed(fields, headers)) : fields;
+    try {
+      await this.sendUpdate(body, headers);
+    } catch (failure) {
+      if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
+      const json = new TextEncoder().encode(encodeJson(body.snapshot ?? null, "snapshot"));
+      if (json.length <= REFERENCE_BYTES) throw failure;
+      const [snapshot, headers] = await this.uploadJson(json);
+      await this.sendUpdate({ ...body, snapshot }, headers).catch((refusal) => {
+        throw isError(refusal, "INVALID_REQUEST") ? failure : refusal; // an older broker accepts an object only for a result
+      });
+    }
+  }
+
+  /** Send these fields as they are. */
+  sendUpdate(fields: Fields, headers?: Record<string, string>): Promise<Fields> {
+    return this.command("TASK.UPDATE", fields, { msgId: this.client.nextId(), headers });
+  }
+
+  /** The fields for the broker. All values have the same id: so an answer that names its question also names the record. */
+  async #sealed(fields: Fields, headers: Record<string, string> = {}): Promise<Fields> {
+    const { sealer } = this.client;
+    const updateId = newId();
+    const values = VALUES.filter((name) => fields[name] !== undefined).map(async (name) => {
+      if (!this.seal) return [name, jsonCopy(fields[name], name)];
+      const { address, id, agent } = this.seal;
+      const head = newHead(name === "result" && fields.state !== "completed" ? "reason" : name, address, updateId, id);
+      if (name === "snapshot") head.caller = agent;
+      if (name === "result" && headers[OBJECT]) head.object = true;
+      if (name === "result" && headers[FILES]) head.files = true;
+      return [name, await sealer.sealValue(name === "snapshot" ? sealer.ownName : agent, head, encodeJson(fields[name], name))];
+    });
+    const sealed = Object.fromEntries(await Promise.all(values));
+    return { ...fields, ...sealed, sends: fields.sends && (await Promise.all(fields.sends)) };
+  }
+
+  // --- Objects --------------------------------------------------------------------------------------------------
+
+  /** Store a file as an object of the mailbox. */
+  async upload(source: FileSource, isSealed = Boolean(this.seal)): Promise<Reference> {
+    const address = await this.repeat(async (lease) => lease.mailAddress);
+    return this.client.objects.store(address, source, { isSealed, signal: this.signal }, (put) => this.repeat(put));
+  }
+
+  /** Store a snapshot or the value of a step. In a sealed task, it is sealed already. */
+  async uploadJson(json: Uint8Array): Promise<[value: object, headers: Record<string, string>]> {
+    return referenceFields({ ...(await this.upload(json, false)), type: "json" });
+  }
+
+  /** The inverse of `uploadJson`, for the reference in a reply. */
+  async downloadJson(reference: unknown): Promise<unknown> {
+    const content = this.client.objects.content(referenceIn(reference));
+    return resultValue(await this.repeat(() => loadContent(content, "save less", { signal: this.signal })), "json");
+  }
+
+  // --- Requests -------------------------------------------------------------------------------------------------
+
+  async acknowledge(options: AckOptions): Promise<void> {
+    const { msgId } = this.current;
+    await this.repeat((lease) =>
+      this.client.ack(lease.mailAddress, lease.groupName, msgId, { ...options, fence: lease.fence }),
+    );
+  }
+
+  /** Send a command about the task, with the fencing token of its current message. */
+  command(name: string, fields: Fields, options: CommandOptions = {}): Promise<Fields> {
+    const waitsForRoom = fields.steps !== undefined; // the work in a step is finished, as that in a result is
+    return this.repeat((lease) => {
+      const ackWaitMs = name === "TASK.UPDATE" ? lease.lengthMs : undefined;
+      const body = { fence: lease.fence, ack_wait_ms: ackWaitMs, ...fields };
+      return this.client.command(name, [lease.mailAddress, this.name], body, options);
+    }, waitsForRoom);
+  }
+
+  /** Send a command that needs no fencing token, about a task of this mailbox. */
+  read(name: string, task: string, fields: Fields, signal?: AbortSignal): Promise<Fields> {
+    const options = { waitMs: fields.max_wait_ms, signal };
+    return this.repeat((lease) => this.client.command(name, [lease.mailAddress, task], fields, options));
+  }
+
+  /** `backlog`: other tasks wait for a worker. `blocked`: the subtasks of this task will not end soon. */
+  readQueue(): Promise<Fields> {
+    return this.read("TASK.GET", this.name, { limit: 0, queue: true });
+  }
+
+  /**
+   * Send a request, and repeat it until the broker has replied or the lease has ended.
+   *
+   * After the end of the function, this also waits for a broker whose disk or mailbox is full, for up to ROOM_WAIT_MS.
+   */
+  async repeat<T>(request: (lease: Lease) => Promise<T>, waitsForRoom = false): Promise<T> {
+    const endMs = performance.now() + ROOM_WAIT_MS;
+    for (const backoff = new Backoff(); ; ) {
+      const lease = this.lease();
+      if (!lease || this.stoppedBy)
+        throw this.stoppedBy ?? new DeliveryLost("DELIVERY_LOST", "the lease of this message has ended");
+      try {
+        return await request(lease);
+      } catch (failure) {
+        if (failure instanceof DeliveryLost || failure instanceof TaskEnded) this.stop(failure);
+        if (!(failure instanceof Mq9Error) || failure instanceof RequestError || failure instanceof Closed) throw failure;
+        if (!(failure instanceof UnavailableError)) {
+          const canWait = (this.hasEnded || waitsForRoom) && performance.now() < endMs;
+          if (!canWait) throw failure;
+          this.client.logger.warn(`cannot store the result for message ${this.current.msgId}: ${failure}; retrying`);
+        }
+      }
+      await new Event().wait(backoff.next());
+    }
+  }
+}

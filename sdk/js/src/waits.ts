@@ -1,0 +1,220 @@
+/**
+ * Ends a run when only waits remain, so that the task continues in the broker and needs no worker.
+ *
+ * A function can have branches that run at the same time. Each one either *works*, for example in a step, or *waits*. What a
+ * branch does between these calls is invisible. So the run ends only after a pause in which no work or wait has begun or ended.
+ */
+
+import { Event, TIMER_MAX_MS } from "./retry.js";
+import type { Asked } from "./snapshots.js";
+import type { Fields } from "./wire.js";
+
+export const SETTLE_MS = 20; // enough for a branch to get from one step to the next
+
+/** The run has ended. A function gets this error only if its run is not durable; see `Run.forFunction`. */
+export class Suspended extends Error {
+  override name = "Suspended";
+
+  constructor() {
+    super("the run has ended; the function runs again when its task continues");
+  }
+}
+
+/** What one branch waits for. */
+export interface Wait {
+  untilMs?: number;
+  /** Of the sleep. */
+  name?: string;
+  /** The node of a subtask. */
+  child?: string;
+  signalName?: string;
+  /** No signal up to this number is the right one. */
+  signalsAfter?: number;
+  question?: Asked;
+}
+
+/** What the waits need of their run. */
+export interface WaitsOwner {
+  /** A worker waits so long for a task, because that is cheaper than a new run. */
+  lingerMs: number;
+  /** Whether the run cannot wait for `lingerMs`. */
+  isInAHurry(): Promise<boolean>;
+  /** Gives the waits to the broker. */
+  handOver(waits: Wait[]): Promise<void>;
+  /** A durable run has ended. */
+  onSuspended(): void;
+}
+
+export class Waits {
+  /** Only a durable run ends when only waits remain. */
+  isDurable = false;
+  isSuspended = false;
+  #isClosed = false;
+  #stoppedBy?: Error;
+  #workCount = 0;
+  readonly #hasNoWork = new Event();
+  readonly #waits = new Map<Wait, (failure: unknown) => void>(); // with what ends them
+  readonly #kept = new Set<Promise<unknown>>();
+  #timer?: ReturnType<typeof setTimeout>; // measures the pause
+  #ending?: Promise<void>; // the broker is getting the waits
+
+  constructor(readonly owner: WaitsOwner) {}
+
+  /** Whether the run ends unless something happens soon. */
+  get canEnd(): boolean {
+    return this.isDurable && this.#waits.size > 0 && !this.#workCount;
+  }
+
+  // --- For the branches -----------------------------------------------------------------------------------------
+
+  /** Return if a branch may continue. Otherwise throw what ends it. */
+  async enter(): Promise<void> {
+    while (this.#ending) await this.#ending;
+    if (this.isSuspended) throw new Suspended();
+    if (this.#stoppedBy) throw this.#stoppedBy;
+  }
+
+  /** Throws Suspended if the function has ended: a branch that it has left must begin nothing. */
+  checkOpen(): void {
+    if (this.#isClosed) throw new Suspended();
+  }
+
+  /** The run does not end during this call. */
+  async work<T>(call: () => Promise<T>): Promise<T> {
+    this.addWork(1);
+    try {
+      return await call();
+    } finally {
+      this.addWork(-1);
+    }
+  }
+
+  /** The same for a request that must also end before the broker gets the result of the function. */
+  complete(call: () => Promise<void>): Promise<void> {
+    const work: Promise<void> = this.work(call).finally(() => this.#kept.delete(work));
+    this.#kept.add(work);
+    return work;
+  }
+
+  addWork(count: number): void {
+    this.#workCount += count;
+    if (this.#workCount) this.#hasNoWork.clear();
+    else this.#hasNoWork.set();
+    this.#onNews();
+  }
+
+  /** Return the outcome if it arrives while the run lasts. The program can give up the wait with `signal`. */
+  async wait<T>(wait: Wait, outcome?: (signal: AbortSignal) => Promise<T>, signal?: AbortSignal): Promise<T> {
+    do await this.enter();
+    while (this.#ending); // another branch was faster
+    const endsAtOnce = wait.question && !this.isDurable;
+    if (!endsAtOnce) this.checkOpen();
+    signal?.throwIfAborted();
+    const ended = new AbortController();
+    const onAbort = () => this.#waits.get(wait)?.(signal?.reason);
+    signal?.addEventListener("abort", onAbort);
+    try {
+      return await new Promise<T>((resolve, reject) => {
+        this.#waits.set(wait, reject);
+        outcome?.(ended.signal).then(resolve, reject);
+        if (endsAtOnce) this.#beginEnd();
+        this.#onNews();
+      });
+    } finally {
+      signal?.removeEventListener("abort", onAbort);
+      ended.abort();
+      this.#waits.delete(wait);
+      this.#onNews();
+      await this.enter();
+    }
+  }
+
+  // --- The pause ------------------------------------------------------------------------------------------------
+
+  #onNews(): void {
+    clearTimeout(this.#timer);
+    const isOver = this.#ending || this.isSuspended || this.#isClosed;
+    this.#timer = this.canEnd && !isOver ? setTimeout(() => this.#onSettled(), SETTLE_MS) : undefined;
+  }
+
+  async #onSettled(): Promise<void> {
+    const timer = this.#timer;
+    const hasQuestion = [...this.#waits.keys()].some((wait) => wait.question);
+    const isInAHurry = hasQuestion || (await this.owner.isInAHurry());
+    if (this.#timer !== timer) return; // there was news meanwhile
+    if (isInAHurry) this.#beginEnd();
+    else this.#timer = setTimeout(() => this.#beginEnd(), this.owner.lingerMs - SETTLE_MS);
+  }
+
+  #beginEnd(): void {
+    this.#ending = this.#end([...this.#waits.keys()]).finally(() => {
+      this.#ending = undefined;
+      this.#onNews();
+    });
+  }
+
+  async #end(waits: Wait[]): Promise<void> {
+    try {
+      await this.owner.handOver(waits);
+    } catch (failure) {
+      const asking = waits.find((wait) => wait.question);
+      for (const wait of asking ? [asking] : waits) this.#waits.get(wait)?.(failure);
+      return;
+    }
+    this.isSuspended = true;
+    this.#endAll(new Suspended());
+    if (this.isDurable) this.owner.onSuspended();
+  }
+
+  #endAll(reason: Error): void {
+    for (const end of this.#waits.values()) end(reason);
+  }
+
+  // --- For the worker -------------------------------------------------------------------------------------------
+
+  /** The function has ended. Begin nothing new, and give the steps that still run this time to end. */
+  async finish(timeoutMs: number): Promise<void> {
+    this.#isClosed = true;
+    this.#onNews();
+    await this.#ending;
+    this.#endAll(new Suspended());
+    if (timeoutMs && this.#workCount && !this.#stoppedBy) await this.#hasNoWork.wait(timeoutMs);
+    await Promise.allSettled(this.#kept);
+  }
+
+  /** The program must stop its work. */
+  stop(reason: Error): void {
+    this.#stoppedBy = reason;
+    this.#hasNoWork.set();
+    this.#endAll(reason);
+  }
+}
+
+/** Return after this time, or throw the reason of the signal. */
+export async function pause(durationMs: number, signal?: AbortSignal): Promise<void> {
+  const isAborted = new Event();
+  const onAbort = () => isAborted.set();
+  signal?.addEventListener("abort", onAbort);
+  for (let restMs = durationMs; restMs >= 0 && !signal?.aborted; restMs -= TIMER_MAX_MS) {
+    await isAborted.wait(Math.min(restMs, TIMER_MAX_MS));
+  }
+  signal?.removeEventListener("abort", onAbort);
+  signal?.throwIfAborted();
+}
+
+/** The field `wait` of a TASK.UPDATE. The results of children can wait for an answer, but a time and a signal cannot. */
+export function waitFields(waits: Wait[], isAsking: boolean): Fields | undefined {
+  const fields: Fields = {};
+  const children = new Set<string>();
+  const signals = new Set<string>();
+  for (const { untilMs, name, child, signalName, signalsAfter = 0 } of waits) {
+    if (untilMs && untilMs < (fields.until_ms ?? Number.POSITIVE_INFINITY)) Object.assign(fields, { until_ms: untilMs, name });
+    if (child && !isAsking) children.add(child);
+    if (!signalName) continue;
+    signals.add(signalName);
+    fields.signals_after = Math.min(signalsAfter, fields.signals_after ?? signalsAfter);
+  }
+  if (children.size) fields.children = [...children];
+  if (signals.size) fields.signals = [...signals];
+  return Object.keys(fields).length ? fields : undefined;
+}
