@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.files import ROWS_PER_LINK
 from broker_node.storage.interface import Table
@@ -93,6 +93,7 @@ def delete_dropped(mailboxes: Mailboxes, mailbox: Mailbox, target: bytes) -> int
         for key in keys if objects.has_links(mailbox) else ():
             objects.release(mailbox, step_link_key(key))
         mailbox.resize(-size_bytes)
+        mailbox.after_ack_commit(ignore_result)  # so the mailbox returns to its stored size after a failure
         if has_more:
             _plan(mailbox, keys[-1][:-8] + pack_u64(unpack_u64(keys[-1][-8:]) + 1), last, mailboxes.clock.wall_ms())
     return RECLAIM_PER_TICK if has_more else len(rows)

@@ -13,6 +13,7 @@ from mq9.testing.broker import header_block
 from mq9.testing.work import WorkCounter
 from tests.mailbox.scenes import good
 from tests.mailbox.tasks.desk import Desk, Reply
+from tests.mailbox.unreliable import OneBroker
 from tests.mailbox.writing.test_large_objects import File
 
 
@@ -146,6 +147,17 @@ def test_task_with_the_id_of_a_deleted_one_has_none_of_its_steps(desk: Desk) -> 
     good(desk.store(desk.take(), "new"))
     desk.wait(1)
     assert names(desk, run) == ["new"]
+
+
+def test_failed_deletion_of_steps_leaves_the_size_of_the_mailbox() -> None:
+    with Desk() as desk:
+        assert isinstance(desk.system, OneBroker)
+        run = desk.start()
+        good(desk.store(run, "a", state="completed"))
+        good(desk.call("DELETE", run, "boss"))
+        with desk.system.full_disk():
+            desk.wait(1)
+        desk.check_nothing_stays()
 
 
 def test_full_mailbox_accepts_finished_steps_up_to_a_bound() -> None:
