@@ -158,6 +158,13 @@ class Partition:
         """The same when all earlier changes of the mailbox are durable, or have failed."""
         mailbox.backend.commit.then(self._run, self.audit.bind(run) if self.audit is not None else run, fail)
 
+    def run_after_task(self, mailbox: Mailbox, task: bytes, run: Callable[[], None], fail: Callable[[Mq9Error], None]) -> None:
+        """Call `run` when the changes of a task are durable: an earlier request of the same client may have caused them."""
+        if task in mailbox.tasks:
+            self.run_after_commit(mailbox, run, fail)
+        else:
+            run()
+
     def _run(self, _: Mq9Error | None, run: Callable[[], None], fail: Callable[[Mq9Error], None]) -> None:
         try:
             self.check_open()

@@ -47,10 +47,7 @@ def handle(request: Request) -> None:
     watch = TaskWatch(mailbox, task, after, request, partial(_on_news, request, mailbox, task, body))
     if body.questions_mark is not None:
         watch.has_news = partial(_has_news, watch, partition.tasks.store, body.questions_mark)
-    if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
-        partition.run_after_commit(mailbox, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
-    else:
-        partition.tasks.watches.wait(watch, wait_ms)
+    partition.run_after_task(mailbox, task, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
 
 
 def _check_not_undone(partition: Partition, mailbox: Mailbox, task: bytes, after: int) -> None:

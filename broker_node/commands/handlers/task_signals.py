@@ -50,10 +50,7 @@ def handle(request: Request) -> None:
             partition.mailboxes.scans.run(request.client.id, _reply(request, mailbox, task, after), request.fail, watch.account)
 
     watch = TaskWatch(mailbox, task, after, request, on_news, has_news)
-    if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
-        partition.run_after_commit(mailbox, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
-    else:
-        partition.tasks.watches.wait(watch, wait_ms)
+    partition.run_after_task(mailbox, task, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
 
 
 def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:

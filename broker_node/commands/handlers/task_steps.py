@@ -36,10 +36,7 @@ def handle(request: Request) -> None:
     partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
     partition.check_level(STEPS, "steps")
     run = partial(partition.run_scan, request, mailbox, _reply(request, mailbox, task, body))
-    if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
-        partition.run_after_commit(mailbox, run, request.fail)
-    else:
-        run()
+    partition.run_after_task(mailbox, task, run, request.fail)
 
 
 def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskStepsRequest) -> Scan:

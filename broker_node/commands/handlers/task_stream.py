@@ -62,10 +62,7 @@ def handle(request: Request) -> None:
     partition.check_level(LIVE_OUTPUT, "parts of live output")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     reader = _Reader(request, mailbox, task, _cursor(body.after), body)
-    if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
-        partition.run_after_commit(mailbox, partial(reader.wait, wait_ms), request.fail)
-    else:
-        reader.wait(wait_ms)
+    partition.run_after_task(mailbox, task, partial(reader.wait, wait_ms), request.fail)
 
 
 def _cursor(after: str | None) -> Cursor:

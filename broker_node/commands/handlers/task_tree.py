@@ -40,10 +40,7 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason="after must be the value of `next` in an earlier reply")
     partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
     run = partial(partition.run_scan, request, mailbox, _reply(request, mailbox, task, int(after or "0", 16)))
-    if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
-        partition.run_after_commit(mailbox, run, request.fail)
-    else:
-        run()
+    partition.run_after_task(mailbox, task, run, request.fail)
 
 
 def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
