@@ -183,7 +183,7 @@ def find_object(request: Request, offer: Offer, acknowledged: int, then: Callabl
     """
     named, mailbox = parse_named(request, offer.options.reference), offer.source
     inquiry = _inquiry(request, offer.address, named, offer.options.idempotency_id)
-    link = request.partition.mailboxes.large_objects.of_message(mailbox, acknowledged)
+    link = request.partition.tasks.inputs.link_of_delivered(mailbox, acknowledged)
     if link is not None and link.digest == object_digest(link.address, named.id):
         inquiry = msgspec.structs.replace(inquiry, address=link.address, link=link)
 

@@ -63,6 +63,16 @@ class Inputs:
         kept = self._store.files(mailbox, task, ObjectRow.INPUT)
         return kept[0] if kept else self._objects.of_message(mailbox, first.msg_id)
 
+    def link_of_delivered(self, mailbox: Mailbox, msg_id: int) -> Link | None:
+        """The link of a message as its worker has got it. One that continues a task has the object of the input."""
+        link = self._objects.of_message(mailbox, msg_id)
+        for group in mailbox.groups.values() if link is None else ():
+            stored = group.stored.get(msg_id)
+            task = self._store.find(mailbox, stored.task) if stored is not None and stored.task else None
+            if stored is not None and task is not None and task.head.is_continued_by(stored.tier, msg_id):
+                return self._objects.of_message(mailbox, task.head.kept_id)
+        return link
+
     def keep(self, mailbox: Mailbox, task: Task) -> None:
         """Copy the first message if it still exists, in an atomic block that then stages the task."""
         try:

@@ -191,6 +191,10 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
         self.log = self.log or StepLog()
         return self.log
 
+    def is_continued_by(self, tier: int, msg_id: int) -> bool:
+        """Whether the broker has stored this message after the latest wait."""
+        return self.log is not None and self.log.continuation == (tier, msg_id)
+
     @property
     def is_waiting(self) -> bool:
         """Whether it waits without a worker, and has no question."""

@@ -88,3 +88,16 @@ def test_conversation_between_clusters(us: Site, eu: Site, wire: Wire) -> None:
     assert us.payloads("planner") == ["answer"]
     copies = [(each["payload"], each["headers"]["mq9-to"]) for each in us.messages("chat")]
     assert copies == [("question", "orders.in@eu"), ("answer", "planner@us")]
+
+
+def test_task_of_a_peer_sleeps_and_accepts_no_signal_from_there(us: Site, eu: Site, wire: Wire) -> None:
+    task = submit(wire, us.operator)["task"]
+    [message] = eu.operator.command("MSG.FETCH.orders.in", FETCH)["messages"]
+    wait = {"until_ms": eu.clock.wall_ms() + 5000, "signals": ["paid"]}
+    assert not eu.operator.command(f"TASK.UPDATE.orders.in.{task}", {"fence": message["fence"], "wait": wait})["error"]
+    assert wire.command(us.operator, f"TASK.GET.orders.in@eu.{task}", {"why": True})["waiting"]["code"] == "signal"
+    refusals = [wire.command(us.operator, f"TASK.{verb}.orders.in@eu.{task}", {"name": "paid"}) for verb in ("SIGNAL", "ANSWER")]
+    assert refusals[0]["code"] == refusals[1]["code"] == "INVALID_ADDRESS"
+    wire.run(6)
+    complete(eu, task)
+    assert wire.command(us.operator, f"TASK.GET.orders.in@eu.{task}")["result"] == 42

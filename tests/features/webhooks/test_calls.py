@@ -403,3 +403,13 @@ def test_webhook_in_memory_stays_after_a_merge(receiver: Receiver) -> None:
     cluster.reshape({range(SLOTS): "a"})
     assert client.command("WEBHOOK.GET.box")["webhook"]["url"] == url
     cluster.close()
+
+
+def test_sleeping_task_causes_a_call_only_when_it_continues(site: Site) -> None:
+    task = site.client.send("box", b"work", task="new")["task"]
+    [message] = fetch(site.client, fence=True)
+    body = {"fence": message["fence"], "wait": {"until_ms": site.broker.clock.wall_ms() + 60_000}}
+    assert not site.client.command(f"TASK.UPDATE.box.{task}", body)["error"]
+    site.restart()
+    assert not site.calls_in(59)
+    assert len(site.calls_in(3)) == 1

@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from tests.fuzz.seeds import seeds
 from tests.mailbox.scenes import good
 from tests.mailbox.tasks.desk import Desk, Reply
 from tests.mailbox.tasks.test_tasks import fetch, send
@@ -65,7 +66,7 @@ def test_fair_keys_keep_their_turns_and_a_waiting_task_frees_its_key(desk: Desk)
     assert (sorted(order[:2]), order[2:]) == (["a2", "b2"], ["a3"])
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(1, slow=4))
 def test_each_run_is_delivered_once_in_any_order_of_events(seed: int) -> None:
     rng = random.Random(seed)
     held: list[Reply] = []

@@ -87,7 +87,8 @@ def test_input_with_its_file_stays_for_a_waiting_task(desk: Desk, retention: str
         run = desk.take()
         assert run["payload"] == first["payload"]
         assert file.exists(desk.boss)
-    good(desk.update(run, "completed"))
+    good(desk.ack(run, "done", sends=[file.item("talk")]))
+    assert desk.take("talk")["payload"] == first["payload"]
     desk.check_nothing_stays()
 
 
