@@ -145,6 +145,8 @@ async def file_arrives(scene: Scene) -> bool:
 
 async def only_recipient_reads(scene: Scene) -> bool:
     stored = await (await scene.connect()).query(scene.box)
+    if scene.is_continued:
+        assert stored.pop().payload == b""
     task = await scene.running(await scene.take())
     return all(each.seal_error for each in stored) and (task.message.sender, task.message.value) == ("planner", WORK)
 
@@ -157,7 +159,10 @@ async def archive_keeps(scene: Scene) -> bool:
     await scene.deliver("other", PLAIN)
     await scene.report(await scene.take(), "done")
     scene.advance(PAUSE_S)
-    return message.msg_id in [each.msg_id for each in await scene.worker.query(scene.box)]
+    kept = await scene.worker.query(scene.box)
+    if not scene.is_continued:
+        return message.msg_id in [each.msg_id for each in kept]
+    return names(kept) == [WORK]
 
 
 @dataclass(frozen=True)

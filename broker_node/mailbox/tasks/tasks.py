@@ -141,6 +141,8 @@ class Tasks:
         group = mailbox.groups.get(task.head.group or "") if event.state in ENDED else None
         if group is not None:
             self._withdraw(mailbox, group, task)
+        if task.head.log is not None and event.state in ENDED:
+            self._waits.remove_continuation(mailbox, task.head.log)
         if event.state in _UNFINISHED:
             self._keep_input(mailbox, task)
             self.cleanups.on_unfinished(mailbox, task)
@@ -383,8 +385,10 @@ class Tasks:
 
     def on_returned(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], reason: str | None = None) -> None:
         """No worker has these messages any more. Without `reason`, it is that of the latest failed attempt."""
-        for task, _ in self._tasks_of(mailbox, group, deliveries):
+        for task, delivery in self._tasks_of(mailbox, group, deliveries):
             if task.head.state is TaskState.WORKING:
+                if reason is not None and delivery.state == DELAYED and task.head.attempts:  # a wait, and no failure
+                    task.head.attempts[-1].end_with_wait(self._clock.wall_ms(), task.head.generation + 1)
                 attempts = group.stored[task.current].attempts
                 text = (attempts[-1][1] if attempts else "") if reason is None else reason
                 self.store.change(mailbox, task, TaskEvent(TaskState.SUBMITTED, reason=text))
@@ -433,6 +437,8 @@ class Tasks:
             head.kept_id = task.current
         if not head.processed:
             head.input = head.messages[0]
+        if head.log is not None:
+            self._waits.remove_continuation(mailbox, head.log)
         head.messages = head.messages[1:]
         head.processed += 1
         following = group.by_id.get(task.current) if head.messages else None
