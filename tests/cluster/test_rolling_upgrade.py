@@ -121,13 +121,12 @@ async def test_both_releases_copy_shards_to_each_other(tmp_path: Path, previous:
         try:
             for name in (*cluster.metas.names, "b0"):
                 await cluster.upgrade(name)
-            for incomplete, upgraded in (("b0", "b1"), ("b2", "")):
+            for incomplete, upgraded in (("b0", "b1"), ("b2", "b2")):
                 await cluster.settled()
                 await load.acknowledged(faults.SENDS)
                 await cluster.invalidate(incomplete)
                 await cluster.settled()
-                if upgraded:
-                    await cluster.upgrade(upgraded)
+                await cluster.upgrade(upgraded)
             await load.finish()
         finally:
             await load.disconnect()
