@@ -15,6 +15,7 @@ import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,11 +24,14 @@ from typing import Any, Final
 import anyio
 
 from broker_node.base import c_functions
+from broker_node.cluster.replication.stored_view import load_view
+from broker_node.storage.lmdb_store import LmdbStore
 from mq9.certificates import Files, cluster_tls
 from mq9.cli import output
 from mq9.cli.cluster_files import HOST, ClusterFiles
 from mq9.cli.cluster_session import change_cluster
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.meta.client import Access, MetaClient
 from mq9.v1 import meta_pb2 as meta
 
@@ -158,6 +162,7 @@ async def run(
             asyncio.get_running_loop().add_signal_handler(number, scope.cancel)
         try:
             await start(metas)
+            await _rebuild_if_lost(files)
             await on_meta_ready()
             await start(brokers.values())
             await _wait_until_led(files)
@@ -185,6 +190,29 @@ async def wait_until_created(client: MetaClient) -> None:
     """Wait until the meta nodes have created the cluster."""
     while not (await client.view()).config.cluster_id:  # noqa: ASYNC110  # no event of this process
         await asyncio.sleep(POLL_S)
+
+
+async def _rebuild_if_lost(files: ClusterFiles) -> None:
+    """Nobody can run `mq9 cluster rebuild` between the two starts. It is safe here, because the brokers are of this directory."""
+    directories = [files.root / name for name in files.brokers if (files.root / name / DATA_FILE).exists()]
+    if not directories:
+        return
+    async with meta_client(files) as client:
+        await wait_until_created(client)
+        view = await client.view()
+        if any(slot.replicas for slot in view.slots):
+            return
+        if {await asyncio.to_thread(_stored_cluster, each) for each in directories} - {b"", view.config.cluster_id}:
+            output.note("the meta service has lost its data, and is rebuilt from the brokers")
+            await change_cluster(client, rebuild={})
+
+
+def _stored_cluster(directory: Path) -> bytes:
+    """The cluster in the stored view of a broker. Empty if there is none, or if the store does not open."""
+    with suppress(Mq9Error), closing(LmdbStore(directory)) as store:
+        known = load_view(store)
+        return known.config.cluster_id if known is not None else b""
+    return b""
 
 
 async def _wait_until_led(files: ClusterFiles) -> None:

@@ -48,5 +48,5 @@ async def test_many_leases_do_not_block_a_split(tmp_path: Path) -> None:
             await until("the status to name the leases", names_the_leases, 120)
             await until("the split", is_split, 180)
             assert await client.fetch(BOX, group_name="g", max_wait_s=0, hold=True) == []
-            await leased[0].ack()
+            await client.ack(BOX, "g", leased[0].msg_id)
             await client.mailbox_remove(BOX)

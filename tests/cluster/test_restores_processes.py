@@ -10,6 +10,7 @@ import pytest
 
 from broker_node.cluster.membership.first_broker import set_users
 from mq9.v1 import meta_pb2 as meta
+from tests.cli.test_cluster import end, start
 from tests.cluster.processes import Cluster
 from tests.cluster.test_elections import SLOTS, check_texts, command, send
 from tests.meta.cluster import until
@@ -71,3 +72,17 @@ async def test_one_command_rebuilds_the_service_with_its_users(tmp_path: Path) -
         view = await cluster.view()
         assert (view.config.cluster_id, view.config.access, copies(cluster)) == (before.cluster_id, USERS, copied)
         assert [broker.state for broker in view.brokers] == [meta.ALIVE] * 3
+
+
+def test_local_cluster_rebuilds_its_service_by_itself(tmp_path: Path) -> None:
+    up = start(tmp_path / "cluster", nodes=1)
+    try:
+        up.ok("cluster", "copy-rate", "1")
+    finally:
+        end(up)
+    shutil.rmtree(up.directory / "meta1")
+    up = start(tmp_path / "cluster", nodes=1)
+    try:
+        assert up.status()["cluster"]["copy_bytes_per_s"] == 1 << 20
+    finally:
+        end(up)
