@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from operator import attrgetter
+from typing import Final
 
 from mq9.cli import output
 from mq9.cli.message_files import save_file
@@ -13,6 +14,9 @@ from mq9.client.sealing import header
 from mq9.client.tail import Tail
 from mq9.client.wire import message_from, take_context
 from mq9.errors import RequestError
+
+# With these headers, the broker runs a task again. After an import, such a message would be an empty or a repeated input.
+_OF_BROKER: Final = ("mq9-continued", "mq9-cleanup")
 
 
 class Export:
@@ -61,6 +65,8 @@ class Export:
             after = page["next"]
 
     async def _print(self, message: Message) -> None:
+        if any(header(message.headers, name) is not None for name in _OF_BROKER):
+            return
         if header(message.headers, OBJECT) is not None:
             if self._directory is None:
                 self._references += 1

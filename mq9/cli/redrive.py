@@ -46,6 +46,9 @@ class Redrive:
     async def send_back(self, letter: Message) -> None:
         """Send the message to its original mailbox, and remove the dead letter."""
         origin = letter.headers[_PREFIX + "from"]
+        if header(letter.headers, "mq9-cleanup") is not None:  # as a new task, it would repeat the work that it has to undo
+            await self._client.task(f"{origin}/{letter.headers[_PREFIX + 'task']}").retry()  # this removes the letter
+            return
         options: SendOptions = {
             "priority": letter.priority, "tags": letter.tags, "headers": _headers(letter), "delay_s": _rest_of_delay_s(letter),
             "key": await self._free_key(origin, letter),

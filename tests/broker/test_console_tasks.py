@@ -45,7 +45,7 @@ def _submit(boss: RawClient, body: Any = b"x", **headers: str) -> str:
 
 
 def _take(boss: RawClient, address: str = BOX) -> Any:
-    config = {"fence": True, "worker": "host:7", "num_msgs": 1}
+    config = {"fence": True, "worker": "host:7", "num_msgs": 1, "max_wait_ms": 9000}
     request = {"group_name": "g", "deliver": "earliest", "encoding": "text", "config": config}
     (message,) = _command(boss, f"MSG.FETCH.{address}", request)["messages"]
     return message
@@ -206,6 +206,15 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
     _see(tab, "prepares the clean-up", "Clean-up")
     tab.run(_click("…", ".facts"))
     _see(tab, "Clean-up of")
+
+    cleanup = _take(boss)
+    _command(
+        boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": cleanup["msg_id"], "fence": cleanup["fence"], "outcome": "dead"}
+    )
+    tab.wait_for(_click("dead", ".facts"))
+    tab.wait_for(_click("Return all"))
+    tab.run(_confirm())
+    assert _take(boss)["task"] == cleanup["task"]
 
 
 def test_page_draws_the_latest_of_many_steps(tab: Browser, boss: RawClient) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,12 @@ async def shop(topic, task):
     payment = await task.wait_for("paid")
     return [draft, payment]
 """
+
+
+@pytest.fixture
+def clocked() -> Iterator[MemoryServer]:
+    with MemoryServer() as server:
+        yield server
 
 
 @pytest.mark.parametrize(
@@ -159,3 +166,30 @@ async def test_commands_work_in_a_tenant(tmp_path: Path) -> None:
             cli.ok("task", "retry", task.id, "--from-step", "")
             assert await task.steps() == []
     assert ("= 12\n" in shown, "signal stop  = sold out\n" in shown, "acme" in shown) == (True, True, False)
+
+
+@pytest.mark.slow
+async def test_cleanup_is_not_exported_and_its_dead_letter_cleans_up(clocked: MemoryServer) -> None:
+    cli = Cli(clocked.url)
+    calls: list[str] = []
+
+    async def undo() -> None:
+        calls.append("undo")
+        if len(calls) == 2:
+            raise ConnectionError
+
+    async def book(_: str, task: mq9.RunningTask) -> None:
+        await task.on_abort("release", undo)
+        await task.step("book", calls.append, "book")
+        raise mq9.TaskFailed
+
+    async with mq9.connect(clocked.url) as client:
+        await client.mailbox_create("rooms", max_deliver=1, dead_letter="letters")
+        await client.submit("rooms", "Lisbon")
+        for _ in range(2):
+            await client.work("rooms", book, until_empty=True)
+            clocked.advance(3)
+        assert [each["payload"] for each in cli.ok("mailbox", "export", "rooms").json_lines] == ["Lisbon"]
+        assert cli.ok("dlq", "redrive", "letters", "--all").out == "1\n"
+        await client.work("rooms", book, until_empty=True)
+    assert (calls, cli.ok("dlq", "ls", "letters").out) == (["book", "undo", "undo"], "")

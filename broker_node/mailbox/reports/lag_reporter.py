@@ -14,7 +14,7 @@ from __future__ import annotations
 import heapq
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from operator import attrgetter, itemgetter
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from broker_node.mailbox.model import QUEUE_PREFIX, STREAM_PREFIX, Definition, GroupRow
+from broker_node.mailbox.reading.delivery import StoredDelivery
 from broker_node.mailbox.reports.deadlocks import Holding
 from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
@@ -34,6 +35,7 @@ from broker_node.storage.layout import (
     TIERS,
     TaskRow,
     acked_range,
+    delivery_key,
     mailbox_key,
     pack_u64,
     slot_of,
@@ -71,6 +73,7 @@ _RANGES_MAX: Final = 1000  # of one group; the messages of further ranges count 
 _FAILED_MAX: Final = 1000  # of one mailbox; the dead letters of further tasks count as other messages
 _head: Final = msgspec.msgpack.Decoder(TaskHead).decode
 _group: Final = msgspec.msgpack.Decoder(GroupRow).decode
+_delivery: Final = msgspec.msgpack.Decoder(StoredDelivery).decode
 _definition: Final = msgspec.msgpack.Decoder(Definition).decode
 
 Range = tuple[int, int]  # (low, high]: acknowledged after low, up to and including high
@@ -407,7 +410,7 @@ class LagReporter:
                 yield _SEEK_ROWS + len(keys)
                 unacked = _outside(keys, acked[tier])
                 lag += len(unacked)
-                first = first or next(iter(unacked), b"")
+                first = first or (yield from self._first_due(unacked, group.group_id))
                 start = keys[-1] + b"\0" if keys else b""
             oldest += [first] if first else []
         oldest_ms = min(filter(None, map(self._messages.created_ms, oldest)), default=0)
@@ -416,6 +419,18 @@ class LagReporter:
         heapq.heappush(self._lags, _Lag(lag, oldest_ms, mailbox, name, state.address))
         if len(self._lags) > REPORTED_GROUPS_MAX:
             heapq.heappop(self._lags)
+
+    def _first_due(self, keys: list[bytes], group_id: int) -> Generator[int, None, bytes]:
+        """The first of these messages that no worker has postponed; empty if there is none. A planned wait is no backlog."""
+        for key in keys:
+            mailbox, _, msg_id = unpack_message_key(key)
+            row_key = delivery_key(mailbox, group_id, msg_id)
+            row = self._store.get(Table.DELIVERY, row_key)
+            stored = None if row is None else _delivery(unseal(row_key, row))
+            if stored is None or stored.attempts or stored.due_ms <= self._clock.wall_ms():
+                return key
+            yield _SEEK_ROWS
+        return b""
 
     def _address_to_show(self, lag: _Lag) -> str:
         """The address of a public mailbox, or the id of a private one; empty if damaged."""

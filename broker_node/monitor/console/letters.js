@@ -101,7 +101,11 @@ export async function returnAll(address, lists) {
     const { msg_id, fence, payload, payload_encoding: encoding } = message;
     const headers = { ...headersOf(address, message), ...(await freeKey(address, message, returned)) };
     const sends = [{ to: sourceOf(message), headers, payload, encoding }];
-    await ack({ msg_id, fence, sends }).catch(failure => {
+    // As a new task, a clean-up would repeat the work that it has to undo.
+    const returning = headerOf(message, "mq9-cleanup")
+      ? client.request(`TASK.RETRY.${sourceOf(message)}.${message.headers[`${DEAD}task`]}`)
+      : ack({ msg_id, fence, sends });
+    await returning.catch(failure => {
       staying.push(message);
       throw failure;
     });

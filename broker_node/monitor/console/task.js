@@ -95,9 +95,9 @@ async function read(address, id, known) {
   } while (reply?.next);
   const explain = async node => {
     const child = await client.request(`TASK.GET.${node.mail_address}.${node.task}`, { why: true, limit: 1 });
-    node.waiting = child.waiting;
+    node.why = child.waiting;
   };
-  const waiting = tree.slice(1).filter(each => each.task && each.state === "submitted");
+  const waiting = tree.slice(1).filter(each => each.task && (each.state === "submitted" || each.waiting));
   await Promise.allSettled(waiting.slice(0, REASONS_MAX).map(explain));
   return { ...found, tree, events: [...known, ...found.events].slice(-EVENTS_MAX) };
 }
@@ -106,8 +106,7 @@ async function read(address, id, known) {
 function withWaits({ tree: [own, ...others], attempts = [] }) {
   const waits = attempts.filter(each => each.outcome === "waiting").map(each => ({ state: "submitted", time_ms: each.ended_ms }));
   const times = [...own.times, ...waits].sort((one, other) => one.time_ms - other.time_ms);
-  const isWaiting = own.state === "working" && attempts.at(-1)?.outcome === "waiting";
-  return [{ ...own, times, state: isWaiting ? "submitted" : own.state }, ...others];
+  return [{ ...own, times }, ...others];
 }
 
 /** Where a task that runs again begins. The values are JSON for `from_step`. */

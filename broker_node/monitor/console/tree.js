@@ -30,9 +30,9 @@ export function treeView(nodes, nowMs) {
     const total = works => elapsed(spans.reduce((sum, each) => sum + ((each.state === "working") === works ? each.ms : 0), 0));
     const name = node.agent || node.mail_address;
     const target = depth > 0 && node.task ? link(name, ["task", node.mail_address, node.task]) : name;
-    const label = h("div", depth > 0 && "↳ ", target, " ", badge(node.state));
+    const label = h("div", depth > 0 && "↳ ", target, " ", badge(node.waiting ? "waiting" : node.state));
     label.style.paddingLeft = `${12 * depth}px`;
-    const cause = depth > 0 && (node.waiting?.text ?? node.reason);
+    const cause = depth > 0 && (node.why?.text ?? node.reason);
     const times = h("span.hint", `waited ${total(false)}, worked ${total(true)}`);
     const row = h("li", label, h("div.track", bars), times, cause && h(node.state === "failed" ? "p.problem" : "p.hint", cause));
     return [row, ...(children.get(node.node) ?? []).flatMap(each => rows(each, depth + 1))];

@@ -18,7 +18,7 @@ from mq9.protocol.address import public_address
 
 _ENDED: Final = ("completed", "failed", "rejected", "canceled")
 _END: Final = "end"
-_EVENT_ID: Final = re.compile(r"([0-9])-([0-9]{1,9})-((?:[0-9]{1,16}(?:\.[0-9]{1,16}){1,2})?)")  # moves, generation, cursor
+_EVENT_ID: Final = re.compile(r"([0-9])-([0-9]{1,9})-((?:[0-9]{1,16}(?:\.[0-9]{1,16}){1,3})?)")  # moves, generation, cursor
 _LINE_ENDS: Final = b"\r\n"  # in JSON, they are only spaces
 _EVENTS_SHOWN: Final = 100
 

@@ -130,8 +130,9 @@ def test_task_that_waits_as_planned_needs_no_attention(scene: Scene) -> None:
     assert [why(client, each)["code"] for each in (later, sleeping, listening)] == ["sleep", "sleep", "signal"]
     assert why(client, later)["text"].startswith("waits (the bank is closed) until 20")
     assert [get(client, each, details=True)["attempts"][0]["outcome"] for each in (later, sleeping, listening)] == ["waiting"] * 3
-    assert stuck(scene) == []
+    assert (stuck(scene), backlog(scene).oldest_ms) == ([], 0)
     scene.host.advance(3600)
+    assert backlog(scene).oldest_ms
     fail(client, next(each for each in fetch(client) if each["task"] == later), delay=60)
     assert why(client, later)["code"] == "retry"
 

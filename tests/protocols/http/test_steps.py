@@ -113,6 +113,16 @@ def test_caller_answers_the_subtask_of_a_parent_that_waits(job: Job) -> None:
     assert job.member.get(path)["result"] == "true"
 
 
+def test_stream_continues_after_withdrawn_output(job: Job) -> None:
+    job.post("output", number=1, parts=["bad"])
+    job.post("output", number=2, parts=["good"], first=2)
+    with job.shop.follow(job.full_path) as events:
+        last = next(each for each in events if each.kind == "part")
+    job.post("output", number=3, parts=["end"], first=2)
+    with job.shop.follow(job.full_path, last.id) as events:
+        assert [last.data["value"], next(each for each in events if each.kind != "state").data["value"]] == ["good", "end"]
+
+
 def test_retry_keeps_the_steps_before_the_chosen_one(job: Job) -> None:
     job.update(steps=[{"name": name, "value": name.upper()} for name in "abc"], state="failed")
     assert "no such step" in job.shop.post(f"{job.full_path}/retry", {"from_step": "no such step"})["error"]
