@@ -7,7 +7,7 @@ affects all tests. changes.py adds the tests that import a changed file, or cont
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import PurePosixPath
+from functools import cache
 from typing import Final
 
 
@@ -112,8 +112,10 @@ FOLDERS: Final[dict[str, Folder]] = {
 
 def enclosing(path: str) -> list[str]:
     """A path from the root of the repository, and its folders, from the inside to the outside."""
-    return [path, *map(str, PurePosixPath(path).parents[:-1])]
+    parts = path.split("/")
+    return ["/".join(parts[:count]) for count in range(len(parts), 0, -1)]
 
 
+@cache
 def folder_of(path: str) -> Folder:
     return next((FOLDERS[name] for name in enclosing(path) if name in FOLDERS), EVERYTHING)
