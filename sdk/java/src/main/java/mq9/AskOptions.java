@@ -25,6 +25,14 @@ public final class AskOptions extends Options<AskOptions> {
             "array",
             List.of(List.class));
 
+    String name; // or null. The broker does not get it as a rule
+
+    /** Names the question, so that a later run finds its answer also if the wording differs. The run then stores steps. */
+    public AskOptions name(String text) {
+        name = text;
+        return this;
+    }
+
     /** The answer must be one of these values. The console shows them as buttons. */
     public AskOptions choices(Object... values) {
         return setAlsoEmpty("choices", Json.parse(Json.write(values)));
@@ -58,7 +66,7 @@ public final class AskOptions extends Options<AskOptions> {
             }
         });
         copy.fields.putAll(fields);
-        return copy;
+        return copy.name(name);
     }
 
     /** What the broker gets. Of a sealed task, it may know only the time. */

@@ -58,7 +58,7 @@ final class Connection implements ConnectionListener, ErrorListener {
     private static final long END_PAUSE_MS = 250;
     /** The subjects of the requests that can wait, with their address. */
     private static final Pattern WAITS = Pattern.compile(
-            "\\$mq9\\.AI\\.(?:MSG\\.FETCH\\.(.+)|(?:TASK\\.GET|TASK\\.STREAM|TASKGROUP\\.GET)\\.(.+)\\.[^.]+)");
+            "\\$mq9\\.AI\\.(?:MSG\\.FETCH\\.(.+)|(?:TASK\\.GET|TASK\\.STREAM|TASK\\.SIGNALS|TASKGROUP\\.GET)\\.(.+)\\.[^.]+)");
 
     private static final long LATE_S = 10; // in a cluster, a message of a window can follow the last reply
     private static final int SUBJECT_BYTES_MAX = 1024; // four times the longest address

@@ -15,7 +15,10 @@ public final class ConsumeOptions extends GroupOptions<ConsumeOptions> {
         return set("sealed_only", value);
     }
 
-    /** How many calls of a function run at the same time; 1 by default. */
+    /**
+     * How many calls of a function run at the same time. Without this option, one runs, and a parent whose subtasks are blocked,
+     * for example by a question, does not count.
+     */
     public ConsumeOptions concurrency(int count) {
         return set("concurrency", count);
     }

@@ -614,8 +614,14 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return null;
     }
 
-    /** A run waits for a subtask in the same mailbox. Without another worker, it could wait for ever. */
-    void addWorker() {
+    /** What the run for a message needs of this consumer. */
+    Workplace workplace(Message message) {
+        boolean isLimit = options.fields.containsKey("concurrency");
+        return new Workplace(client, mailAddress, () -> leaseOf(message), this::addWorker, !isLimit, Waits.LINGER);
+    }
+
+    /** A run waits for a subtask that needs a worker here, or that is blocked. */
+    private void addWorker() {
         countWorkers(1);
         workers.add();
     }

@@ -12,6 +12,11 @@ import java.util.Map;
 record Fields(Map<String, Object> map) {
     private static final String UNKNOWN_FORM = "the reply has an unknown form: ";
 
+    /** Removes the fields of a request that mean the same as absent ones. */
+    static void removeEmpty(Map<String, Object> fields) {
+        fields.values().removeIf(List.of("", 0L, false, List.of(), Map.of())::contains);
+    }
+
     private <T> T get(String name, Class<T> type, T preset) {
         Object value = map.get(name);
         if (value != null && !type.isInstance(value)) {

@@ -126,6 +126,11 @@ final class Json {
         }
     }
 
+    /** A value of the program as a later run gets it. */
+    static Object normalized(Object value, String name) {
+        return parse(tree(value, name).toString());
+    }
+
     /** The JSON text of the fields of a request. */
     static String write(Object value) {
         return GSON.toJson(tree(value, "value"));

@@ -3,8 +3,8 @@ package mq9;
 /**
  * One item of {@link Task#stream}.
  *
- * @param kind {@code part}: what the function has emitted. {@code summary}: the joined text of older parts. {@code restart}: a
- *     new attempt has begun, and the earlier parts are void. {@code result}: the result of the task, which is the last item.
+ * @param kind {@code part}: what the function has emitted. {@code summary}: the joined text of older parts. {@code restart}: the
+ *     earlier parts are void, for example after a failed attempt. {@code result}: the result of the task, which is the last item.
  *     {@code question}: see {@link #question}.
  * @param value a String, Long, Double, Boolean, Map or List, or null
  * @param omitted of a summary: the number of parts that are not in its text

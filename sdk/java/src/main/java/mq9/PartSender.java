@@ -4,6 +4,7 @@ import com.google.gson.JsonElement;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Queue;
@@ -21,55 +22,79 @@ final class PartSender {
     private static final int PART_BYTES_MAX = 64 * 1024; // as JSON; the limit of the broker
     private static final int REQUEST_PARTS_MAX = 1000; // the limit of the broker
     private static final int REQUEST_BYTES_MAX = 128 * 1024; // well below the maximum payload
-    private static final int UNSENT_BYTES_MAX = 1024 * 1024; // with more, the client drops the oldest parts
+    static final int UNSENT_BYTES_MAX = 1024 * 1024; // with more, the client drops the oldest parts
 
-    private record Unsent(JsonElement value, int sizeBytes) {}
+    /** A part that the broker can accept. */
+    record Unsent(JsonElement value, int sizeBytes) {
+        /** Throws PAYLOAD_TOO_LARGE. */
+        static Unsent of(JsonElement part) {
+            int size = Bytes.utf8(Json.write(part)).length;
+            if (size > PART_BYTES_MAX) {
+                throw new Mq9Exception.RequestError(
+                        "PAYLOAD_TOO_LARGE", "the part has " + size + " bytes as JSON, and the limit is " + PART_BYTES_MAX);
+            }
+            return new Unsent(part, size);
+        }
+    }
 
-    private record Batch(long number, List<JsonElement> parts) {}
+    private record Batch(long number, long first, List<JsonElement> parts) {}
 
-    private final Consumer consumer;
-    private final Message message;
+    private final TaskLink link;
     private final Event idle = new Event(); // no request is in flight, and no part is unsent
     private final AtomicBoolean hasWarned = new AtomicBoolean();
-    private final ReentrantLock lock = new ReentrantLock(); // protects the next three fields
+    private final ReentrantLock lock = new ReentrantLock(); // protects the next five fields
     private final Queue<Unsent> unsent = new ArrayDeque<>();
     private int unsentBytes;
     private long number = 1; // of the first unsent part
+    private long first; // the parts before this number are void
+    private boolean isRestartUnsent;
     private volatile boolean isFlushing;
     private volatile boolean isClosed;
 
-    PartSender(Consumer consumer, Message message) {
-        this.consumer = consumer;
-        this.message = message;
+    PartSender(TaskLink link) {
+        this.link = link;
         idle.set();
     }
 
     /** Sends a part. Any thread can call this. */
-    void add(JsonElement part) {
-        int size = Bytes.utf8(Json.write(part)).length;
-        if (size > PART_BYTES_MAX) {
-            throw new Mq9Exception.RequestError(
-                    "PAYLOAD_TOO_LARGE", "the part has " + size + " bytes as JSON, and the limit is " + PART_BYTES_MAX);
-        }
+    void add(Unsent part) {
+        change(() -> {
+            unsent.add(part);
+            unsentBytes += part.sizeBytes;
+            while (unsentBytes > UNSENT_BYTES_MAX) {
+                takeOldest();
+                warn("the function emits them faster than the broker takes them");
+            }
+        });
+    }
+
+    /** Makes all earlier parts void. Any thread can call this. */
+    void restart() {
+        change(() -> {
+            while (!unsent.isEmpty()) {
+                takeOldest();
+            }
+            first = number;
+            isRestartUnsent = true;
+        });
+    }
+
+    /** Changes what is unsent, and begins to send it. */
+    private void change(Runnable action) {
         boolean wasIdle;
         lock.lock();
         try {
             if (isClosed) {
                 return;
             }
-            unsent.add(new Unsent(part.deepCopy(), size));
-            unsentBytes += size;
-            while (unsentBytes > UNSENT_BYTES_MAX) {
-                takeOldest();
-                warn("the function emits them faster than the broker takes them");
-            }
+            action.run();
             wasIdle = idle.isSet();
             idle.clear();
         } finally {
             lock.unlock();
         }
         if (wasIdle) {
-            consumer.client.connection.executor.execute(this::sendAll);
+            link.executor.execute(this::sendAll);
         }
     }
 
@@ -106,11 +131,12 @@ final class PartSender {
     private Batch nextBatch() {
         lock.lock();
         try {
-            if (isClosed || unsent.isEmpty()) {
+            if (isClosed || (unsent.isEmpty() && !isRestartUnsent)) {
                 idle.set();
                 return null;
             }
-            Batch batch = new Batch(number, new ArrayList<>());
+            isRestartUnsent = false;
+            Batch batch = new Batch(number, first, new ArrayList<>());
             int room = REQUEST_BYTES_MAX;
             while (!unsent.isEmpty() && batch.parts.size() < REQUEST_PARTS_MAX && unsent.element().sizeBytes <= room) {
                 Unsent part = takeOldest();
@@ -132,15 +158,16 @@ final class PartSender {
 
     /** Repeats the request while the function runs and no broker is available: the broker ignores known numbers. */
     private void send(Batch batch) {
-        String task = message.task().substring(message.task().lastIndexOf('/') + 1);
         while (true) {
-            Lease lease = consumer.leaseOf(message);
+            Lease lease = link.place.lease().get();
             if (isClosed || lease == null) {
                 break;
             }
             try {
-                Map<String, Object> body = Map.of("fence", lease.fence, "number", batch.number, "parts", batch.parts);
-                consumer.client.call("TASK.EMIT", body, lease.mailAddress, task);
+                Map<String, Object> body = new HashMap<>(Map.of("number", batch.number, "first", batch.first));
+                body.remove("first", 0L);
+                body.putAll(Map.of("fence", lease.fence, "parts", batch.parts));
+                link.client.call("TASK.EMIT", body, lease.mailAddress, link.name());
                 return;
             } catch (Mq9Exception.Closed | Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded ended) {
                 break;

@@ -1,113 +1,76 @@
 package mq9;
 
 import com.google.gson.JsonElement;
-import com.google.gson.JsonParser;
-import com.google.gson.JsonPrimitive;
-import java.io.ByteArrayInputStream;
-import java.io.IOException;
-import java.io.InputStream;
-import java.io.UncheckedIOException;
 import java.lang.reflect.Type;
 import java.time.Duration;
-import java.util.ArrayList;
-import java.util.Base64;
-import java.util.Collections;
-import java.util.HashMap;
-import java.util.HashSet;
+import java.time.Instant;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
-import java.util.Queue;
-import java.util.Set;
-import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.Executor;
 import java.util.concurrent.FutureTask;
-import java.util.concurrent.atomic.AtomicReference;
-import java.util.function.Function;
+import java.util.function.Supplier;
+import mq9.Mq9Exception.TaskFailed;
 
 /**
- * What a function can do while it processes a message: save its state, report progress, emit output, ask, and send messages.
+ * What a function can do while it processes a message: run steps, wait, ask, call other agents, and report progress.
  *
- * <p>If the message belongs to no task, no caller gets {@link #progress}, {@link #emit} or {@link #ask}, and {@link #save} has
- * no effect.
+ * <p>After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input. Each
+ * call then returns what it has returned before. A call that ends a run throws an {@link Error}, which the function must not catch.
  *
- * <p>A sealed task has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot for this agent.
+ * <p>If the message belongs to no task, it has no caller and cannot wait, and {@code step} and {@link #save} store nothing.
+ *
+ * <p>A sealed task has a sealed first message. Its events, parts and result are sealed for the caller, and its snapshot and steps
+ * for this agent.
  */
 public final class RunningTask {
-    private static final String RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
-    private static final String BASE64 = "base64"; // marks an answer that is bytes in a record
-    private static final String DEFAULT = "default"; // marks the answer of the broker after a timeout
-    private static final int REFERENCE_BYTES = 1024; // a smaller snapshot gains nothing as an object
-    private static final Duration ROOM_WAIT = Duration.ofHours(1); // for a broker that cannot store a finished result
+    /** After an exception in one branch, the steps of the others have this time to end and to be stored. */
+    private static final Duration FINISH = Duration.ofSeconds(60);
 
-    private static final String NOT_STORED = "the function has ended, but its result cannot be stored: ";
-    private static final Set<String> ENDS = Set.of("failed", "rejected", "canceled");
-    private static final List<String> VALUES = List.of("event", "result", "snapshot"); // in a TASK.UPDATE
+    final TaskLink link;
+    final RunOutput output; // null without a task
+    private final Snapshot snapshot;
+    private final FunctionCall call;
+    private final FutureTask<Void> watcher = new FutureTask<>(this::waitForEnd, null);
+    private final Object lock = new Object(); // the function may use the monitor of its task
+    private volatile Run run; // most functions need none
+    private volatile Run collecting; // if this is the clean-up of another task
+    private boolean isLoaded;
+    private boolean isReplaced; // another worker has taken the place of this one
+    private int watchTicks;
+    private volatile long limitEndNs = System.nanoTime() + Task.NO_LIMIT.toNanos();
 
-    /** Ends the run of a function that has asked a question. Not an Exception, so that no function catches it. */
-    static final class Suspended extends Error {
-        private static final long serialVersionUID = 1;
-
-        Suspended() {
-            super("mq9: the function runs again when the answer arrives", null, false, false);
-        }
+    RunningTask(Workplace place, Message message, WorkFunction function, java.util.function.Consumer<RunningTask> onStart) {
+        this.link = new TaskLink(place, message, this::onStop);
+        this.snapshot = new Snapshot(link);
+        this.output = link.hasTask() ? new RunOutput(link) : null;
+        this.call = new FunctionCall(() -> {
+            onStart.accept(this);
+            return execute(function);
+        });
     }
 
-    /** Happens when the function has ended. */
-    final Event ended = new Event();
-
-    final Subtasks subtasks;
-    private final Consumer consumer;
-    private final PartSender output; // null without a task
-    private final Message current; // the message that the broker has delivered: the first one, or an answer
-    private final FutureTask<Void> run;
-    private final FutureTask<Void> watcher = new FutureTask<>(this::waitForEnd, null);
-    private final AtomicReference<Mq9Exception> stopReason = new AtomicReference<>();
-    private final Queue<SendItem> sends = new ConcurrentLinkedQueue<>();
-    /** Each with its answer if there is one, and then perhaps BASE64 or DEFAULT. */
-    private final List<List<Object>> questions = new ArrayList<>();
-
-    private final Set<Integer> answered = new HashSet<>(); // the questions that this run has asked again
-    private Message message;
-    private Object snapshot;
-    private boolean isLoaded;
-    private int watchTicks;
-    private Object result;
-    private Throwable failure;
-    private volatile long limitEndNs = System.nanoTime() + Task.NO_LIMIT.toNanos();
-    private volatile boolean isSuspended;
-
-    RunningTask(
-            Consumer consumer,
-            Message message,
-            WorkFunction function,
-            java.util.function.Consumer<RunningTask> onStart) {
-        this.consumer = consumer;
-        this.subtasks = new Subtasks(this, consumer);
-        this.current = message;
-        this.message = message;
-        this.output = id().isEmpty() ? null : new PartSender(consumer, message);
-        this.run = new FutureTask<>(
-                () -> {
-                    try {
-                        onStart.accept(this);
-                        load();
-                        isLoaded = true;
-                        result = function.run(this);
-                    } catch (Throwable thrown) { // an ExecutionException would call its toString
-                        failure = thrown;
-                    }
-                },
-                null);
+    /**
+     * The running task, for code that the function of a worker calls, for example a tool. Other threads need to come from {@link
+     * #executor}.
+     */
+    public static RunningTask current() {
+        Scope scope = Scope.current();
+        if (scope == null) {
+            throw Mq9Exception.invalidRequest(
+                    "this thread runs no function of a worker; another thread must come from `task.executor()`");
+        }
+        return scope.task();
     }
 
     /** The id of the task, or an empty text. */
     public String id() {
-        return current.task();
+        return collecting == null ? link.current.task() : link.address() + "/" + collecting.store.name;
     }
 
     /** The first message of the task. */
     public Message message() {
-        return message;
+        return link.first;
     }
 
     /**
@@ -116,76 +79,137 @@ public final class RunningTask {
      */
     @SuppressWarnings("unchecked")
     public <T> T input(Class<T> type) {
-        return (T) message.load(type);
+        return (T) message().load(type);
     }
 
     /** The same for a type with parameters. */
     @SuppressWarnings("unchecked")
     public <T> T input(JsonType<T> type) {
-        return (T) message.load(type.type);
+        return (T) message().load(type.type);
     }
 
     /** What an earlier run has saved, or null. */
     public <T> T snapshot(Class<T> type) {
-        return Json.as(snapshot, type, current.isSealed());
+        return Json.as(snapshot.value, type, link.isSealed());
     }
 
     /** The same for a type with parameters. */
     public <T> T snapshot(JsonType<T> type) {
-        return Json.as(snapshot, type.type, current.isSealed());
+        return Json.as(snapshot.value, type.type, link.isSealed());
     }
+
+    // --- Steps and waits --------------------------------------------------------------------------------------------
 
     /**
-     * Stores the state of the work, which JSON can represent. After a crash, the next run gets it. Null removes the earlier
-     * state.
-     */
-    public void save(Object state) {
-        checkRunning("save");
-        snapshot = normalized(state, "snapshot");
-        if (!id().isEmpty()) {
-            Map<String, Object> body = new HashMap<>();
-            body.put("snapshot", questions.isEmpty() ? snapshot : record());
-            update(body, true);
-        }
-    }
-
-    /** Tells everyone who watches the task how far it is. The value is anything that JSON can represent. */
-    public void progress(Object value) {
-        checkRunning("progress");
-        Map<String, Object> body = new HashMap<>();
-        body.put("event", Json.tree(value, "progress"));
-        if (!id().isEmpty()) {
-            update(body, false);
-        }
-    }
-
-    /**
-     * Adds a part to the live output that {@link Task#stream} returns, for example some words of a model.
+     * Calls a function, and stores its result for all later runs: {@code task.step("draft", String.class, () -> write(topic))}.
      *
-     * <p>This never waits, and any thread can call it. The value is anything that JSON can represent, up to 64 KiB. The broker
-     * does not store parts on its disk, so the result must be complete without them.
+     * <p>The result passes through JSON, also in the first run. Steps with the same name and {@link StepOptions#input} get their
+     * results in the order of their calls.
      */
-    public void emit(Object value) {
-        if (isStopped()) { // this also ends a function that ignores interrupts
-            throw stopReason.get();
-        }
-        checkRunning("emit");
-        JsonElement part = Json.tree(value, "part");
-        if (output == null) {
-            return;
-        }
-        if (current.isSealed()) {
-            Head head = Head.of("part", current.head.to(), Head.newId(), message.sealedId);
-            part = Json.tree(consumer.client.sealer.sealValue(current.sender, head, part), "part");
-        }
-        output.add(part);
+    public <T, E extends Exception> T step(String name, Class<T> type, StepFunction<? extends T, E> function) throws E {
+        return runStep(name, type, new StepOptions(), function);
+    }
+
+    /** The same for a type with parameters. */
+    public <T, E extends Exception> T step(String name, JsonType<T> type, StepFunction<? extends T, E> function) throws E {
+        return runStep(name, type.type, new StepOptions(), function);
+    }
+
+    /** The same with retries, a time limit or an input. */
+    public <T, E extends Exception> T step(String name, Class<T> type, StepOptions options, StepFunction<? extends T, E> function) throws E {
+        return runStep(name, type, options, function);
+    }
+
+    /** The same for a type with parameters. */
+    public <T, E extends Exception> T step(String name, JsonType<T> type, StepOptions options, StepFunction<? extends T, E> function) throws E {
+        return runStep(name, type.type, options, function);
+    }
+
+    /** A step without a result: {@code task.step("e-mail", () -> mail.send(draft))}. */
+    public <E extends Exception> void step(String name, StepAction<E> action) throws E {
+        step(name, new StepOptions(), action);
+    }
+
+    /** The same with options. */
+    public <E extends Exception> void step(String name, StepOptions options, StepAction<E> action) throws E {
+        runStep(name, Object.class, options, functionOf(action));
+    }
+
+    private <T> T runStep(String name, Type type, StepOptions options, StepFunction<?, ?> function) {
+        Step.Plan plan = get("step", () -> Step.Plan.of("step", name, options, function));
+        return new Step(runOfCaller(), plan).result(type);
+    }
+
+    private static StepFunction<Object, Exception> functionOf(StepAction<?> action) {
+        return () -> {
+            action.run();
+            return null;
+        };
+    }
+
+    /** Names the running step for other systems, as their idempotency key: the same text in each try and each run. */
+    public String stepKey() {
+        return link.ownCall(() -> {
+            Scope.Try step = Scope.stepOf(this);
+            if (step == null) {
+                throw Mq9Exception.invalidRequest("only the function of a step of a task has a `stepKey`");
+            }
+            return step.key;
+        });
+    }
+
+    /**
+     * Starts threads that belong to this run, and to the step of the caller: {@code CompletableFuture.supplyAsync(work,
+     * task.executor())}. {@link #current} works in them, and the end of the run interrupts them.
+     */
+    public Executor executor() {
+        Scope scope = new Scope(this, Scope.stepOf(this));
+        FunctionCall function = runOfCaller().function;
+        return branch -> function.startBranch(link.executor, () -> scope.call(Waits.withoutResult(branch)));
+    }
+
+    /** Waits for up to a year. The task needs no worker meanwhile: the run ends here, and in the next one this call returns. */
+    public void sleep(String name, Duration duration) {
+        perform("sleep", () -> Sleeps.sleep(runOfCaller(), name, duration));
+    }
+
+    /** The same until a time. */
+    public void sleep(String name, Instant end) {
+        perform("sleep", () -> Sleeps.sleep(runOfCaller(), name, end));
+    }
+
+    /**
+     * The value of the next signal with this name, from {@link Task#signal}. The task waits for it without a worker, and ignores
+     * values that do not have the type.
+     */
+    public <T> T waitFor(String name, Class<T> type) {
+        return signal(name, type, null, null);
+    }
+
+    /** The same for a type with parameters. */
+    public <T> T waitFor(String name, JsonType<T> type) {
+        return signal(name, type.type, null, null);
+    }
+
+    /** The same with a deadline, after which it returns {@code otherwise}. With {@link Duration#ZERO}, it only looks. */
+    public <T> T waitFor(String name, Class<T> type, Duration timeout, T otherwise) {
+        return signal(name, type, Objects.requireNonNull(timeout, "timeout"), otherwise);
+    }
+
+    /** The same for a type with parameters. */
+    public <T> T waitFor(String name, JsonType<T> type, Duration timeout, T otherwise) {
+        return signal(name, type.type, Objects.requireNonNull(timeout, "timeout"), otherwise);
+    }
+
+    private <T> T signal(String name, Type type, Duration timeout, T otherwise) {
+        return get("waitFor", () -> runOfCaller().signals().waitFor(name, type, timeout, otherwise));
     }
 
     /**
      * Asks the caller, and returns the answer.
      *
-     * <p>The first call does not return: the run ends here. When the answer has arrived, the function starts again, and
-     * this call returns. To continue and not repeat its work, the function calls {@link #save} before it asks.
+     * <p>The first call does not return: the run ends here. When the answer has arrived, the function starts again, and this call
+     * returns. Without {@link AskOptions#name}, the question must be the same in each run.
      */
     public <T> T ask(Object question, Class<T> type) {
         return answerTo(question, type, new AskOptions());
@@ -207,72 +231,37 @@ public final class RunningTask {
     }
 
     private <T> T answerTo(Object question, Type type, AskOptions options) {
-        checkRunning("ask");
-        if (id().isEmpty()) {
-            throw new Mq9Exception.TaskFailed("nobody can answer, because the message was not sent with submit");
-        }
-        Map<String, Object> rules = options.forBroker(current.isSealed());
-        Object asked = normalized(question, "question");
-        for (int index = 0; index < questions.size(); index++) {
-            List<Object> pair = questions.get(index);
-            if (pair.size() > 1 && Objects.equals(pair.get(0), asked) && answered.add(index)) {
-                Object mark = pair.size() > 2 ? pair.get(2) : "";
-                Object answer = BASE64.equals(mark) ? Base64.getDecoder().decode((String) pair.get(1)) : pair.get(1);
-                if (DEFAULT.equals(mark) || options.accepts(answer)) {
-                    return answer(answer, type);
-                }
-            }
-        }
-        questions.add(Collections.singletonList(asked)); // which can be null
-        Map<String, Object> body = new HashMap<>(Map.of("state", "input-required", "snapshot", record()));
-        body.put("event", asked);
-        if (!rules.isEmpty()) {
-            body.put("ask", rules);
-        }
-        flushOutput();
-        try {
-            update(body, true);
-        } finally { // the function may continue after an error
-            questions.remove(questions.size() - 1);
-        }
-        isSuspended = true;
-        throw new Suspended();
+        return get("ask", () -> new Asking(runOfCaller(), snapshot).ask(question, type, options));
     }
 
-    /** Another run would get the same answer, so one of the wrong type ends the task. */
-    private <T> T answer(Object answer, Type type) {
-        try {
-            return Json.as(answer, type, current.isSealed());
-        } catch (Mq9Exception.RequestError invalid) {
-            throw new Mq9Exception.TaskFailed("invalid answer: " + invalid.text());
-        }
+    /**
+     * Adds a step that runs only if the task is canceled or fails, also while it waits. The last one runs first. Call this before
+     * the step that it undoes, because the task can end during that step.
+     */
+    public void onAbort(String name, StepAction<?> action) {
+        onAbort(name, new StepOptions(), action);
     }
 
-    /** Otherwise the call would blame the connection. */
-    private void checkRunning(String call) {
-        if (ended.isSet()) {
-            throw Mq9Exception.invalidRequest(
-                    call + " was called after the function had ended; the function must wait for"
-                            + " everything that it starts");
-        }
+    /** The same with the options of a step. */
+    public void onAbort(String name, StepOptions options, StepAction<?> action) {
+        perform("onAbort", () -> Cleanup.add(runOfCaller(), Step.Plan.of("onAbort", name, options, functionOf(action))));
     }
 
-    /** Sends a message together with the result, or with the next {@link #save}. */
+    // --- Other agents -----------------------------------------------------------------------------------------------
+
+    /** Sends a message together with the running step, or else with the result, the next wait or the next {@link #save}. */
     public void send(String mailAddress, Object payload) {
         send(mailAddress, payload, new SendOptions());
     }
 
     /**
-     * Sends a message together with the result, or with the next {@link #save}. The broker stores both or nothing. So the
-     * message is sent exactly once, also if the function runs several times. Also in a sealed task, it is sealed only with its
-     * own {@code sealFor}.
+     * The same with options. The broker stores both or nothing. So the message is sent exactly once, also if the function runs
+     * several times. Also in a sealed task, it is sealed only with its own {@code sealFor}.
      */
     public void send(String mailAddress, Object payload, SendOptions options) {
-        checkRunning("send");
-        // A seal contains the address. Other names can wait until the message is sent.
-        String address =
-                options.recipient == null ? mailAddress : repeat(lease -> consumer.client.names.verify(mailAddress));
-        sends.add(new SendItem(address, payload, options, consumer.client));
+        Send send = get("send", () -> Send.of(link, mailAddress, payload, options));
+        Scope.Try step = Scope.stepOf(this);
+        (step == null ? runOfCaller().sends : step.sends).add(send);
     }
 
     /** Opens a subtask. */
@@ -281,15 +270,13 @@ public final class RunningTask {
     }
 
     /**
-     * Opens a subtask, which the broker cancels when this task ends. In a later run, the same call finds the same subtask: by
-     * its {@code msgId}, or else by its address and payload.
+     * Opens a subtask, which the broker cancels when this task ends. In a later run, the same call finds the same subtask. If the
+     * payload can differ then, the call needs a {@link SendOptions#name}.
+     *
+     * <p>With a name, or after a step, the task waits for {@link Task#result(Class)} without a worker.
      */
     public Task submit(String mailAddress, Object payload, SendOptions options) {
-        checkRunning("submit");
-        if (id().isEmpty()) {
-            throw new Mq9Exception.TaskFailed("a subtask needs a task, but the message was not sent with submit");
-        }
-        return subtasks.submit(mailAddress, payload, options);
+        return get("submit", () -> runOfCaller().subtasks().submit(mailAddress, payload, options));
     }
 
     /** Opens a subtask, and waits for its result. */
@@ -306,9 +293,147 @@ public final class RunningTask {
         Task child = submit(mailAddress, payload, options);
         try {
             return child.result(type);
-        } catch (Mq9Exception.TaskFailed failure) {
-            throw new Mq9Exception.TaskFailed(
-                    "subtask of " + Wire.publicAddress(mailAddress) + " is " + failure.state() + ": " + failure.text());
+        } catch (TaskFailed failure) {
+            throw failureOfChild(mailAddress, failure);
+        }
+    }
+
+    /** Passes on the live output of a subtask, and returns its result as {@code call} does. Failed attempts are withdrawn. */
+    public <T> T relay(Task child, Class<T> type) {
+        return relayed(child, type);
+    }
+
+    /** The same for a type with parameters. */
+    public <T> T relay(Task child, JsonType<T> type) {
+        return relayed(child, type.type);
+    }
+
+    private <T> T relayed(Task child, Type type) {
+        RunOutput.Source outer = sourceOfCaller();
+        RunOutput.Source attempt = new RunOutput.Source(outer);
+        try {
+            for (Part part : child.output()) {
+                if (part.kind().equals("restart")) {
+                    withdraw(attempt);
+                    attempt = new RunOutput.Source(outer);
+                } else if (part.kind().equals("part") || !part.text().isEmpty()) {
+                    emit(part.value(), runOfCaller(), attempt);
+                }
+            }
+            return child.result(type, Task.NO_LIMIT);
+        } catch (TaskFailed failure) {
+            withdraw(attempt);
+            throw failureOfChild(TaskId.parse(child.id(), "a task").address(), failure);
+        }
+    }
+
+    private void withdraw(RunOutput.Source source) {
+        if (output != null) {
+            output.withdraw(source);
+        }
+    }
+
+    private static TaskFailed failureOfChild(String mailAddress, TaskFailed failure) {
+        return new TaskFailed(
+                "subtask of " + Wire.publicAddress(mailAddress) + " is " + failure.state() + ": " + failure.text());
+    }
+
+    // --- Progress and output ----------------------------------------------------------------------------------------
+
+    /**
+     * Stores the state of the work, which JSON can represent. After a crash, the next run gets it. Null removes the earlier
+     * state. It replaces the steps and answers before it, so the function must continue from the snapshot.
+     */
+    public void save(Object state) {
+        perform("save", () -> {
+            snapshot.value = Json.normalized(state, "snapshot");
+            if (link.hasTask()) {
+                Run current = runOfCaller();
+                JsonElement json = Json.tree(snapshot.value, "snapshot");
+                current.waits.run(() -> snapshot.save(current, json));
+            }
+        });
+    }
+
+    /** Tells everyone who watches the task how far it is. The value is anything that JSON can represent. */
+    public void progress(Object value) {
+        perform("progress", () -> {
+            Map<String, Object> body = Map.of("event", Json.tree(value, "progress"));
+            Run current = runOfCaller();
+            if (link.hasTask() && !current.isRepeating()) {
+                current.waits.run(() -> link.update(body, Map.of()));
+            }
+        });
+    }
+
+    /**
+     * Adds a part to the live output that {@link Task#stream} returns, for example some words of a model.
+     *
+     * <p>This never waits, and any thread can call it. The value is anything that JSON can represent, up to 64 KiB. The broker
+     * stores parts only with their step, so the result must be complete without them.
+     */
+    public void emit(Object value) {
+        emit(value, runOfCaller(), sourceOfCaller());
+    }
+
+    /** An {@link #emit} whose parts belong to the running step in any thread, for example in the callback of a library. */
+    public java.util.function.Consumer<Object> emitter() {
+        Run current = runOfCaller();
+        RunOutput.Source source = sourceOfCaller();
+        return value -> emit(value, current, source);
+    }
+
+    private void emit(Object value, Run current, RunOutput.Source source) {
+        link.throwIfStopped(); // this also ends a function that ignores interrupts
+        link.checkRunning("emit");
+        JsonElement part = Json.tree(value, "part");
+        if (output != null && !current.isCollecting) {
+            output.add(part, source);
+        }
+    }
+
+    // --- The parts of a run -----------------------------------------------------------------------------------------
+
+    /** Makes a call of the function. */
+    private <T> T get(String name, Supplier<T> body) {
+        link.checkRunning(name);
+        return link.ownCall(body);
+    }
+
+    private void perform(String name, Runnable body) {
+        get(name, Waits.withoutResult(body));
+    }
+
+    /** In a clean-up, only its steps may do something new. Threads that the function has left running may not. */
+    private Run runOfCaller() {
+        return collecting == null || Scope.stepOf(this) != null ? ownRun() : collecting;
+    }
+
+    private RunOutput.Source sourceOfCaller() {
+        Scope.Try step = Scope.stepOf(this);
+        return step == null ? null : step.output;
+    }
+
+    Run ownRun() {
+        synchronized (lock) {
+            if (run == null) {
+                run = newRun(new StepStore(link, link.name()), List.of());
+            }
+            return run;
+        }
+    }
+
+    private Run newRun(StepStore store, List<Row> rows) {
+        return new Run(this, call, store, snapshot.history(rows), new HandOver(this, snapshot));
+    }
+
+    /** Another task needs the place of this one, such as its child. A new worker begins, and the old one ends with the run. */
+    void giveUpPlace() {
+        synchronized (lock) {
+            if (!isReplaced && !link.ended.isSet()) {
+                isReplaced = true;
+                link.place.makeRoom().run();
+            }
         }
     }
 
@@ -316,25 +441,69 @@ public final class RunningTask {
 
     /** Runs the function in this thread. */
     void run() {
-        run.run();
-        ended.set();
+        new Scope(this, null).call(Waits.withoutResult(call::run));
+        if (run != null) {
+            finish(run);
+        }
+        link.ended.set();
+        call.interrupt(); // its branches
         watcher.cancel(true);
-        Thread.interrupted(); // the interrupt was for the function
+    }
+
+    /** Runs the function, or the clean-up of its task. */
+    private Object execute(WorkFunction function) throws Exception {
+        snapshot.load();
+        if (snapshot.stepCount != 0) {
+            StepStore store = new StepStore(link, link.name());
+            run = newRun(store, store.load());
+            run.waits.becomeDurable();
+        }
+        isLoaded = true;
+        String aborted = link.hasTask() ? Wire.header(link.current.headers(), Cleanup.HEADER, null) : null;
+        if (aborted == null) {
+            return function.run(this);
+        }
+        Cleanup cleanup = new Cleanup(this, aborted, function);
+        collecting = cleanup.collecting;
+        link.throwIfStopped();
+        cleanup.run(ownRun());
+        return null;
+    }
+
+    private void finish(Run own) {
+        Throwable failure = failure() == null ? null : Failures.unwrapped(failure());
+        boolean isLastRun = failure instanceof TaskFailed && own.cleanups.isEmpty();
+        boolean needsSteps = failure instanceof Exception && own.waits.isDurable() && !isLastRun;
+        own.waits.finish(needsSteps ? FINISH : Duration.ZERO);
+        boolean isCompleted = failure == null && own.waits.isDurable() && !isSuspended();
+        if (isCompleted && !own.history.unused(Row.ANSWER).isEmpty()) {
+            Connection.log("a task ends without using all of its answers: its questions have changed", null);
+        }
     }
 
     Object result() {
-        return result;
+        return call.result();
     }
 
     /** What the function has thrown, or null. */
     Throwable failure() {
-        return failure;
+        return call.failure();
     }
 
-    void stop(Mq9Exception reason) {
-        stopReason.compareAndSet(null, reason);
+    /** See {@link TaskEnd#complete}. */
+    boolean complete() {
+        return new TaskEnd(link).complete(result(), run == null ? List.of() : run.takeSends());
+    }
+
+    private void onStop() {
         closeOutput();
-        run.cancel(true);
+        for (Run each : new Run[] {run, collecting}) {
+            if (each != null) {
+                each.waits.stop();
+                each.function.interrupt();
+            }
+        }
+        call.interrupt();
     }
 
     /** The attempt has a time limit, which ends at this value of System.nanoTime. */
@@ -348,20 +517,20 @@ public final class RunningTask {
      */
     void flushOutput() {
         if (output != null) {
-            output.flush(Duration.ofNanos((limitEndNs - System.nanoTime()) / 2));
+            output.sender.flush(Duration.ofNanos((limitEndNs - System.nanoTime()) / 2));
         }
     }
 
     /** The attempt has ended: sends no more parts. */
     void closeOutput() {
         if (output != null) {
-            output.close();
+            output.sender.close();
         }
     }
 
-    /** Whether the function has asked a question. Its end then needs no further report, whatever it has thrown. */
+    /** Whether the broker has the task back, because it asks or waits. Then it does not matter how the function has ended. */
     boolean isSuspended() {
-        return isSuspended;
+        return run != null && run.waits.isSuspended();
     }
 
     /** Whether the function has begun. */
@@ -369,14 +538,19 @@ public final class RunningTask {
         return isLoaded;
     }
 
-    boolean isStopped() {
-        return stopReason.get() != null;
+    /** The worker has finished with this run. Returns whether another one has taken its place; none does so afterwards. */
+    boolean leavePlace() {
+        synchronized (lock) {
+            boolean wasReplaced = isReplaced;
+            isReplaced = true;
+            return wasReplaced;
+        }
     }
 
     /** Called at regular times. Most functions have ended before the second call, and need no further request. */
     void watch() {
-        if (++watchTicks == 2 && !id().isEmpty()) {
-            consumer.client.connection.executor.execute(watcher);
+        if (++watchTicks == 2 && link.hasTask()) {
+            link.executor.execute(watcher);
         }
     }
 
@@ -384,329 +558,8 @@ public final class RunningTask {
     private void waitForEnd() {
         Map<String, Object> body =
                 Map.of("after", Task.GENERATION_MAX, "limit", 0, "max_wait_ms", Task.WAIT.toMillis(), "objects", true);
-        while (!isStopped()) {
-            command("TASK.GET", Task.WAIT, Map.of(), body);
-        }
-    }
-
-    /** Gets what an earlier run has saved. Throws NOT_SEALED if the message and the snapshot do not belong together. */
-    private void load() {
-        if (!id().isEmpty() && current.attempt() != 1) {
-            snapshot = storedSnapshot();
-        }
-        String firstId = "";
-        if (current.isSealed()) {
-            firstId = openSnapshot(current.head);
-        } else if (Sealer.isSealedValue(snapshot)) {
-            throw new Mq9Exception.NotSealed("a message of a sealed task is plain");
-        }
-        Fields record = recordIn(snapshot);
-        if (record == null) {
-            return;
-        }
-        message = Json.as(record.map().get("message"), WireMessage.class).message();
-        ContextHeader.take(message);
-        message.client = consumer.client;
-        message.sender = current.sender;
-        message.sealedId = firstId;
-        snapshot = record.map().get("snapshot");
-        for (Object pair : (List<?>) record.map().get("questions")) {
-            questions.add(new ArrayList<>((List<?>) pair));
-        }
-        List<Object> latest = questions.get(questions.size() - 1);
-        if (latest.size() == 1) {
-            Object answer = current.load(Object.class);
-            if (answer instanceof byte[] data) {
-                latest.add(Base64.getEncoder().encodeToString(data));
-                latest.add(BASE64);
-            } else {
-                latest.add(answer);
-                if (current.has("mq9-default") && !current.isSealed()) {
-                    latest.add(DEFAULT);
-                }
-            }
-        }
-    }
-
-    private Object storedSnapshot() {
-        Fields reply = command("TASK.GET", Duration.ZERO, Map.of(), Map.of("limit", 0, "objects", true));
-        Object stored = reply.map().get("snapshot");
-        if (!reply.flag("snapshot_object")) {
-            return stored;
-        }
-        ObjectReference reference = ObjectReference.from(stored);
-        return Json.parseUtf8(repeat(lease -> Download.load(consumer.client, reference, "OBJECT.GET")));
-    }
-
-    /** The record of a question, or null for another snapshot. */
-    private static Fields recordIn(Object snapshot) {
-        return snapshot instanceof Map<?, ?> saved && saved.containsKey(RECORD) ? Fields.of(saved.get(RECORD)) : null;
-    }
-
-    /** Returns the id of the first message. That needs its own snapshot or none; an answer needs its question. */
-    private String openSnapshot(Head head) {
-        boolean isAnswer = head.kind().equals("answer");
-        if (snapshot == null && !isAnswer) {
-            return head.id();
-        }
-        Sealer sealer = consumer.client.sealer;
-        Sealer.TaskSeal seal = new Sealer.TaskSeal(head.to(), isAnswer ? "" : head.id(), sealer.ownKey().name);
-        Sealer.Opened opened = sealer.openValue(snapshot, "snapshot", seal);
-        Head saved = opened.head();
-        Fields record = recordIn(opened.value());
-        boolean isWaiting = record != null
-                && record.map().get("questions") instanceof List<?> asked
-                && ((List<?>) asked.get(asked.size() - 1)).size() == 1;
-        if (!saved.caller().equals(current.sender)
-                || (record != null) != isAnswer
-                || isWaiting && !head.re().equals(saved.id())) {
-            throw new Mq9Exception.NotSealed("the message and the snapshot do not belong together");
-        }
-        snapshot = opened.value();
-        return saved.re();
-    }
-
-    /**
-     * Reports the result. Returns false if the message still needs an ordinary acknowledgement.
-     *
-     * @throws Mq9Exception.TaskFailed if the broker can never accept the result. Then another run would not help.
-     */
-    boolean complete(Object result) {
-        try {
-            if (!id().isEmpty()) {
-                storeResult(result);
-                return true;
-            }
-            if (sends.isEmpty()) {
-                return false;
-            }
-            acknowledge(new AckOptions().sends(takeSends()));
-            return true;
-        } catch (Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded | Mq9Exception.Closed over) {
-            throw over;
-        } catch (Mq9Exception failure) {
-            throw new Mq9Exception.TaskFailed(NOT_STORED + failure.text());
-        } catch (IOException | UncheckedIOException unreadable) {
-            throw new Mq9Exception.TaskFailed(NOT_STORED + Wire.describe(unreadable));
-        }
-    }
-
-    /** Completes the task. A file, and a value that is too large for a request, are sent by reference. */
-    private void storeResult(Object result) throws IOException {
-        Map<String, Object> body = new HashMap<>(new AckOptions().sends(takeSends()).fields);
-        body.put("state", "completed");
-        Map<String, String> headers = new HashMap<>();
-        ObjectReference reference;
-        if (result instanceof ResultFile file) {
-            try (InputStream content = file.open()) {
-                reference = upload(current.isSealed()).store(content, "bytes");
-            }
-        } else if (result instanceof Mq9File file && file.reference == null) {
-            reference = upload(current.isSealed()).store(file);
-        } else {
-            FileFields files = new FileFields();
-            JsonElement value = files.collect(() -> Json.tree(result, "result"));
-            if (!files.isEmpty()) {
-                value = JsonParser.parseString(
-                        files.store(value.toString(), () -> upload(current.isSealed()), headers));
-            }
-            body.put("result", value);
-            if (updateIfFits(body, headers)) {
-                return;
-            }
-            boolean isText = value instanceof JsonPrimitive single && single.isString();
-            byte[] content = Bytes.utf8(isText ? value.getAsString() : value.toString());
-            reference = upload(current.isSealed()).store(new ByteArrayInputStream(content), isText ? "text" : "json");
-        }
-        body.put("result", reference.value());
-        headers.put(ObjectReference.HEADER, reference.header());
-        update(body, headers);
-    }
-
-    private boolean updateIfFits(Map<String, Object> body, Map<String, String> headers) {
-        try {
-            update(body, headers);
-            return true;
-        } catch (Mq9Exception.RequestError failure) {
-            if (failure.code().equals(Mq9Exception.PAYLOAD_TOO_LARGE)) {
-                return false;
-            }
-            throw failure;
-        }
-    }
-
-    private Upload upload(boolean isSealed) {
-        Commands client = consumer.client;
-        String address = client.ownAgents.complete(client.names.known(consumer.mailAddress));
-        return new Upload(client, address, isSealed, put -> repeat(lease -> put.get()));
-    }
-
-    /** Reports that another attempt would fail too. The traceback can be null. */
-    void fail(Mq9Exception.TaskFailed failure, String traceback) {
-        String state = ENDS.contains(failure.state()) ? failure.state() : "failed";
-        String reason = Wire.shortReason(failure.text());
-        Map<String, Object> fields = new HashMap<>(Map.of("state", state, "reason", reason));
-        if (current.isSealed()) { // only the caller gets the text
-            fields.putAll(Map.of("reason", "TaskFailed", "result", reason));
-        } else if (traceback != null) {
-            fields.put("traceback", traceback);
-        }
-        try {
-            end(fields);
-        } catch (Mq9Exception.Forbidden refusal) {
-            if (!refusal.code().equals(Mq9Exception.POLICY_VIOLATION)) {
-                throw refusal;
-            }
-            end(Map.of("state", state, "reason", Wire.shortReason(refusal.text())));
-        }
-    }
-
-    private void end(Map<String, Object> fields) {
-        if (id().isEmpty()) {
-            acknowledge(new AckOptions().outcome("dead").reason((String) fields.get("reason")));
-        } else {
-            update(fields, false);
-        }
-    }
-
-    // --- Requests ---------------------------------------------------------------------------------------------------
-
-    /** The value as the next run will get it. */
-    private static Object normalized(Object value, String name) {
-        return Json.parse(Json.tree(value, name).toString());
-    }
-
-    /** What {@link #ask} stores as the snapshot of the task, for the next run, also in another language. */
-    private Object record() {
-        Map<String, Object> record = new HashMap<>(Map.of("message", Wire.item(message), "questions", questions));
-        record.put("snapshot", snapshot);
-        return Map.of(RECORD, record);
-    }
-
-    private SendItem[] takeSends() {
-        List<SendItem> items = new ArrayList<>();
-        for (SendItem item = sends.poll(); item != null; item = sends.poll()) {
-            items.add(item);
-        }
-        return items.toArray(SendItem[]::new);
-    }
-
-    private void update(Map<String, Object> fields, boolean hasSends) {
-        Map<String, Object> body = new HashMap<>(fields);
-        if (hasSends) {
-            body.putAll(new AckOptions().sends(takeSends()).fields);
-        }
-        update(body, Map.of());
-    }
-
-    private void update(Map<String, Object> fields, Map<String, String> extra) {
-        Map<String, Object> body = new HashMap<>(fields);
-        if (current.isSealed()) {
-            sealValues(body, extra);
-        }
-        try {
-            sendUpdate(body, extra);
-        } catch (Mq9Exception.RequestError failure) {
-            if (!failure.code().equals(Mq9Exception.PAYLOAD_TOO_LARGE)) {
-                throw failure;
-            }
-            updateByReference(body, failure);
-        }
-    }
-
-    /** Repeats an update that was too large, with its snapshot as an object. */
-    private void updateByReference(Map<String, Object> body, Mq9Exception tooLarge) {
-        byte[] json = Bytes.utf8(Json.write(body.get("snapshot")));
-        if (json.length <= REFERENCE_BYTES) {
-            throw tooLarge;
-        }
-        try {
-            ObjectReference reference = upload(false).store(new ByteArrayInputStream(json), "json"); // sealed already
-            body.put("snapshot", reference.value());
-            sendUpdate(body, Map.of(ObjectReference.HEADER, reference.header()));
-        } catch (Mq9Exception.RequestError refusal) { // an older broker accepts an object only for a result
-            throw refusal.code().equals("INVALID_REQUEST") ? tooLarge : refusal;
-        } catch (IOException impossible) {
-            throw new UncheckedIOException(impossible);
-        }
-    }
-
-    private void sendUpdate(Map<String, Object> body, Map<String, String> extra) {
-        Map<String, String> headers = new HashMap<>(extra);
-        headers.put("mq9-msg-id", consumer.client.ids.next());
-        command("TASK.UPDATE", Duration.ZERO, headers, body);
-    }
-
-    /** The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record. */
-    private void sealValues(Map<String, Object> body, Map<String, String> headers) {
-        Sealer sealer = consumer.client.sealer;
-        String updateId = Head.newId();
-        for (String name : VALUES) {
-            if (body.containsKey(name)) {
-                String kind = name.equals("result") && !"completed".equals(body.get("state")) ? "reason" : name;
-                Head head = Head.of(kind, current.head.to(), updateId, message.sealedId)
-                        .withObjects(headers);
-                body.put(
-                        name,
-                        name.equals("snapshot")
-                                ? sealer.sealValue(
-                                        sealer.ownKey().name, head.withCaller(current.sender), body.get(name))
-                                : sealer.sealValue(current.sender, head, body.get(name)));
-            }
-        }
-    }
-
-    private void acknowledge(AckOptions options) {
-        repeat(lease -> {
-            options.fence(lease.fence);
-            consumer.client.ack(lease.mailAddress, lease.groupName, List.of(current.msgId()), options);
-            return null;
-        });
-    }
-
-    /** Sends a command about the task, with the fencing token of its current message. */
-    Fields command(String name, Duration wait, Map<String, String> headers, Map<String, Object> fields) {
-        String task = id().substring(id().lastIndexOf('/') + 1);
-        return repeat(lease -> {
-            Map<String, Object> body = new HashMap<>(fields);
-            body.put("fence", lease.fence);
-            if (name.equals("TASK.UPDATE")) {
-                body.put("ack_wait_ms", lease.length.toMillis());
-            }
-            return consumer.client.callWith(wait, headers, name, body, lease.mailAddress, task);
-        });
-    }
-
-    /**
-     * Sends a request, and repeats it until the broker has replied or the lease has ended. After the end of the function,
-     * this also waits for a broker whose disk or mailbox is full.
-     */
-    <T> T repeat(Function<Lease, T> request) {
-        Backoff pauses = new Backoff();
-        long endNs = System.nanoTime() + ROOM_WAIT.toNanos();
-        while (true) {
-            Lease lease = consumer.leaseOf(current);
-            if (lease == null || isStopped()) { // after a stop, the lease may be that of the next attempt
-                Mq9Exception lost =
-                        new Mq9Exception.DeliveryLost("DELIVERY_LOST", "the lease of this message has ended");
-                throw isStopped() ? stopReason.get() : lost;
-            }
-            try {
-                return request.apply(lease);
-            } catch (Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded lost) {
-                stop(lost);
-                throw lost;
-            } catch (Mq9Exception.UnavailableError unavailable) {
-                if (!unavailable.isRetryable()) {
-                    throw unavailable;
-                }
-            } catch (Mq9Exception.CapacityError full) {
-                if (!ended.isSet() || endNs - System.nanoTime() <= 0) {
-                    throw full;
-                }
-                consumer.log("cannot store the result for message " + current.msgId() + "; retrying", full);
-            }
-            Event.sleep(pauses.next());
+        while (!link.isStopped()) {
+            link.command("TASK.GET", body, Map.of());
         }
     }
 }

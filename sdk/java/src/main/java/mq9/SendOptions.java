@@ -10,6 +10,16 @@ import java.util.StringJoiner;
 public final class SendOptions extends Options<SendOptions> {
     final Map<String, String> headers = new LinkedHashMap<>();
     String recipient; // of a sealed message. It is no header, and an empty name must not mean a plain message
+    String name; // of a subtask, or null
+
+    /**
+     * Only for {@link RunningTask#submit} and {@code call}: names the subtask, so that a later run finds it also if the payload
+     * differs. The run then stores steps.
+     */
+    public SendOptions name(String text) {
+        name = text;
+        return this;
+    }
 
     /** The broker delivers urgent messages first; NORMAL by default. */
     public SendOptions priority(Priority priority) {

@@ -3,100 +3,211 @@ package mq9;
 import java.time.Duration;
 import java.util.Base64;
 import java.util.HashMap;
+import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import java.util.TreeMap;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicLong;
+import mq9.Row.Call;
 
-/** Submits the subtasks of one run. Each has a key that is the same in the next run, so the broker starts it only once. */
+/**
+ * Submits the children of one run. The broker knows a child by its address and a key, so a later run finds it again:
+ *
+ * <pre>
+ * the call has    the key is
+ * a name          the name, and a number that a row reserves for this call before the child starts
+ * a msgId         this text
+ * neither         a hash of the payload, with a count of equal calls
+ * </pre>
+ *
+ * <p>The position of a call would not do: a run that continues from a snapshot skips calls, and would get another result.
+ */
 final class Subtasks {
-    private final RunningTask parent;
-    private final Consumer consumer;
-    private final Client client;
-    private final Set<String> used = ConcurrentHashMap.newKeySet(); // an address and a key
-    private final AtomicBoolean isSettled = new AtomicBoolean(); // the worker has a replacement, or will not get one
+    /** Most parents have ended before they would ask whether their children are blocked. */
+    private static final Duration FIRST_CHECK = Duration.ofMillis(50);
 
-    Subtasks(RunningTask parent, Consumer consumer) {
-        this.parent = parent;
-        this.consumer = consumer;
-        this.client = consumer.client;
+    private static final Duration CHECK_MAX = Duration.ofSeconds(1);
+
+    /** The message for a child. */
+    private record Request(String address, Values.Encoded input, SendOptions options) {
+        String msgId() {
+            return options.get("mq9-msg-id", "");
+        }
     }
 
-    Task submit(String name, Object payload, SendOptions options) {
-        Wire.checkMailbox(name, "submit");
-        String msgId = options.get("mq9-msg-id", "");
-        if (options.recipient != null && msgId.isEmpty()) {
-            throw Mq9Exception.invalidRequest("a sealed subtask needs a `msgId`, by which the next run finds it");
+    private final Run run;
+    private final TaskLink link;
+    private final Commands client;
+    private final Set<String> keys = ConcurrentHashMap.newKeySet(); // with their addresses
+    private final AtomicLong numbers = new AtomicLong();
+    private final AtomicBoolean isWatched = new AtomicBoolean();
+
+    Subtasks(Run run) {
+        this.run = run;
+        this.link = run.link;
+        this.client = link.client;
+        run.history.all(Row.SUBTASK).forEach(row -> numbers.accumulateAndGet(row.ref, Math::max));
+    }
+
+    /** Starts a child, or finds it. */
+    Task submit(String mailAddress, Object payload, SendOptions options) {
+        check(mailAddress, options);
+        Call named = options.name == null || run.step() != null ? null : reserve(options.name, mailAddress, payload);
+        Request request = run.waits.work(() -> {
+            String address = link.repeat(lease -> client.names.verify(mailAddress));
+            return new Request(address, client.inputOf(address, payload, options), options);
+        });
+        if (named != null) {
+            return child(request, named.name() + "." + named.key(), named);
         }
-        String address = parent.repeat(lease -> client.names.verify(name));
-        Values.Encoded input = client.inputOf(address, payload, options);
-        if (!msgId.isEmpty()) {
-            return send(address, msgId, input, options);
+        if (!request.msgId().isEmpty()) {
+            return child(request, request.msgId(), resultCall(request, request.msgId()));
         }
-        String hash = hash(input) + ".";
-        String prefix = Wire.publicAddress(address) + " " + hash;
+        return countedChild(request, options.name == null ? hash(request.input) : options.name);
+    }
+
+    private void check(String mailAddress, SendOptions options) {
+        if (!link.hasTask()) {
+            throw new Mq9Exception.TaskFailed("a subtask needs a task, but the message was not sent with submit");
+        }
+        Wire.checkMailbox(mailAddress, "submit");
+        boolean hasMsgId = options.fields.containsKey("mq9-msg-id");
+        if (options.name != null) {
+            History.checkName(options.name, "submit");
+            if (hasMsgId) {
+                throw Mq9Exception.invalidRequest("a subtask has either a `name` or a `msgId`");
+            }
+        } else if (options.recipient != null && !hasMsgId) {
+            throw Mq9Exception.invalidRequest(
+                    "a sealed subtask needs a `name` or a `msgId`, by which the next run finds it");
+        }
+    }
+
+    /** The call for the result of a child with a name. Its key is the number of the child. */
+    private Call reserve(String name, String mailAddress, Object payload) {
+        run.waits.becomeDurable();
+        byte[] input = Bytes.join(History.input(Wire.publicAddress(mailAddress)), Bytes.utf8(","), outline(payload));
+        Call call = run.history.callWithPlace(Row.SUBTASK, name, input);
+        Row row = run.find(Row.SUBTASK, call);
+        if (row == null) {
+            run.beginNewWork();
+            row = run.record(call.referring(Row.SUBTASK, numbers.incrementAndGet()));
+        } else {
+            run.value(row); // checks the seal
+        }
+        return new Call(call.name(), Long.toString(row.ref), 0);
+    }
+
+    /** A payload with files has no JSON before their upload. Then only the place of the call counts. */
+    private static byte[] outline(Object payload) {
+        try {
+            return History.input(payload);
+        } catch (Mq9Exception.RequestError withFiles) {
+            return History.NO_INPUT;
+        }
+    }
+
+    /** Null inside a step, whose own row contains what it has made of the result. */
+    private Call resultCall(Request request, String stem) {
+        String address = Wire.publicAddress(request.address);
+        return run.step() == null ? run.history.call(Row.RESULT, address, Bytes.utf8(stem)) : null;
+    }
+
+    /** A step that is skipped must not change the counts of other calls. Neither must a snapshot. */
+    private Task countedChild(Request request, String stem) {
+        Scope.Try step = run.step();
+        long floor = run.history.floor();
+        String start = step != null ? step.key + "." + stem + "." : stem + "." + (floor == 0 ? "" : floor + ".");
+        Set<String> used = step == null ? keys : step.subtasks;
+        String prefix = Wire.publicAddress(request.address) + " " + start;
         int number = 1;
         while (!used.add(prefix + number)) {
             number++;
         }
         try {
-            return send(address, hash + number, input, options);
-        } catch (RuntimeException failure) {
+            return child(request, start + number, resultCall(request, stem));
+        } catch (RuntimeException failure) { // the same call must have the same key again
             used.remove(prefix + number);
             throw failure;
         }
     }
 
-    /** The run has ended. Returns whether another worker has taken its place. */
-    boolean end() {
-        return isSettled.getAndSet(true);
+    /** An earlier run may have seen the end of the child. After a retry, one without a result runs again. */
+    private Task child(Request request, String key, Call call) {
+        Row row = call == null ? null : run.history.takeEqual(Row.RESULT, call);
+        while (row != null && !row.error.isEmpty() && row.number <= run.store.retriedAt) {
+            row = run.history.takeEqual(Row.RESULT, call);
+        }
+        if (row != null) {
+            return Subtask.ended(run, run.value(row));
+        }
+        if (run.isCollecting) { // the function may need nothing but the object
+            return Subtask.started(run, Wire.publicAddress(request.address) + "/unknown", call, new Fields(Map.of()));
+        }
+        return start(request, keyInRound(request, key), call);
     }
 
-    private Task send(String address, String key, Values.Encoded input, SendOptions options) {
-        boolean isOwn = Wire.publicAddress(address)
-                .equals(parent.id().substring(0, parent.id().lastIndexOf('/')));
+    /** After a retry from a step, the task has forgotten the steps from which the earlier children have come. */
+    private String keyInRound(Request request, String first) {
+        String key = run.store.round == 0 ? first : first + ".r" + run.store.round;
+        boolean isTooLong = Bytes.utf8(key).length > History.NAME_BYTES_MAX && !key.equals(request.msgId());
+        return isTooLong ? HexFormat.of().formatHex(Bytes.sha256(Bytes.utf8(key))) : key;
+    }
+
+    private Task start(Request request, String key, Call call) {
+        SendOptions options = request.options;
+        boolean isOwn = Wire.publicAddress(request.address).equals(link.address());
         Map<String, String> headers = client.names.inHeaders(Wire.sendHeaders(options, null));
         headers.remove("mq9-msg-id");
-        input.addTo(headers);
+        request.input.addTo(headers);
         if (isOwn) { // otherwise all waiting parents would start before the first child
             headers.putIfAbsent("mq9-priority", "urgent");
         }
-        Head head = options.recipient == null
-                ? null
-                : Head.of("message", address, Head.idFrom(parent.id() + "/" + key), "");
-        byte[] data =
-                head == null ? input.data() : client.sealer.sealMessage(options.recipient, head, input.data(), headers);
-        Map<String, Object> item = new HashMap<>(Wire.messageFields(data, headers));
-        item.put("to", address);
-        Fields reply =
-                parent.command("TASK.SUBMIT", Duration.ZERO, Map.of(), Map.of("key", key, "sends", List.of(item)));
-        if (isOwn && !isSettled.getAndSet(true)) {
-            consumer.addWorker();
+        Head head = null;
+        byte[] data = request.input.data();
+        if (options.recipient != null) {
+            head = Head.of("message", request.address, Head.idFrom(link.current.task() + "/" + key), "");
+            data = client.sealer.sealMessage(options.recipient, head, data, headers);
         }
-        return client.submitted(address, reply, options, head);
+        Map<String, Object> item = new HashMap<>(Wire.messageFields(data, headers));
+        item.put("to", request.address);
+        Fields reply = run.waits.work(() -> link.command("TASK.SUBMIT", Map.of("key", key, "sends", List.of(item)), Map.of()));
+        if (isOwn) {
+            run.task.giveUpPlace();
+        } else if (link.place.yieldsPlace() && isWatched.compareAndSet(false, true)) {
+            checkAfter(FIRST_CHECK);
+        }
+        return Subtask.started(run, client.submitted(request.address, reply, options, head).id(), call, reply);
+    }
+
+    private void checkAfter(Duration pause) {
+        CompletableFuture.delayedExecutor(pause.toMillis(), TimeUnit.MILLISECONDS, link.executor)
+                .execute(() -> makeRoomIfBlocked(pause.multipliedBy(2)));
+    }
+
+    /** A run that cannot end while it waits must not stop its agent, for example while a child waits for a person. */
+    private void makeRoomIfBlocked(Duration nextPause) {
+        try {
+            if (link.ended.isSet()) {
+                return;
+            }
+            if (!run.waits.canEnd() && link.readQueue().flag("blocked")) {
+                run.task.giveUpPlace();
+            } else {
+                checkAfter(nextPause.compareTo(CHECK_MAX) < 0 ? nextPause : CHECK_MAX);
+            }
+        } catch (Mq9Exception failure) {
+            // The run ends too.
+        }
     }
 
     private static String hash(Values.Encoded input) {
         Object value = Values.decode(input.data(), input.headers());
         return Head.idFrom(
-                value instanceof byte[] data ? Base64.getEncoder().encodeToString(data) : Json.write(stable(value)));
-    }
-
-    /** Without what differs between processes: the order of the keys in a map, and the ids of files. */
-    private static Object stable(Object value) {
-        if (ObjectReference.isReference(value)) {
-            ObjectReference file = ObjectReference.from(value);
-            return List.of(file.sha256(), file.name());
-        }
-        if (value instanceof Map<?, ?> fields) {
-            Map<Object, Object> sorted = new TreeMap<>(fields);
-            sorted.replaceAll((name, item) -> stable(item));
-            return sorted;
-        }
-        return value instanceof List<?> items
-                ? items.stream().map(Subtasks::stable).toList()
-                : value;
+                value instanceof byte[] data ? Base64.getEncoder().encodeToString(data) : Json.write(History.stable(value)));
     }
 }

@@ -13,6 +13,7 @@ import java.util.HashMap;
 import java.util.Iterator;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.function.Function;
 import java.util.function.Supplier;
 
@@ -23,7 +24,7 @@ import java.util.function.Supplier;
  * names its agent and its first message: the client then accepts only values that this agent has sealed for this task. Any
  * other value is the error {@code NOT_SEALED}.
  */
-public final class Task {
+public sealed class Task permits Subtask {
     static final Duration WAIT = Duration.ofSeconds(30); // one TASK.GET waits this long
     static final long GENERATION_MAX = 1L << 53; // no task has so many events: waits for the end of the task
     static final Duration NO_LIMIT = Duration.ofDays(36_500);
@@ -42,6 +43,8 @@ public final class Task {
     private volatile String address; // changes when the broker moves the task to another agent
     private volatile Fields lastEvent; // that the program has got, as the broker has it
     private volatile Object question;
+    private volatile String questionId; // if that is the question of a subtask
+    private volatile boolean knowsOwnQuestion; // then an answer without an id is never for a subtask
 
     Task(Commands client, TaskId id, int index) {
         this.client = client;
@@ -86,6 +89,16 @@ public final class Task {
         }
     }
 
+    /** Sets the question to that of a subtask. False: only its parent can answer it. */
+    boolean setQuestion(Fields item) {
+        TaskQuestion asked = questionOf(item);
+        if (asked != null) {
+            question = asked.value();
+            questionId = asked.id();
+        }
+        return asked != null;
+    }
+
     /** The state of the task now. */
     public TaskStatus status() {
         return status(get(Duration.ZERO, WHY));
@@ -127,6 +140,25 @@ public final class Task {
         return nodes;
     }
 
+    /** What the function has stored: steps, failed tries, sleeps, signals and so on. */
+    public List<TaskStep> steps() {
+        return steps(0);
+    }
+
+    /** The same, without those until this {@link TaskStep#number}. */
+    public List<TaskStep> steps(long after) {
+        current(); // finds the current address
+        client.opensWithKey(client.names.known(address)); // only the owner gets results
+        List<TaskStep> steps = new ArrayList<>();
+        long next = after;
+        do {
+            Fields reply = client.call("TASK.STEPS", Map.of("after", next, "values", true), address, task);
+            reply.list("steps").forEach(each -> steps.add(TaskStep.from(each)));
+            next = reply.number("next");
+        } while (next != 0);
+        return steps;
+    }
+
     /** Of a sealed task, only its own questions: the broker could invent all others. */
     private boolean isShown(Fields asked) {
         return asked.has("id") && (seal == null || asked.text("id").startsWith("."));
@@ -142,15 +174,60 @@ public final class Task {
     }
 
     /**
-     * Runs a failed, rejected or canceled task again, with its id and its input.
+     * Runs a failed, rejected or canceled task again, with its id, its input and its steps.
      *
      * @throws Mq9Exception.TaskChanged if the task has not ended
      * @throws Mq9Exception.TaskEnded if it is completed
      */
     public void retry() {
+        retryWith(Map.of());
+    }
+
+    /** The same, but the task forgets the first step with this name and all later ones; with an empty name, all steps. */
+    public void retry(String fromStep) {
+        retryWith(Map.of("from_step", fromStep.isEmpty() ? "" : storedName(fromStep)));
+    }
+
+    private void retryWith(Map<String, String> body) {
         current(); // finds the current address
-        client.call(Duration.ZERO, client.ids.next(), "TASK.RETRY", Map.of(), address, task);
+        client.call(Duration.ZERO, client.ids.next(), "TASK.RETRY", body, address, task);
         lastEvent = null;
+    }
+
+    private String storedName(String name) {
+        return History.storedName(seal == null ? "" : seal.id(), name);
+    }
+
+    /** Sends a signal with the value {@code true}. */
+    public boolean signal(String name) {
+        return signal(name, true);
+    }
+
+    /**
+     * Sends a named value, which the function gets from {@link RunningTask#waitFor}, also if it calls this later.
+     *
+     * @return false if the task has ended
+     */
+    public boolean signal(String name, Object value) {
+        return signal(name, value, null);
+    }
+
+    /** The same with an idempotency id: signals with the same one count once. */
+    public boolean signal(String name, Object value, String msgId) {
+        History.checkName(name, "signal");
+        Map<String, Object> body = Map.of("name", storedName(name), "value", Json.tree(value, "value"));
+        if (seal != null) {
+            Head head = Head.of("signal", seal.address(), Head.newId(), seal.id());
+            body = Map.of("name", storedName(name), "value", client.sealer.sealValue(seal.agent(), head, body));
+        }
+        current(); // finds the current address
+        try {
+            String requestId = msgId == null || msgId.isEmpty() ? client.ids.next() : msgId;
+            client.call(Duration.ZERO, requestId, "TASK.SIGNAL", body, address, task);
+            return true;
+        } catch (Mq9Exception.TaskEnded ended) {
+            return false;
+        }
     }
 
     /** Of a sealed task, {@code result} contains the result, or the reason for a failure. */
@@ -239,7 +316,7 @@ public final class Task {
         if (type == Mq9File.class && status.resultObject()) {
             return Json.as(Mq9File.stored(client, status.result()), type, false);
         }
-        Object value = status.resultObject() ? load(ObjectReference.from(status.result()), type) : status.result();
+        Object value = status.resultObject() ? read(() -> load(ObjectReference.from(status.result()), type)) : status.result();
         Supplier<T> convert = () -> Json.as(value, type, seal != null);
         return status.resultFiles() ? FileFields.read(client, convert) : convert.get();
     }
@@ -259,7 +336,22 @@ public final class Task {
         return type == byte[].class || type == Object.class ? content : Values.decode(content, Map.of());
     }
 
-    private TaskStatus awaitCompleted(Duration timeout) {
+    /** Sends the requests for live output or a large result. */
+    <T> T read(Supplier<T> request) {
+        return request.get();
+    }
+
+    /** False if the task has only a result. */
+    boolean hasOutput() {
+        return true;
+    }
+
+    boolean hasEnded() {
+        return TaskStatus.from(id, current()).hasEnded();
+    }
+
+    /** Throws TaskFailed if the task has no result. */
+    TaskStatus awaitCompleted(Duration timeout) {
         long end = System.nanoTime() + timeout.toNanos();
         boolean isQuestionLogged = false;
         while (true) {
@@ -332,6 +424,7 @@ public final class Task {
 
     private TaskEvent shownEvent(Fields item) {
         lastEvent = item;
+        knowsOwnQuestion |= isAsking(item.text("state"));
         return event(item);
     }
 
@@ -401,7 +494,12 @@ public final class Task {
 
     /** The same with questions, or from a cursor on. */
     public Iterable<Part> stream(StreamOptions options) {
-        return () -> opened(new Parts(options), Supplier::get);
+        return () -> opened(new Parts(options, true), Supplier::get);
+    }
+
+    /** The live output without the result. */
+    Iterable<Part> output() {
+        return () -> opened(new Parts(new StreamOptions(), false), Supplier::get);
     }
 
     /** Of a sealed task, only values that its agent has sealed: the broker could invent all others. */
@@ -410,6 +508,7 @@ public final class Task {
         Object value = item.map().get("value");
         long omitted = item.number("omitted");
         if (kind.equals("question")) {
+            knowsOwnQuestion |= item.object("value").text("id").startsWith(".");
             return new Part(kind, questionOf(item.object("value")), 0);
         }
         if (seal == null) {
@@ -427,10 +526,11 @@ public final class Task {
     private final class Parts extends BatchIterator<Supplier<Part>> {
         private final Map<String, Object> body = new HashMap<>(Map.of("max_wait_ms", WAIT.toMillis()));
         private String place = address;
-        private boolean hasEnded;
-        private boolean hasResult;
+        private boolean hasEnded = !hasOutput();
+        private boolean needsResult;
 
-        Parts(StreamOptions options) {
+        Parts(StreamOptions options, boolean needsResult) {
+            this.needsResult = needsResult;
             body.putAll(options.fields);
             if (!body.containsKey("questions")) {
                 body.put("cursors", true);
@@ -439,17 +539,16 @@ public final class Task {
 
         @Override
         List<Supplier<Part>> read() {
-            if (hasResult) {
+            if (hasEnded && !needsResult) {
                 return null;
             }
             if (hasEnded) {
                 Part last = new Part("result", result(Object.class), 0).at((String) body.get("after"));
-                hasResult = true;
+                needsResult = false;
                 return List.of(() -> last);
             }
-            Fields reply = follow(
-                    () -> client.call(WAIT, null, "TASK.STREAM", body, place, task),
-                    System.nanoTime() + NO_LIMIT.toNanos());
+            Supplier<Fields> request = () -> client.call(WAIT, null, "TASK.STREAM", body, place, task);
+            Fields reply = Task.this.read(() -> follow(request, System.nanoTime() + NO_LIMIT.toNanos()));
             body.put("after", reply.text("next"));
             if (reply.text("moved_to").isEmpty()) {
                 hasEnded = reply.flag("ended");
@@ -465,7 +564,8 @@ public final class Task {
     }
 
     /**
-     * Answers the question of the worker: the latest one, or that of the last event from {@link #events}.
+     * Answers the question of the worker: the latest one, or that of the last event from {@link #events}. If only a
+     * subtask asks, this answers its question. If several do, the call needs the id of a question.
      *
      * @return false if the task does not wait for this answer any more, for example because somebody else has answered
      */
@@ -476,8 +576,34 @@ public final class Task {
     /** The same for the question with this {@link TaskQuestion#id}, which can be that of a subtask. */
     public boolean answer(Object payload, String questionId) {
         TaskStatus status = TaskStatus.from(id, current());
+        boolean isSelected = questionId != null && !questionId.isEmpty();
+        return answerTo(isSelected ? questionId : impliedQuestion(status), payload, status);
+    }
+
+    /** The id of the question of a subtask that an answer without an id means, or null. */
+    private String impliedQuestion(TaskStatus status) {
+        if (questionId != null || knowsOwnQuestion || !status.state().equals("working")) {
+            return questionId;
+        }
+        List<TaskQuestion> open;
         try {
-            if (questionId == null || questionId.isEmpty()) {
+            open = tree().stream().skip(1).map(TaskNode::question).filter(Objects::nonNull).toList();
+        } catch (Mq9Exception.RequestError failure) {
+            if (List.of("UNKNOWN_COMMAND", "INVALID_REQUEST").contains(failure.code())) {
+                return null; // the broker has no subtasks
+            }
+            throw failure;
+        }
+        if (open.size() > 1) {
+            throw Mq9Exception.invalidRequest(
+                    open.size() + " subtasks ask, so the answer needs the id of a question from `stream` or `tree`");
+        }
+        return open.isEmpty() ? null : open.get(0).id();
+    }
+
+    private boolean answerTo(String questionId, Object payload, TaskStatus status) {
+        try {
+            if (questionId == null) {
                 return answerOwn(payload, status, lastEvent);
             }
             if (questionId.startsWith(".")) {
@@ -494,10 +620,12 @@ public final class Task {
         }
     }
 
+    private static boolean isAsking(String state) {
+        return state.equals("input-required") || state.equals("auth-required");
+    }
+
     private boolean answerOwn(Object payload, TaskStatus status, Fields shown) {
-        boolean isAsking =
-                status.state().equals("input-required") || status.state().equals("auth-required");
-        if (!isAsking || (shown != null && shown.number("generation") != status.generation())) {
+        if (!isAsking(status.state()) || (shown != null && shown.number("generation") != status.generation())) {
             return false;
         }
         Object question =

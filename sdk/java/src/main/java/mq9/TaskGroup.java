@@ -58,7 +58,7 @@ public final class TaskGroup {
 
     /**
      * Each task that waits for an answer, once for each question, until the group has ended. {@link Task#question} is what it
-     * asks, and {@link Task#answer} answers this question.
+     * or one of its subtasks asks, and {@link Task#answer} answers this question.
      */
     public Iterable<Task> questions() {
         return () -> new Questions(true);
@@ -183,7 +183,10 @@ public final class TaskGroup {
             Fields item = page.poll();
             if (item != null) {
                 Task task = task(item);
-                return task.readQuestion(item.number("generation")) ? List.of(task) : List.of();
+                boolean isOpen = item.has("question")
+                        ? task.setQuestion(item.object("question"))
+                        : task.readQuestion(item.number("generation"));
+                return isOpen ? List.of(task) : List.of();
             }
             if (hasEnded) {
                 return null;
@@ -203,6 +206,7 @@ public final class TaskGroup {
             Map<String, Object> body = new HashMap<>(Map.of("questions_after", after, "limit", BATCH_REQUESTS_MAX));
             body.put("after", GroupSender.TASKS_MAX); // no end of a task ends the wait
             body.put("max_wait_ms", wait.toMillis());
+            body.put("subtasks", true);
             return get(wait, body);
         }
     }

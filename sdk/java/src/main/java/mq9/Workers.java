@@ -3,11 +3,8 @@ package mq9;
 import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.time.Duration;
-import java.util.List;
 import java.util.Map;
-import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -23,8 +20,6 @@ final class Workers {
     private static final Duration WATCH_AFTER = Duration.ofMillis(500); // a cancellation would not stop a shorter run
     private static final Duration STOP_WAIT = Duration.ofSeconds(1); // for a function after its time limit
     private static final int LEFT_THREADS_MAX = 16; // with more, a worker waits for its function
-    /** The exceptions in which the JDK wraps those of a function that uses other threads. */
-    private static final List<Class<?>> WRAPPERS = List.of(CompletionException.class, ExecutionException.class);
 
     /** The consumer whose function this thread runs. */
     private static final ThreadLocal<Consumer> CURRENT = new ThreadLocal<>();
@@ -36,9 +31,9 @@ final class Workers {
     private final AtomicInteger remaining;
     private final Event finished;
     private final Semaphore leftThreads = new Semaphore(LEFT_THREADS_MAX);
-    private final Map<Long, Run> running = new ConcurrentHashMap<>(); // by message
+    private final Map<Long, Attempt> running = new ConcurrentHashMap<>(); // by message
 
-    private record Run(RunningTask task, Message message, Thread thread, AtomicBoolean isOver) {
+    private record Attempt(RunningTask task, Message message, Thread thread, AtomicBoolean isOver) {
         /** True for the first caller only, which then continues as the worker. */
         boolean end() {
             return isOver.compareAndSet(false, true);
@@ -120,7 +115,7 @@ final class Workers {
 
     /** Ends the worker of this run if it has a replacement. */
     private boolean retire(RunningTask task) {
-        boolean isReplaced = task.subtasks.end();
+        boolean isReplaced = task.leavePlace();
         if (isReplaced) {
             consumer.countWorkers(-1);
             onWorkerEnded();
@@ -158,14 +153,14 @@ final class Workers {
 
     /** Interrupts all running functions. */
     void stop() {
-        running.values().forEach(run -> run.task.stop(Mq9Exception.unavailable("the worker stops")));
+        running.values().forEach(run -> run.task.link.stop(Mq9Exception.unavailable("the worker stops")));
     }
 
     /** The program must not work on this message any more. */
     void stopFunction(long msgId, Mq9Exception reason) {
-        Run run = running.get(msgId);
+        Attempt run = running.get(msgId);
         if (run != null) {
-            run.task.stop(reason);
+            run.task.link.stop(reason);
         }
     }
 
@@ -174,7 +169,7 @@ final class Workers {
      * its message returns to the group. This counts as an attempt, because the message would otherwise end all workers.
      */
     private void giveUpExiting() {
-        for (Run run : running.values()) {
+        for (Attempt run : running.values()) {
             if (run.isExiting() && running.remove(run.message.msgId(), run) && run.end()) {
                 retry(run.message, "the function has called System.exit", null);
                 onWorkerEnded();
@@ -187,8 +182,8 @@ final class Workers {
         AtomicBoolean isOver = new AtomicBoolean();
         Thread thread = Thread.currentThread();
         RunningTask task =
-                new RunningTask(consumer, message, function, own -> beginLimit(new Run(own, message, thread, isOver)));
-        Run run = new Run(task, message, thread, isOver);
+                new RunningTask(consumer.workplace(message), message, function, own -> beginLimit(new Attempt(own, message, thread, isOver)));
+        Attempt run = new Attempt(task, message, thread, isOver);
         running.put(message.msgId(), run);
         task.run();
         running.remove(message.msgId(), run);
@@ -207,7 +202,7 @@ final class Workers {
 
     /** Ends the attempt after the end of its function. */
     private void finish(RunningTask task, Message message) {
-        boolean isDropped = task.isStopped();
+        boolean isDropped = task.link.isStopped();
         if (!isDropped) {
             try {
                 task.flushOutput();
@@ -220,20 +215,20 @@ final class Workers {
             }
         }
         task.closeOutput();
-        if (isDropped || task.isStopped()) {
+        if (isDropped || task.link.isStopped()) {
             consumer.onReported(message, true);
         }
     }
 
     /** Watches the time limit of the attempt, if it has one. */
-    private void beginLimit(Run run) {
+    private void beginLimit(Attempt run) {
         Duration limit = TimeLimits.of(run.message);
         Lease lease = limit == null ? null : consumer.leaseOf(run.message);
         if (lease != null) {
             long endNs = lease.arrivedNs + limit.toNanos();
             run.task.limitUntil(endNs);
             consumer.client.connection.executor.execute(() -> {
-                if (!run.task.ended.await(Duration.ofNanos(endNs - System.nanoTime()))) {
+                if (!run.task.link.ended.await(Duration.ofNanos(endNs - System.nanoTime()))) {
                     onLimit(run, limit);
                 }
             });
@@ -241,10 +236,10 @@ final class Workers {
     }
 
     /** Stops the function. An interrupt does not end every call, for example a read from a socket: then another thread works. */
-    private void onLimit(Run run, Duration limit) {
+    private void onLimit(Attempt run, Duration limit) {
         consumer.stopRenewals(run.message);
-        run.task.stop(TimeLimits.tooLong(limit));
-        if (run.task.ended.await(STOP_WAIT) || !leftThreads.tryAcquire()) {
+        run.task.link.stop(TimeLimits.tooLong(limit));
+        if (run.task.link.ended.await(STOP_WAIT) || !leftThreads.tryAcquire()) {
             return;
         }
         try {
@@ -255,7 +250,7 @@ final class Workers {
                 if (!retire(run.task)) {
                     consumer.client.connection.executor.execute(this::work);
                 }
-                run.task.ended.await();
+                run.task.link.ended.await();
             }
         } finally {
             leftThreads.release();
@@ -273,7 +268,7 @@ final class Workers {
         try {
             // Without autoAck, or after an ack() in the function, the function has acknowledged its message itself.
             boolean isOpen = consumer.isAutoAck && consumer.leaseOf(message) != null;
-            isReported = failure == null && isOpen && task.complete(task.result());
+            isReported = failure == null && isOpen && task.complete();
         } catch (Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded | Mq9Exception.UnavailableError lost) {
             throw lost;
         } catch (Exception | StackOverflowError invalidResult) {
@@ -289,16 +284,13 @@ final class Workers {
     }
 
     private void onFailed(RunningTask task, Message message, Throwable failure) {
-        Throwable reason = failure;
-        while (WRAPPERS.contains(reason.getClass()) && reason.getCause() != null) {
-            reason = reason.getCause();
-        }
+        Throwable reason = Failures.unwrapped(failure);
         if (reason instanceof Mq9Exception.InvalidPayload invalid && invalid.message == task.message()) {
             reason = new Mq9Exception.TaskFailed("invalid input: " + invalid.text());
         }
-        if (reason instanceof Mq9Exception.Forbidden refusal && refusal.code().equals(Mq9Exception.POLICY_VIOLATION)) {
-            reason = new Mq9Exception.TaskFailed(
-                    refusal.getMessage()); // another run would repeat the work, and get it again
+        boolean isForbidden = reason instanceof Mq9Exception error && error.code().equals(Mq9Exception.POLICY_VIOLATION);
+        if (isForbidden || task.link.isFinal(reason)) { // another run would repeat the work, and get it again
+            reason = new Mq9Exception.TaskFailed(reason.getMessage());
         }
         if (reason instanceof Mq9Exception.NotSealed refusal && !task.isLoaded()) {
             consumer.refuse(message, refusal.reason);
@@ -314,7 +306,7 @@ final class Workers {
         consumer.logFailure("the function has failed for message " + message.msgId(), shown(reason, message));
         String traceback = message.isSealed() || task.id().isEmpty() ? null : Wire.traceback(failure);
         if (reason instanceof Mq9Exception.TaskFailed failed) {
-            task.fail(failed, traceback);
+            new TaskEnd(task.link).fail(failed, traceback);
             consumer.onReported(message, false);
         } else {
             retry(message, Wire.describe(shown(reason, message)), traceback);

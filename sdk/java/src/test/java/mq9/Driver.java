@@ -35,20 +35,11 @@ import java.util.logging.Logger;
  * The driver of the Java client: calls the client as JSON lines on standard input say. See sdk/conformance/README.md.
  */
 final class Driver {
-    /** An error of a function, which the caller sees. */
-    private static final class ScriptedError extends Exception {
-        private static final long serialVersionUID = 1;
-
-        ScriptedError(String text) {
-            super(text);
-        }
-    }
-
-    private record Request(String id, String on, String call, List<Object> args, Map<String, Object> options) {}
+    record Request(String id, String on, String call, List<Object> args, Map<String, Object> options) {}
 
     private static final Logger LOGGER = Logger.getLogger("mq9");
     private static final PrintStream OUTPUT = new PrintStream(System.out, true, StandardCharsets.UTF_8);
-    private static final Map<String, Object> OBJECTS = new ConcurrentHashMap<>(); // the results of earlier calls
+    static final Map<String, Object> OBJECTS = new ConcurrentHashMap<>(); // the results of earlier calls
     private static final Map<String, Iterator<?>> LOOPS = new ConcurrentHashMap<>(); // over these objects
     private static final Map<String, Thread> CALLS = new ConcurrentHashMap<>();
     private static final Map<String, String> NAMES = Map.of(
@@ -127,7 +118,7 @@ final class Driver {
         thread.start();
     }
 
-    private static void emit(Object... fields) {
+    static void emit(Object... fields) {
         Map<String, Object> line = new LinkedHashMap<>();
         for (int index = 0; index < fields.length; index += 2) {
             line.put((String) fields[index], fields[index + 1]);
@@ -135,7 +126,7 @@ final class Driver {
         OUTPUT.println(Json.write(line));
     }
 
-    private static Map<String, Object> describe(Throwable failure) {
+    static Map<String, Object> describe(Throwable failure) {
         if (failure instanceof Mq9Exception error) {
             Class<?> kind = error.getClass();
             while (!java.lang.reflect.Modifier.isPublic(kind.getModifiers())) {
@@ -160,7 +151,7 @@ final class Driver {
     }
 
     /** Executes a request on an object, and writes the result. */
-    private static void answer(Request request, Object target) throws Exception {
+    static void answer(Request request, Object target) throws Exception {
         Object value = execute(request, target);
         if (value != null) {
             OBJECTS.put(request.id, value);
@@ -179,6 +170,18 @@ final class Driver {
             case "answer":
                 args.add(options.get("question"));
                 break;
+            case "steps":
+                return ((Task) target).steps(new Fields(options).number("after"));
+            case "signal":
+                Object value = args.size() > 1 ? args.get(1) : true;
+                return ((Task) target).signal((String) args.get(0), value, (String) options.get("msg_id"));
+            case "retry":
+                if (options.get("from_step") instanceof String name) {
+                    ((Task) target).retry(name);
+                } else {
+                    ((Task) target).retry();
+                }
+                return null;
             case "agent":
                 Map<String, Object> limits = new LinkedHashMap<>(options);
                 limits.keySet().removeAll(List.of("mailbox", "card", "key", "timeout_s"));
@@ -216,7 +219,7 @@ final class Driver {
                 }
                 return null;
             case "work":
-                WorkFunction function = scripted(request.id);
+                WorkFunction function = new Runs(request.id);
                 return target instanceof Agent agent
                         ? agent.work(function, options(new ConsumeOptions(), options))
                         : ((Client) target)
@@ -432,7 +435,7 @@ final class Driver {
     }
 
     /** Sets options, with the names and the units of the Python client. */
-    private static <T extends Options<?>> T options(T target, Map<String, Object> options) throws Exception {
+    static <T extends Options<?>> T options(T target, Map<String, Object> options) throws Exception {
         for (Map.Entry<String, Object> option : options.entrySet()) {
             String name = camelCase(
                     NAMES.getOrDefault(option.getKey(), option.getKey().replaceAll("_s$", "")));
@@ -476,11 +479,11 @@ final class Driver {
         return type == int.class ? (Object) ((Number) value).intValue() : value;
     }
 
-    private static Instant instant(Object time) {
+    static Instant instant(Object time) {
         return time instanceof Instant known ? known : Instant.EPOCH.plus(duration(time));
     }
 
-    private static Duration duration(Object seconds) {
+    static Duration duration(Object seconds) {
         double number = ((Number) seconds).doubleValue();
         return Duration.ofSeconds((long) number).plusNanos(Math.round((number - (long) number) * 1e9));
     }
@@ -536,7 +539,7 @@ final class Driver {
                 : value;
     }
 
-    private static Object withFiles(Object value) {
+    static Object withFiles(Object value) {
         if (value instanceof Map) {
             Fields.of(value).map().replaceAll((name, item) -> withFiles(item));
         }
@@ -547,7 +550,7 @@ final class Driver {
     }
 
     /** A value of the client, with the names and the units of the Python client. */
-    private static Object encoded(Object value, String call) throws ReflectiveOperationException {
+    static Object encoded(Object value, String call) throws ReflectiveOperationException {
         if (value instanceof byte[] data) {
             return Map.of("$bytes", Base64.getEncoder().encodeToString(data));
         }
@@ -658,100 +661,6 @@ final class Driver {
             record.put(isSeconds ? name : name + "_ms", time);
         } else {
             record.put(name, encoded(value, ""));
-        }
-    }
-
-    /** A function for a worker: the suite says what each run does. */
-    private static WorkFunction scripted(String worker) {
-        AtomicInteger runs = new AtomicInteger();
-        return task -> {
-            BlockingQueue<Request> requests = new LinkedBlockingQueue<>();
-            String run = worker + "." + runs.incrementAndGet();
-            OBJECTS.put(run, requests);
-            Map<String, Object> record = new LinkedHashMap<>();
-            record.put("value", encoded(task.input(Object.class), ""));
-            record.put("snapshot", task.snapshot(Object.class));
-            record.put("task", task.id());
-            record.put("message", encoded(task.message(), ""));
-            emit("event", "run", "on", worker, "id", run, "ok", Map.of("$record", record));
-            Mq9Exception lastFailure = null;
-            try {
-                while (true) {
-                    Request request = requests.take();
-                    if (request.call.equals("rethrow")) {
-                        emit("id", request.id, "ok", null);
-                        throw lastFailure;
-                    }
-                    if (request.call.equals("finish") || request.call.equals("fail")) {
-                        emit("id", request.id, "ok", null);
-                        return finish(request);
-                    }
-                    if (request.call.equals("linger")) {
-                        return linger(request, run, requests);
-                    }
-                    if (request.call.equals("block")) {
-                        Thread.sleep(duration(request.args.get(0)).toMillis());
-                        emit("id", request.id, "ok", null);
-                        continue;
-                    }
-                    if (perform(request, task) instanceof Mq9Exception failure) {
-                        lastFailure = failure;
-                    }
-                }
-            } catch (InterruptedException | CancellationException stop) {
-                emit("event", "stopped", "on", run);
-                throw stop;
-            }
-        };
-    }
-
-    /** The function ignores that it is stopped, and ends with the next request. */
-    private static Object linger(Request request, String run, BlockingQueue<Request> requests) throws Exception {
-        emit("id", request.id, "ok", null);
-        while (true) {
-            try {
-                Request last = requests.take();
-                emit("id", last.id, "ok", null);
-                return finish(last);
-            } catch (InterruptedException stop) {
-                emit("event", "stopped", "on", run);
-            }
-        }
-    }
-
-    private static Object finish(Request request) throws Exception {
-        if (request.call.equals("finish")) {
-            return request.args.get(0) instanceof Path file ? ResultFile.of(file) : withFiles(request.args.get(0));
-        }
-        String reason = (String) request.args.get(0);
-        if (request.options.containsKey("state")) {
-            throw new Mq9Exception.TaskFailed(reason, (String) request.options.get("state"));
-        }
-        if (request.options.containsKey("delay_s")) {
-            throw new RetryLater(duration(request.options.get("delay_s")), reason);
-        }
-        if (request.options.containsKey("at")) {
-            throw new RetryLater(instant(request.options.get("at")), reason);
-        }
-        if (request.options.containsKey("abrupt")) {
-            throw new StackOverflowError(reason);
-        }
-        throw new ScriptedError(reason);
-    }
-
-    /** Returns the error of the call, or null. */
-    private static Throwable perform(Request request, RunningTask task) {
-        try {
-            answer(request, task);
-            return null;
-        } catch (RunningTask.Suspended question) {
-            emit("id", request.id, "ok", null);
-            throw question;
-        } catch (CancellationException stop) {
-            throw stop;
-        } catch (Throwable failure) {
-            emit("id", request.id, "error", describe(failure));
-            return failure;
         }
     }
 }

@@ -1,0 +1,28 @@
+package mq9;
+
+import java.util.List;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.ExecutionException;
+
+/** What functions and their steps throw. */
+final class Failures {
+    /** The exceptions in which the JDK wraps those of a function that uses other threads. */
+    private static final List<Class<?>> WRAPPERS = List.of(CompletionException.class, ExecutionException.class);
+
+    private Failures() {}
+
+    /** The exception that decides what happens. */
+    static Throwable unwrapped(Throwable failure) {
+        Throwable reason = failure;
+        while (WRAPPERS.contains(reason.getClass()) && reason.getCause() != null) {
+            reason = reason.getCause();
+        }
+        return reason;
+    }
+
+    /** Throws an exception unchanged, through code that does not declare it. The public method above this code does. */
+    @SuppressWarnings("unchecked")
+    static <E extends Throwable> RuntimeException rethrow(Throwable failure) throws E {
+        throw (E) failure;
+    }
+}

@@ -1,0 +1,88 @@
+package mq9;
+
+import java.util.Base64;
+import java.util.HashMap;
+import java.util.Map;
+
+/** One row of a task. docs/decisions/0094 has the kinds. */
+final class Row {
+    static final String STEP = "step";
+    static final String FAILURE = "failure";
+    static final String SLEEP = "sleep";
+    static final String WAIT = "wait";
+    static final String SIGNAL = "signal";
+    static final String ANSWER = "answer";
+    static final String SUBTASK = "subtask";
+    static final String RESULT = "result";
+    static final String SEND = "send";
+    static final String CLEANUP = "cleanup";
+
+    /**
+     * Names one call of a function in all its runs.
+     *
+     * @param place with 0, only a row with the same key belongs to the call
+     */
+    record Call(String name, String key, long place) {
+        /** A new row for this call. The value can be null. */
+        Row row(String kind, Map<String, Object> value) {
+            Row row = new Row(kind, this);
+            row.value = value;
+            row.isUsed = true;
+            row.isOwn = true;
+            return row;
+        }
+
+        /** A new row that has a number in place of a value. */
+        Row referring(String kind, long ref) {
+            Row row = row(kind, null);
+            row.ref = ref;
+            return row;
+        }
+    }
+
+    final String kind;
+    final Call call;
+    long ref;
+    Map<String, Object> value; // or null
+    String error = "";
+    boolean isObject; // the value is a reference
+    boolean isOwn; // this run has made the row, so its value is plain
+    volatile long number; // 0 while the broker does not have the row
+    volatile long dueMs;
+    volatile boolean isSaved; // a run has used the row before it saved the snapshot
+    volatile boolean isUsed; // by this run
+
+    private Row(String kind, Call call) {
+        this.kind = kind;
+        this.call = call;
+    }
+
+    /** A row in the reply to TASK.STEPS. */
+    static Row from(Fields item) {
+        Row row = new Row(item.text("kind"), new Call(item.text("name"), item.text("key"), item.number("place")));
+        row.ref = item.number("ref");
+        row.value = item.map().get("value") instanceof Map ? item.object("value").map() : null;
+        row.error = item.text("error");
+        row.isObject = item.flag("object");
+        row.number = item.number("number");
+        row.dueMs = item.number("due_ms");
+        return row;
+    }
+
+    /** The value of a row with this result, as a later run reads it. {@code name} is what an error calls the result. */
+    static Map<String, Object> valueOf(Object result, String name) {
+        Map<String, Object> value = new HashMap<>();
+        if (result instanceof byte[] data) {
+            value.put("result", Base64.getEncoder().encodeToString(data));
+            value.put("bytes", true);
+        } else {
+            value.put("result", Json.normalized(result, name));
+        }
+        return value;
+    }
+
+    /** The inverse of {@link #valueOf}. */
+    static Object resultIn(Fields value) {
+        return value.flag("bytes") ? Base64.getDecoder().decode(value.text("result")) : value.map().get("result");
+    }
+}

@@ -1,0 +1,52 @@
+package mq9;
+
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import mq9.Row.Call;
+
+/**
+ * A message from {@link RunningTask#send}. It leaves in the commit of something else, so it arrives exactly once: with the row
+ * of its step, or else with the result, the next snapshot or the next wait. With a wait, a durable run also stores a row for it,
+ * because the next run calls {@code send} again.
+ *
+ * @param address without the owner token
+ * @param payload before it is sealed
+ */
+record Send(SendItem item, String address, byte[] payload) {
+    /** A message with its new row. */
+    record Unsent(Send send, Row row) {}
+
+    static Send of(TaskLink link, String mailAddress, Object payload, SendOptions options) {
+        // A seal contains the address. Other names can wait until the message is sent.
+        String address =
+                options.recipient == null ? mailAddress : link.repeat(lease -> link.client.names.verify(mailAddress));
+        Values.Encoded encoded = Values.encode(payload);
+        SendItem item = new SendItem(address, encoded, options, link.client);
+        return new Send(item, Wire.publicAddress(mailAddress), encoded.data());
+    }
+
+    /** The fields of a request that has these messages. The caller adds the other ones. */
+    static Map<String, Object> request(List<Send> sends) {
+        Map<String, Object> fields = new HashMap<>();
+        if (!sends.isEmpty()) {
+            fields.put("sends", sends.stream().map(send -> send.item.fields()).toList());
+        }
+        return fields;
+    }
+
+    /** The messages that no earlier run has sent. Equal payloads find their rows first. */
+    static List<Unsent> unsent(History history, List<Send> sends) {
+        List<Unsent> changed = new ArrayList<>();
+        for (Send send : sends) {
+            Call call = history.callWithPlace(Row.SEND, send.address, send.payload);
+            if (history.takeEqual(Row.SEND, call) == null) {
+                changed.add(new Unsent(send, call.row(Row.SEND, null)));
+            }
+        }
+        return changed.stream()
+                .filter(each -> history.take(Row.SEND, each.row.call) == null)
+                .toList();
+    }
+}

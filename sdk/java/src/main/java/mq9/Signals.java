@@ -1,0 +1,182 @@
+package mq9;
+
+import java.lang.reflect.Type;
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.NavigableMap;
+import java.util.Set;
+import java.util.TreeMap;
+import mq9.Row.Call;
+
+/** Gives the signals of a task to its function, each to one call of {@code waitFor}. A row says which signal a call has got. */
+final class Signals {
+    private static final long NO_SIGNAL = 0;
+
+    private record Signal(long number, Object value, long timeMs) {}
+
+    private final Run run;
+    // The monitor protects the next fields.
+    private final Map<Long, Signal> byNumber = new HashMap<>();
+    private final Map<String, NavigableMap<Long, Signal>> untaken = new HashMap<>(); // by name and number
+    private final Set<Long> takenEarlier = new HashSet<>();
+    private final Set<String> envelopes = new HashSet<>();
+    private long last; // the number of the newest signal
+
+    Signals(Run run) {
+        this.run = run;
+        run.history.all(Row.SIGNAL).forEach(row -> takenEarlier.add(row.ref));
+    }
+
+    /** The timeout can be null. */
+    <T> T waitFor(String name, Type type, Duration timeout, T otherwise) {
+        History.checkName(name, "waitFor");
+        Long timeoutMs = timeout == null ? null : Sleeps.checkedMs(timeout, "the wait for a signal");
+        run.beginWait("waitFor");
+        run.waits.becomeDurable();
+        Call call = run.history.call(Row.SIGNAL, name, History.NO_INPUT);
+        Row row = run.find(Row.SIGNAL, call);
+        List<Row> begun = run.history.takeAll(Row.WAIT, call, row);
+        if (row == null) {
+            run.beginNewWork();
+            long number = await(call, type, timeoutMs, begun.isEmpty() ? null : begun.get(begun.size() - 1));
+            row = run.record(call.referring(Row.SIGNAL, number));
+        } else {
+            run.value(row); // checks the seal
+        }
+        if (row.ref > last()) {
+            readAll();
+        }
+        return row.ref == NO_SIGNAL ? otherwise : converted(signal(row.ref), type);
+    }
+
+    /** The number of the signal for a call. {@code earlier} is null if no run has begun this wait. */
+    private long await(Call call, Type type, Long timeoutMs, Row earlier) {
+        readAll();
+        Row begun = earlier;
+        while (true) {
+            Wait wait = new Wait();
+            wait.signal = call.name();
+            wait.signalsAfter = last();
+            wait.untilMs = begun == null ? 0 : begun.dueMs;
+            long number = take(wait, type);
+            boolean isOnlyLooking = begun == null && timeoutMs != null && timeoutMs == 0;
+            boolean isLate = wait.untilMs != 0 && wait.untilMs <= run.store.nowMs();
+            if (number != NO_SIGNAL || isOnlyLooking || isLate) {
+                return number;
+            }
+            if (begun == null) {
+                Map<String, Long> times = timeoutMs == null ? Map.of() : Map.of("delay_ms", timeoutMs);
+                begun = run.record(call.row(Row.WAIT, null), times, List.of());
+            } else {
+                run.waits.await(wait, Waits.withoutResult(() -> awaitName(wait)));
+            }
+        }
+    }
+
+    /** The number of the oldest signal that has arrived in time, and has the right type. */
+    private synchronized long take(Wait wait, Type type) {
+        NavigableMap<Long, Signal> signals = untaken(wait.signal);
+        for (Signal signal : signals.values()) {
+            if (wait.untilMs != 0 && signal.timeMs > wait.untilMs) {
+                break;
+            }
+            try {
+                converted(signal, type);
+                return signals.remove(signal.number).number;
+            } catch (Mq9Exception.RequestError invalid) {
+                Connection.log("signal " + signal.number + " of a task is ignored: " + invalid.text(), null);
+            }
+        }
+        return NO_SIGNAL;
+    }
+
+    private <T> T converted(Signal signal, Type type) {
+        return Json.as(signal.value, type, run.link.isSealed());
+    }
+
+    /** Returns when there is a new signal with this name, or the deadline has passed. Another branch may have read it. */
+    private void awaitName(Wait wait) {
+        while (!hasNews(wait)) {
+            long remainingMs = wait.untilMs == 0 ? Long.MAX_VALUE : wait.untilMs - run.store.nowMs();
+            boolean hasMore = read(wait.signalsAfter, Math.min(Math.max(remainingMs, 0), Task.WAIT.toMillis()));
+            if (remainingMs <= 0 && !hasMore) {
+                return;
+            }
+        }
+    }
+
+    /** If there are none, the wait skips the signals with other names. */
+    private synchronized boolean hasNews(Wait wait) {
+        boolean hasNews = untaken(wait.signal).higherKey(wait.signalsAfter) != null;
+        if (!hasNews) {
+            wait.signalsAfter = last;
+        }
+        return hasNews;
+    }
+
+    private void readAll() {
+        run.waits.run(() -> {
+            while (read(last(), 0)) {
+                // There is a further page.
+            }
+        });
+    }
+
+    /** Reads the next page. Returns whether there is a further one. */
+    private boolean read(long after, long waitMs) {
+        Fields reply = run.link.read("TASK.SIGNALS", run.store.name, Map.of("after", after, "max_wait_ms", waitMs));
+        run.store.onReply(reply);
+        reply.list("signals").forEach(this::add);
+        return reply.flag("more");
+    }
+
+    private synchronized void add(Fields item) {
+        long number = item.number("number");
+        if (number <= last) {
+            return;
+        }
+        last = number;
+        Fields content = run.link.isSealed() ? opened(item) : item;
+        if (content != null) {
+            Signal signal = new Signal(number, content.map().get("value"), item.number("time_ms"));
+            byNumber.put(number, signal);
+            if (!takenEarlier.contains(number)) {
+                untaken(item.text("name")).put(number, signal);
+            }
+        }
+    }
+
+    /** Null if the caller has not sealed the signal under this name, or the broker repeats it. */
+    private Fields opened(Fields item) {
+        TaskLink link = run.link;
+        Sealer.TaskSeal seal = new Sealer.TaskSeal(link.current.head.to(), link.first.sealedId, link.first.sender);
+        try {
+            Sealer.Opened opened = link.client.sealer.openValue(item.map().get("value"), "signal", seal);
+            Fields content = Fields.of(opened.value());
+            boolean hasName = content.text("name").equals(item.text("name"));
+            return hasName && envelopes.add(opened.head().id()) ? content : null;
+        } catch (Mq9Exception refusal) {
+            Connection.log("signal " + item.number("number") + " of a sealed task is ignored: " + refusal.text(), null);
+            return null;
+        }
+    }
+
+    private NavigableMap<Long, Signal> untaken(String name) {
+        return untaken.computeIfAbsent(name, missing -> new TreeMap<>());
+    }
+
+    private synchronized Signal signal(long number) {
+        Signal signal = byNumber.get(number);
+        if (signal == null) {
+            throw new Mq9Exception.NotSealed("the broker withholds a signal that the task has taken");
+        }
+        return signal;
+    }
+
+    private synchronized long last() {
+        return last;
+    }
+}

@@ -1,0 +1,55 @@
+package mq9;
+
+import java.time.Duration;
+import java.time.Instant;
+import java.util.List;
+import java.util.Map;
+import mq9.Row.Call;
+
+/** A sleep of a task: its row fixes the end, so each run waits for the same time. */
+final class Sleeps {
+    private static final Duration DURATION_MAX = Duration.ofDays(365); // the limit of the broker
+    private static final long CLOCK_ERROR_MS = 2000; // between two workers
+
+    private Sleeps() {}
+
+    /** The milliseconds of a time that a task waits. Throws INVALID_REQUEST, which calls it {@code name}. */
+    static long checkedMs(Duration time, String name) {
+        if (time.isNegative() || time.compareTo(DURATION_MAX) > 0) {
+            throw Mq9Exception.invalidRequest(name + " can last 0 to " + DURATION_MAX.toDays() + " days; it is " + time);
+        }
+        return Wire.millis(time);
+    }
+
+    static void sleep(Run run, String name, Duration duration) {
+        long delayMs = checkedMs(duration, "a sleep");
+        sleep(run, name, System.currentTimeMillis() + delayMs, Map.of("delay_ms", delayMs));
+    }
+
+    static void sleep(Run run, String name, Instant end) {
+        Instant now = Instant.now();
+        if (end.isAfter(now)) {
+            checkedMs(Duration.between(now, end), "a sleep");
+        }
+        long endMs = end.isAfter(Instant.EPOCH) ? end.toEpochMilli() : 1;
+        sleep(run, name, endMs, Map.of("at_ms", endMs));
+    }
+
+    private static void sleep(Run run, String name, long endMs, Map<String, Long> times) {
+        History.checkName(name, "sleep");
+        run.beginWait("sleep");
+        run.waits.becomeDurable();
+        Call call = run.history.call(Row.SLEEP, name, History.NO_INPUT);
+        Row row = run.find(Row.SLEEP, call);
+        if (row == null) {
+            run.beginNewWork();
+            row = run.record(call.row(Row.SLEEP, run.link.isSealed() ? Map.of("end_ms", endMs) : null), times, List.of());
+        }
+        long dueMs = row.dueMs;
+        if (run.link.isSealed()) { // the broker must not be able to shorten it
+            long remainingMs = run.value(row).number("end_ms") - System.currentTimeMillis();
+            dueMs = Math.max(dueMs, run.store.nowMs() + remainingMs - CLOCK_ERROR_MS);
+        }
+        run.sleepUntil(call.name(), dueMs);
+    }
+}

@@ -1,0 +1,263 @@
+package mq9;
+
+import com.google.gson.JsonElement;
+import com.google.gson.JsonNull;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.stream.Collectors;
+import mq9.Row.Call;
+
+/**
+ * The snapshot of a task as the broker stores it: that of the function, or a record that contains it.
+ *
+ * <pre>
+ * {"$mq9": {"snapshot": ...,
+ *           "message": ...,                      the first message, if the next run gets an answer in its place
+ *           "questions": [[question, answer]],   the last one has no answer while the task asks; BASE64 or DEFAULT can follow
+ *           "marks": [{...}],                    for each question: name, key, place, ref, until_ms and saved
+ *           "steps": 7}}                         the snapshot replaces the rows up to this number
+ * </pre>
+ *
+ * <p>A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
+ */
+final class Snapshot {
+    private static final String RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
+    private static final String BASE64 = "base64"; // marks an answer that is bytes
+    private static final String DEFAULT = "default"; // marks an answer that the broker has given at the deadline
+    private static final String CONTINUED = "mq9-continued"; // the header of the first message, if the task has waited
+
+    /**
+     * A question of the task. Its row has a value if it has an answer.
+     *
+     * @param rules {@code ask} of the TASK.UPDATE, if this run asks it
+     */
+    record Asked(Object question, Row row, long untilMs, Map<String, Object> rules) {
+        /** Its element of {@code questions}. */
+        List<Object> entry() {
+            List<Object> entry = new ArrayList<>();
+            entry.add(question);
+            if (row.value != null) {
+                entry.add(row.value.get("result"));
+                if (row.value.containsKey("bytes") || row.value.containsKey(DEFAULT)) {
+                    entry.add(row.value.containsKey("bytes") ? BASE64 : DEFAULT);
+                }
+            }
+            return entry;
+        }
+
+        /** Its element of {@code marks}. Without a {@code ref}, that of its row is its position, from 1. */
+        Map<String, Object> marks(int position, boolean isSaving) {
+            Map<String, Object> marks = new HashMap<>();
+            if (row.call.place() != 0) {
+                marks.putAll(Map.of("name", row.call.name(), "key", row.call.key(), "place", row.call.place()));
+            }
+            marks.put("ref", row.ref == position ? 0L : row.ref);
+            marks.put("until_ms", row.value == null ? untilMs : 0L);
+            marks.put("saved", row.isSaved || (isSaving && row.isUsed));
+            Fields.removeEmpty(marks);
+            return marks;
+        }
+    }
+
+    /** What the function gets, and can change. */
+    volatile Object value;
+
+    boolean isRecord; // at the start of the run
+    long stepCount;
+    private final TaskLink link;
+    private final List<Asked> answered = new ArrayList<>(); // only loading changes it
+    private Asked interrupted; // another wait has ended before the answer has come
+    private volatile JsonElement json = JsonNull.INSTANCE; // the value before the function could change it
+    private volatile long floor;
+
+    Snapshot(TaskLink link) {
+        this.link = link;
+    }
+
+    /** The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again. */
+    History history(List<Row> rows) {
+        Set<Long> known = rows.stream()
+                .filter(row -> row.kind.equals(Row.ANSWER))
+                .map(row -> row.ref)
+                .collect(Collectors.toSet());
+        answered.removeIf(each -> known.contains(each.row.ref));
+        List<Row> all = new ArrayList<>(rows);
+        answered.forEach(each -> all.add(each.row));
+        return new History(all, floor, link.first.sealedId);
+    }
+
+    long nextRef() {
+        return answered.stream().mapToLong(each -> each.row.ref).max().orElse(0) + 1;
+    }
+
+    /** The deadline of the question with this name, if the previous run has asked it too. */
+    long earlierDeadlineMs(String name) {
+        boolean isSame = interrupted != null && interrupted.row.call.name().equals(name);
+        return isSame && interrupted.untilMs != 0 ? interrupted.untilMs : Long.MAX_VALUE;
+    }
+
+    // --- Writing ----------------------------------------------------------------------------------------------------
+
+    /** Stores the state of the function, which replaces what the run has used. */
+    void save(Run run, JsonElement state) {
+        run.flush();
+        Map<String, Object> body = Send.request(run.takeSends());
+        long newFloor = run.history.floorForSnapshot();
+        if (!run.isCollecting) {
+            Map<String, Object> record = record(state, null, true);
+            record.put("steps", newFloor);
+            body.put("snapshot", stored(record, link.first != link.current));
+            link.update(body, Map.of());
+            json = state;
+            floor = newFloor;
+            answered.forEach(each -> each.row.isSaved = each.row.isSaved || each.row.isUsed);
+        }
+        run.onSaved(newFloor);
+    }
+
+    /** The snapshot for the end of a run. Without a question, the next run gets the first message, and no answer. */
+    Object forNextRun(Asked question, boolean isDurable) {
+        // The next run repeats what a durable one has done to the saved object. Other runs store their changes.
+        Map<String, Object> record = record(isDurable ? json : value, question, false);
+        record.put("steps", floor);
+        return stored(record, question != null);
+    }
+
+    private Map<String, Object> record(Object state, Asked question, boolean isSaving) {
+        List<Asked> kept = new ArrayList<>(answered);
+        // The record needs no answer that has a row in the broker, or whose question the function has skipped.
+        kept.removeIf(each -> each.row.number != 0 || (each.row.isSaved && !each.row.isUsed));
+        if (question != null) {
+            kept.add(question);
+        }
+        List<Map<String, Object>> marks = new ArrayList<>();
+        kept.forEach(each -> marks.add(each.marks(marks.size() + 1, isSaving)));
+        Map<String, Object> record = new HashMap<>();
+        record.put("snapshot", state);
+        record.put("questions", kept.stream().map(Asked::entry).toList());
+        if (!marks.stream().allMatch(Map::isEmpty)) {
+            record.put("marks", marks);
+        }
+        return record;
+    }
+
+    /** The record, or only the state if the record says nothing else. */
+    private Object stored(Map<String, Object> record, boolean needsMessage) {
+        record.remove("steps", 0L);
+        if (needsMessage) {
+            record.put("message", Wire.item(link.first));
+        }
+        boolean isNeeded = needsMessage || record.containsKey("steps") || !questionsIn(new Fields(record)).isEmpty();
+        return isNeeded ? Map.of(RECORD, record) : record.get("snapshot");
+    }
+
+    // --- Reading ----------------------------------------------------------------------------------------------------
+
+    /** Also sets the first message of the link. Throws NOT_SEALED if the message and the snapshot do not belong together. */
+    void load() {
+        Message current = link.current;
+        boolean isContinued = current.has(CONTINUED);
+        if (isContinued) {
+            current.headers().remove(CONTINUED);
+        }
+        if (link.hasTask() && current.attempt() != 1) {
+            Fields reply = link.command("TASK.GET", Map.of("limit", 0, "objects", true), Map.of());
+            value = reply.map().get("snapshot");
+            value = reply.flag("snapshot_object") ? link.downloadJson(value) : value;
+            stepCount = reply.number("steps");
+        }
+        if (!link.isSealed() && Sealer.isSealedValue(value)) {
+            throw new Mq9Exception.NotSealed("a message of a sealed task is plain");
+        }
+        String firstId = link.isSealed() ? open(current.head, isContinued) : "";
+        Fields record = recordIn(value);
+        if (record != null) {
+            loadRecord(record, firstId, isContinued);
+        }
+        json = Json.tree(value, "snapshot");
+    }
+
+    private void loadRecord(Fields record, String firstId, boolean isContinued) {
+        isRecord = true;
+        value = record.map().get("snapshot");
+        floor = record.number("steps");
+        if (record.has("message") && !isContinued) {
+            link.first = firstMessage(record.map().get("message"), firstId);
+        }
+        List<Fields> marks = record.list("marks");
+        for (Object entry : questionsIn(record)) {
+            Fields mark = marks.isEmpty() ? new Fields(Map.of()) : marks.get(answered.size());
+            answered.add(asked((List<?>) entry, mark, firstId));
+        }
+        Asked last = answered.isEmpty() ? null : answered.get(answered.size() - 1);
+        if (last == null || last.row.value != null) {
+            return;
+        }
+        if (isContinued) {
+            interrupted = answered.remove(answered.size() - 1);
+            return;
+        }
+        last.row.value = Row.valueOf(link.current.load(Object.class), "answer");
+        if (link.current.has("mq9-default") && !link.isSealed()) {
+            last.row.value.put(DEFAULT, true);
+        }
+    }
+
+    private Asked asked(List<?> entry, Fields mark, String secret) {
+        Call call = mark.has("name")
+                ? new Call(mark.text("name"), mark.text("key"), mark.number("place"))
+                : History.unnamedQuestion(secret, entry.get(0));
+        Row row = call.referring(Row.ANSWER, mark.has("ref") ? mark.number("ref") : answered.size() + 1);
+        row.isUsed = false;
+        row.isSaved = mark.flag("saved");
+        if (entry.size() > 1) {
+            row.value = Row.valueOf(entry.get(1), "answer");
+        }
+        if (entry.size() > 2) {
+            row.value.put(BASE64.equals(entry.get(2)) ? "bytes" : DEFAULT, true);
+        }
+        return new Asked(entry.get(0), row, mark.number("until_ms"), Map.of());
+    }
+
+    private Message firstMessage(Object item, String firstId) {
+        Message message = Json.as(item, WireMessage.class).message();
+        ContextHeader.take(message);
+        message.client = link.client;
+        message.sender = link.current.sender;
+        message.sealedId = firstId;
+        return message;
+    }
+
+    /** Returns the id of the first message. That needs its own snapshot or none; an answer needs its question. */
+    private String open(Head head, boolean isContinued) {
+        boolean isAnswer = head.kind().equals("answer");
+        if (value == null && !isAnswer) {
+            return head.id();
+        }
+        Sealer sealer = link.client.sealer;
+        Sealer.TaskSeal seal = new Sealer.TaskSeal(head.to(), isAnswer ? "" : head.id(), sealer.ownKey().name);
+        Sealer.Opened opened = sealer.openValue(value, "snapshot", seal);
+        Head saved = opened.head();
+        Fields record = recordIn(opened.value());
+        boolean expectsAnswer = record != null && record.has("message") && !isContinued;
+        boolean isWaiting = expectsAnswer && questionsIn(record).stream().anyMatch(each -> ((List<?>) each).size() == 1);
+        boolean isForOtherQuestion = isWaiting && !head.re().equals(saved.id());
+        if (!saved.caller().equals(link.current.sender) || expectsAnswer != isAnswer || isForOtherQuestion) {
+            throw new Mq9Exception.NotSealed("the message and the snapshot do not belong together");
+        }
+        value = opened.value();
+        return saved.re();
+    }
+
+    /** Null for the snapshot of a function. */
+    private static Fields recordIn(Object snapshot) {
+        return snapshot instanceof Map<?, ?> saved && saved.containsKey(RECORD) ? Fields.of(saved.get(RECORD)) : null;
+    }
+
+    private static List<?> questionsIn(Fields record) {
+        return (List<?>) record.map().get("questions");
+    }
+}

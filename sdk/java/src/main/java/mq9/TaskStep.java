@@ -1,0 +1,43 @@
+package mq9;
+
+import java.time.Duration;
+import java.time.Instant;
+
+/**
+ * Something that the function of a task has stored: one item of {@link Task#steps}.
+ *
+ * @param number its position
+ * @param kind {@code step}, {@code failure} (of one try), {@code sleep}, {@code wait} (for a signal), {@code signal}, {@code
+ *     answer}, {@code subtask}, {@code result} (of a subtask), {@code send} or {@code cleanup}
+ * @param name of a sealed task, a hash
+ * @param time when it was stored
+ * @param attempt the run that has stored it
+ * @param duration how long the try has taken
+ * @param due when a sleep, a wait or the pause after a failure ends, or null
+ * @param error why a try has failed, or an empty text
+ * @param result only for clients that may receive from the mailbox, and not of a sealed task. A large one is a reference
+ */
+public record TaskStep(
+        long number,
+        String kind,
+        String name,
+        Instant time,
+        int attempt,
+        Duration duration,
+        Instant due,
+        String error,
+        Object result) {
+    static TaskStep from(Fields item) {
+        Row row = Row.from(item);
+        return new TaskStep(
+                row.number,
+                row.kind,
+                row.call.name(),
+                item.timeMs("time_ms"),
+                (int) item.number("attempt"),
+                Duration.ofMillis(item.number("duration_ms")),
+                item.timeMs("due_ms"),
+                row.error,
+                row.value == null || row.isObject ? row.value : Row.resultIn(new Fields(row.value)));
+    }
+}

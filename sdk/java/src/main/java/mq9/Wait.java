@@ -1,0 +1,46 @@
+package mq9;
+
+import java.util.Comparator;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.function.Function;
+
+/** What one branch of a function waits for. */
+final class Wait {
+    final Thread branch = Thread.currentThread();
+    long untilMs;
+    String name = ""; // of the sleep
+    String child = ""; // its node
+    String signal = "";
+    Snapshot.Asked question; // or null
+    volatile long signalsAfter; // no signal up to this number is the right one
+    volatile RuntimeException failure; // the broker has refused the wait
+
+    /** The field {@code wait} of a TASK.UPDATE. The results of children can wait for an answer, but a time and a signal cannot. */
+    static Map<String, Object> fields(List<Wait> waits, boolean isAsking) {
+        Map<String, Object> fields = new HashMap<>();
+        waits.stream()
+                .filter(wait -> wait.untilMs != 0)
+                .min(Comparator.comparingLong(wait -> wait.untilMs))
+                .ifPresent(first -> fields.putAll(Map.of("until_ms", first.untilMs, "name", first.name)));
+        waits.stream()
+                .filter(wait -> !wait.signal.isEmpty())
+                .mapToLong(wait -> wait.signalsAfter)
+                .min()
+                .ifPresent(number -> fields.put("signals_after", number));
+        fields.put("signals", names(waits, wait -> wait.signal));
+        fields.put("children", isAsking ? List.of() : names(waits, wait -> wait.child));
+        Fields.removeEmpty(fields);
+        return fields;
+    }
+
+    private static List<String> names(List<Wait> waits, Function<Wait, String> name) {
+        return waits.stream().map(name).filter(each -> !each.isEmpty()).distinct().toList();
+    }
+
+    /** Of several questions, the next runs ask the others. Null if there is none. */
+    static Wait firstQuestion(List<Wait> waits) {
+        return waits.stream().filter(wait -> wait.question != null).findFirst().orElse(null);
+    }
+}
