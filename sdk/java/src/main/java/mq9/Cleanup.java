@@ -73,7 +73,9 @@ final class Cleanup implements Waits.Ending {
     }
 
     private List<String> missing() {
-        return collecting.history.unused(Row.CLEANUP).stream().map(row -> row.call.name()).toList();
+        return collecting.history.unused(Row.CLEANUP).stream()
+                .map(row -> row.call.name())
+                .toList();
     }
 
     /** A run that collects a clean-up only ends. */

@@ -48,7 +48,7 @@ import javax.net.ssl.SSLContext;
  * <p>All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the
  * connection breaks, every waiting request fails at once, and jnats reconnects.
  */
-final class Connection implements ConnectionListener, ErrorListener {
+sealed class Connection implements ConnectionListener, ErrorListener permits SimulatedBroker {
     private static final System.Logger LOGGER = System.getLogger("mq9");
 
     private static final Set<String> SCHEMES = Set.of("nats", "tls", "ws", "wss");
@@ -118,6 +118,15 @@ final class Connection implements ConnectionListener, ErrorListener {
         dispatcher.subscribe(inbox + "*");
         connected.set();
         executor.execute(this::watch);
+    }
+
+    /** For a subclass that answers the requests itself. */
+    Connection(String where) {
+        this.where = where;
+        inbox = "";
+        silence = Duration.ZERO;
+        executor = EXECUTOR;
+        nats = null;
     }
 
     private io.nats.client.Connection connect(List<String> urls, ConnectOptions options) {

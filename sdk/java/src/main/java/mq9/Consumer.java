@@ -617,7 +617,14 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** What the run for a message needs of this consumer. */
     Workplace workplace(Message message) {
         boolean isLimit = options.fields.containsKey("concurrency");
-        return new Workplace(client, mailAddress, () -> leaseOf(message), this::addWorker, !isLimit, Waits.LINGER);
+        return new Workplace(
+                client,
+                mailAddress,
+                () -> leaseOf(message),
+                this::addWorker,
+                !isLimit,
+                Waits.LINGER,
+                StepStore.INLINE_BYTES_MAX);
     }
 
     /** A run waits for a subtask that needs a worker here, or that is blocked. */

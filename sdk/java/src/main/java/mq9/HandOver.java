@@ -10,7 +10,8 @@ record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
         Run run = task.ownRun();
         Wait asking = Wait.firstQuestion(waits);
         boolean isDurable = run.waits.isDurable();
-        Map<String, Object> body = isDurable ? durableFields(run, waits, asking != null) : Send.request(List.copyOf(run.sends));
+        Map<String, Object> body =
+                isDurable ? durableFields(run, waits, asking != null) : Send.request(List.copyOf(run.sends));
         if (asking != null) {
             body.put("ask", asking.question.rules());
         }
@@ -29,8 +30,10 @@ record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
     private static Map<String, Object> durableFields(Run run, List<Wait> waits, boolean isAsking) {
         run.storeEarlier();
         List<Send.Unsent> unsent = Send.unsent(run.history, List.copyOf(run.sends));
-        Map<String, Object> body = Send.request(unsent.stream().map(Send.Unsent::send).toList());
-        body.put("steps", unsent.stream().map(each -> run.store.item(each.row())).toList());
+        Map<String, Object> body =
+                Send.request(unsent.stream().map(Send.Unsent::send).toList());
+        body.put(
+                "steps", unsent.stream().map(each -> run.store.item(each.row())).toList());
         body.put("wait", Wait.fields(waits, isAsking));
         return body;
     }

@@ -102,7 +102,10 @@ final class History {
 
     /** The same, but only for an equal input. */
     synchronized Row takeEqual(String kind, Call call) {
-        return use(rowsAt(kind, call, call.key()).stream().filter(this::isFree).findFirst().orElse(null));
+        return use(rowsAt(kind, call, call.key()).stream()
+                .filter(this::isFree)
+                .findFirst()
+                .orElse(null));
     }
 
     /** The rows with which a call has begun, such as failed tries. Those behind its outcome belong to a later call. */
@@ -213,6 +216,8 @@ final class History {
             sorted.replaceAll((name, item) -> stable(item));
             return sorted;
         }
-        return value instanceof List<?> items ? items.stream().map(History::stable).toList() : value;
+        return value instanceof List<?> items
+                ? items.stream().map(History::stable).toList()
+                : value;
     }
 }

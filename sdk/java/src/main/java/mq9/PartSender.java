@@ -31,7 +31,8 @@ final class PartSender {
             int size = Bytes.utf8(Json.write(part)).length;
             if (size > PART_BYTES_MAX) {
                 throw new Mq9Exception.RequestError(
-                        "PAYLOAD_TOO_LARGE", "the part has " + size + " bytes as JSON, and the limit is " + PART_BYTES_MAX);
+                        "PAYLOAD_TOO_LARGE",
+                        "the part has " + size + " bytes as JSON, and the limit is " + PART_BYTES_MAX);
             }
             return new Unsent(part, size);
         }

@@ -61,7 +61,8 @@ final class Row {
     static Row from(Fields item) {
         Row row = new Row(item.text("kind"), new Call(item.text("name"), item.text("key"), item.number("place")));
         row.ref = item.number("ref");
-        row.value = item.map().get("value") instanceof Map ? item.object("value").map() : null;
+        row.value =
+                item.map().get("value") instanceof Map ? item.object("value").map() : null;
         row.error = item.text("error");
         row.isObject = item.flag("object");
         row.number = item.number("number");
@@ -83,6 +84,8 @@ final class Row {
 
     /** The inverse of {@link #valueOf}. */
     static Object resultIn(Fields value) {
-        return value.flag("bytes") ? Base64.getDecoder().decode(value.text("result")) : value.map().get("result");
+        return value.flag("bytes")
+                ? Base64.getDecoder().decode(value.text("result"))
+                : value.map().get("result");
     }
 }

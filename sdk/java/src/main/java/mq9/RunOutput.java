@@ -79,7 +79,10 @@ final class RunOutput {
 
     /** Those that are not void. */
     synchronized List<JsonElement> partsOf(Source source) {
-        return source.parts.stream().filter(part -> !part.isVoid()).map(Emitted::value).toList();
+        return source.parts.stream()
+                .filter(part -> !part.isVoid())
+                .map(Emitted::value)
+                .toList();
     }
 
     private PartSender.Unsent asSent(JsonElement value) {

@@ -40,7 +40,8 @@ public final class RunningTask {
     private int watchTicks;
     private volatile long limitEndNs = System.nanoTime() + Task.NO_LIMIT.toNanos();
 
-    RunningTask(Workplace place, Message message, WorkFunction function, java.util.function.Consumer<RunningTask> onStart) {
+    RunningTask(
+            Workplace place, Message message, WorkFunction function, java.util.function.Consumer<RunningTask> onStart) {
         this.link = new TaskLink(place, message, this::onStop);
         this.snapshot = new Snapshot(link);
         this.output = link.hasTask() ? new RunOutput(link) : null;
@@ -111,17 +112,20 @@ public final class RunningTask {
     }
 
     /** The same for a type with parameters. */
-    public <T, E extends Exception> T step(String name, JsonType<T> type, StepFunction<? extends T, E> function) throws E {
+    public <T, E extends Exception> T step(String name, JsonType<T> type, StepFunction<? extends T, E> function)
+            throws E {
         return runStep(name, type.type, new StepOptions(), function);
     }
 
     /** The same with retries, a time limit or an input. */
-    public <T, E extends Exception> T step(String name, Class<T> type, StepOptions options, StepFunction<? extends T, E> function) throws E {
+    public <T, E extends Exception> T step(
+            String name, Class<T> type, StepOptions options, StepFunction<? extends T, E> function) throws E {
         return runStep(name, type, options, function);
     }
 
     /** The same for a type with parameters. */
-    public <T, E extends Exception> T step(String name, JsonType<T> type, StepOptions options, StepFunction<? extends T, E> function) throws E {
+    public <T, E extends Exception> T step(
+            String name, JsonType<T> type, StepOptions options, StepFunction<? extends T, E> function) throws E {
         return runStep(name, type.type, options, function);
     }
 
@@ -244,7 +248,9 @@ public final class RunningTask {
 
     /** The same with the options of a step. */
     public void onAbort(String name, StepOptions options, StepAction<?> action) {
-        perform("onAbort", () -> Cleanup.add(runOfCaller(), Step.Plan.of("onAbort", name, options, functionOf(action))));
+        perform(
+                "onAbort",
+                () -> Cleanup.add(runOfCaller(), Step.Plan.of("onAbort", name, options, functionOf(action))));
     }
 
     // --- Other agents -----------------------------------------------------------------------------------------------

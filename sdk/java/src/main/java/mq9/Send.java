@@ -12,9 +12,9 @@ import mq9.Row.Call;
  * because the next run calls {@code send} again.
  *
  * @param address without the owner token
- * @param payload before it is sealed
+ * @param input what distinguishes it from other messages for this address
  */
-record Send(SendItem item, String address, byte[] payload) {
+record Send(SendItem item, String address, byte[] input) {
     /** A message with its new row. */
     record Unsent(Send send, Row row) {}
 
@@ -24,7 +24,9 @@ record Send(SendItem item, String address, byte[] payload) {
                 options.recipient == null ? mailAddress : link.repeat(lease -> link.client.names.verify(mailAddress));
         Values.Encoded encoded = Values.encode(payload);
         SendItem item = new SendItem(address, encoded, options, link.client);
-        return new Send(item, Wire.publicAddress(mailAddress), encoded.data());
+        // A hash would let the broker guess a sealed payload.
+        byte[] input = options.recipient == null ? encoded.data() : History.NO_INPUT;
+        return new Send(item, Wire.publicAddress(mailAddress), input);
     }
 
     /** The fields of a request that has these messages. The caller adds the other ones. */
@@ -40,7 +42,7 @@ record Send(SendItem item, String address, byte[] payload) {
     static List<Unsent> unsent(History history, List<Send> sends) {
         List<Unsent> changed = new ArrayList<>();
         for (Send send : sends) {
-            Call call = history.callWithPlace(Row.SEND, send.address, send.payload);
+            Call call = history.callWithPlace(Row.SEND, send.address, send.input);
             if (history.takeEqual(Row.SEND, call) == null) {
                 changed.add(new Unsent(send, call.row(Row.SEND, null)));
             }

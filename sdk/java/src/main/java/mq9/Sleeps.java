@@ -16,7 +16,8 @@ final class Sleeps {
     /** The milliseconds of a time that a task waits. Throws INVALID_REQUEST, which calls it {@code name}. */
     static long checkedMs(Duration time, String name) {
         if (time.isNegative() || time.compareTo(DURATION_MAX) > 0) {
-            throw Mq9Exception.invalidRequest(name + " can last 0 to " + DURATION_MAX.toDays() + " days; it is " + time);
+            throw Mq9Exception.invalidRequest(
+                    name + " can last 0 to " + DURATION_MAX.toDays() + " days; it is " + time);
         }
         return Wire.millis(time);
     }
@@ -43,7 +44,8 @@ final class Sleeps {
         Row row = run.find(Row.SLEEP, call);
         if (row == null) {
             run.beginNewWork();
-            row = run.record(call.row(Row.SLEEP, run.link.isSealed() ? Map.of("end_ms", endMs) : null), times, List.of());
+            row = run.record(
+                    call.row(Row.SLEEP, run.link.isSealed() ? Map.of("end_ms", endMs) : null), times, List.of());
         }
         long dueMs = row.dueMs;
         if (run.link.isSealed()) { // the broker must not be able to shorten it

@@ -24,10 +24,11 @@ import mq9.Row.Call;
  * <p>A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
  */
 final class Snapshot {
-    private static final String RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
+    static final String RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
     private static final String BASE64 = "base64"; // marks an answer that is bytes
     private static final String DEFAULT = "default"; // marks an answer that the broker has given at the deadline
-    private static final String CONTINUED = "mq9-continued"; // the header of the first message, if the task has waited
+    static final String IS_DEFAULT = "mq9-default"; // the header of such an answer
+    static final String CONTINUED = "mq9-continued"; // the header of the first message, if the task has waited
 
     /**
      * A question of the task. Its row has a value if it has an answer.
@@ -150,7 +151,9 @@ final class Snapshot {
         if (needsMessage) {
             record.put("message", Wire.item(link.first));
         }
-        boolean isNeeded = needsMessage || record.containsKey("steps") || !questionsIn(new Fields(record)).isEmpty();
+        boolean isNeeded = needsMessage
+                || record.containsKey("steps")
+                || !questionsIn(new Fields(record)).isEmpty();
         return isNeeded ? Map.of(RECORD, record) : record.get("snapshot");
     }
 
@@ -201,7 +204,7 @@ final class Snapshot {
             return;
         }
         last.row.value = Row.valueOf(link.current.load(Object.class), "answer");
-        if (link.current.has("mq9-default") && !link.isSealed()) {
+        if (link.current.has(IS_DEFAULT) && !link.isSealed()) {
             last.row.value.put(DEFAULT, true);
         }
     }
@@ -243,7 +246,8 @@ final class Snapshot {
         Head saved = opened.head();
         Fields record = recordIn(opened.value());
         boolean expectsAnswer = record != null && record.has("message") && !isContinued;
-        boolean isWaiting = expectsAnswer && questionsIn(record).stream().anyMatch(each -> ((List<?>) each).size() == 1);
+        boolean isWaiting =
+                expectsAnswer && questionsIn(record).stream().anyMatch(each -> ((List<?>) each).size() == 1);
         boolean isForOtherQuestion = isWaiting && !head.re().equals(saved.id());
         if (!saved.caller().equals(link.current.sender) || expectsAnswer != isAnswer || isForOtherQuestion) {
             throw new Mq9Exception.NotSealed("the message and the snapshot do not belong together");

@@ -93,7 +93,11 @@ final class Step {
         Row row = run.history.take(Row.STEP, call);
         List<Row> failures = run.history.takeAll(Row.FAILURE, call, row);
         if (row == null) {
-            return tryUntilStored(call, failures.stream().filter(each -> each.number > run.store.retriedAt).toList());
+            return tryUntilStored(
+                    call,
+                    failures.stream()
+                            .filter(each -> each.number > run.store.retriedAt)
+                            .toList());
         }
         Map<String, Object> value = run.value(row).map();
         if (!run.isCollecting && value.get("parts") instanceof List<?> parts) {
@@ -135,7 +139,8 @@ final class Step {
         if (!parts.isEmpty()) {
             value.put("parts", parts);
         }
-        return run.record(call.row(Row.STEP, value), Map.of("duration_ms", elapsedMs(startNs)), List.copyOf(step.sends));
+        return run.record(
+                call.row(Row.STEP, value), Map.of("duration_ms", elapsedMs(startNs)), List.copyOf(step.sends));
     }
 
     private static long elapsedMs(long startNs) {
@@ -145,7 +150,8 @@ final class Step {
     /** Not if the function was told to stop, or wants the whole task to wait. */
     private boolean isFailedTry(Throwable failure) {
         Throwable reason = Failures.unwrapped(failure);
-        boolean isInterrupted = reason instanceof InterruptedException || Thread.currentThread().isInterrupted();
+        boolean isInterrupted =
+                reason instanceof InterruptedException || Thread.currentThread().isInterrupted();
         boolean isError = reason instanceof Exception && !(reason instanceof RetryLater);
         return isError && !isInterrupted && !run.link.isStopped();
     }
@@ -229,8 +235,11 @@ final class Step {
         } catch (InterruptedException interrupt) {
             throw Event.interrupted();
         } catch (TimeoutException late) {
-            String seconds = BigDecimal.valueOf(plan.timeout.toMillis(), 3).stripTrailingZeros().toPlainString();
-            throw new Mq9Exception.RequestTimeout("TIMEOUT", "the step " + plan.name + " took longer than " + seconds + " s");
+            String seconds = BigDecimal.valueOf(plan.timeout.toMillis(), 3)
+                    .stripTrailingZeros()
+                    .toPlainString();
+            throw new Mq9Exception.RequestTimeout(
+                    "TIMEOUT", "the step " + plan.name + " took longer than " + seconds + " s");
         } finally {
             call.cancel(true);
         }

@@ -9,7 +9,7 @@ import java.util.concurrent.TimeUnit;
 /** Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent. */
 final class StepStore {
     /** Each later run loads all rows, and a larger value only if it needs it. */
-    private static final int INLINE_BYTES_MAX = 128 * 1024;
+    static final int INLINE_BYTES_MAX = 128 * 1024;
 
     /** A task in the mailbox of the link. */
     final String name;
@@ -76,7 +76,7 @@ final class StepStore {
         item.putAll(times);
         Map<String, String> headers = Map.of();
         byte[] json = Bytes.utf8(Json.write(item.get("value")));
-        if (json.length > Math.min(INLINE_BYTES_MAX, Upload.inlineBytesMax(link.client))) {
+        if (json.length > Math.min(link.place.inlineBytesMax(), Upload.inlineBytesMax(link.client))) {
             ObjectReference reference = link.uploadJson(json);
             item.put("value", reference.value());
             headers = Map.of(ObjectReference.HEADER, reference.header());

@@ -77,7 +77,8 @@ final class Subtask extends Task {
 
     private void record(Map<String, Object> fields, String error) {
         if (call != null && hasRow.compareAndSet(false, true)) {
-            Row row = call.row(Row.RESULT, new HashMap<>(fields));
+            boolean isSecret = isSealed() && !run.link.isSealed(); // the rows of a plain parent are plain
+            Row row = call.row(Row.RESULT, new HashMap<>(isSecret ? Map.of() : fields));
             row.value.put("id", id());
             row.error = error;
             run.record(row);

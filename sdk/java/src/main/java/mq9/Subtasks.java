@@ -56,7 +56,8 @@ final class Subtasks {
     /** Starts a child, or finds it. */
     Task submit(String mailAddress, Object payload, SendOptions options) {
         check(mailAddress, options);
-        Call named = options.name == null || run.step() != null ? null : reserve(options.name, mailAddress, payload);
+        Object shown = options.recipient == null ? payload : null; // a hash would let the broker guess a sealed one
+        Call named = options.name == null || run.step() != null ? null : reserve(options.name, mailAddress, shown);
         Request request = run.waits.work(() -> {
             String address = link.repeat(lease -> client.names.verify(mailAddress));
             return new Request(address, client.inputOf(address, payload, options), options);
@@ -175,13 +176,15 @@ final class Subtasks {
         }
         Map<String, Object> item = new HashMap<>(Wire.messageFields(data, headers));
         item.put("to", request.address);
-        Fields reply = run.waits.work(() -> link.command("TASK.SUBMIT", Map.of("key", key, "sends", List.of(item)), Map.of()));
+        Fields reply =
+                run.waits.work(() -> link.command("TASK.SUBMIT", Map.of("key", key, "sends", List.of(item)), Map.of()));
         if (isOwn) {
             run.task.giveUpPlace();
         } else if (link.place.yieldsPlace() && isWatched.compareAndSet(false, true)) {
             checkAfter(FIRST_CHECK);
         }
-        return Subtask.started(run, client.submitted(request.address, reply, options, head).id(), call, reply);
+        return Subtask.started(
+                run, client.submitted(request.address, reply, options, head).id(), call, reply);
     }
 
     private void checkAfter(Duration pause) {
@@ -208,6 +211,8 @@ final class Subtasks {
     private static String hash(Values.Encoded input) {
         Object value = Values.decode(input.data(), input.headers());
         return Head.idFrom(
-                value instanceof byte[] data ? Base64.getEncoder().encodeToString(data) : Json.write(History.stable(value)));
+                value instanceof byte[] data
+                        ? Base64.getEncoder().encodeToString(data)
+                        : Json.write(History.stable(value)));
     }
 }

@@ -316,7 +316,8 @@ public sealed class Task permits Subtask {
         if (type == Mq9File.class && status.resultObject()) {
             return Json.as(Mq9File.stored(client, status.result()), type, false);
         }
-        Object value = status.resultObject() ? read(() -> load(ObjectReference.from(status.result()), type)) : status.result();
+        Object value =
+                status.resultObject() ? read(() -> load(ObjectReference.from(status.result()), type)) : status.result();
         Supplier<T> convert = () -> Json.as(value, type, seal != null);
         return status.resultFiles() ? FileFields.read(client, convert) : convert.get();
     }
@@ -344,6 +345,10 @@ public sealed class Task permits Subtask {
     /** False if the task has only a result. */
     boolean hasOutput() {
         return true;
+    }
+
+    boolean isSealed() {
+        return seal != null;
     }
 
     boolean hasEnded() {
@@ -508,7 +513,7 @@ public sealed class Task permits Subtask {
         Object value = item.map().get("value");
         long omitted = item.number("omitted");
         if (kind.equals("question")) {
-            knowsOwnQuestion |= item.object("value").text("id").startsWith(".");
+            knowsOwnQuestion = item.object("value").text("id").startsWith(".");
             return new Part(kind, questionOf(item.object("value")), 0);
         }
         if (seal == null) {
@@ -587,7 +592,11 @@ public sealed class Task permits Subtask {
         }
         List<TaskQuestion> open;
         try {
-            open = tree().stream().skip(1).map(TaskNode::question).filter(Objects::nonNull).toList();
+            open = tree().stream()
+                    .skip(1)
+                    .map(TaskNode::question)
+                    .filter(Objects::nonNull)
+                    .toList();
         } catch (Mq9Exception.RequestError failure) {
             if (List.of("UNKNOWN_COMMAND", "INVALID_REQUEST").contains(failure.code())) {
                 return null; // the broker has no subtasks

@@ -31,7 +31,8 @@ record TaskEnd(TaskLink link) {
             if (sends.isEmpty()) {
                 return false;
             }
-            link.acknowledge(new AckOptions().sends(sends.stream().map(Send::item).toArray(SendItem[]::new)));
+            link.acknowledge(
+                    new AckOptions().sends(sends.stream().map(Send::item).toArray(SendItem[]::new)));
             return true;
         } catch (Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded | Mq9Exception.Closed over) {
             throw over;

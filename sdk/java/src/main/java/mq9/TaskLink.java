@@ -97,7 +97,8 @@ final class TaskLink {
         try {
             return call.get();
         } catch (Mq9Exception failure) {
-            boolean isTreeFull = failure.code().equals("LIMIT_EXCEEDED") && failure.text().contains("subtasks");
+            boolean isTreeFull =
+                    failure.code().equals("LIMIT_EXCEEDED") && failure.text().contains("subtasks");
             if (FINAL_CODES.contains(failure.code()) || isTreeFull) {
                 finalErrors.add(failure);
             }

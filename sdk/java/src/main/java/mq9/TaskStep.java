@@ -2,6 +2,8 @@ package mq9;
 
 import java.time.Duration;
 import java.time.Instant;
+import java.util.Map;
+import java.util.Set;
 
 /**
  * Something that the function of a task has stored: one item of {@link Task#steps}.
@@ -27,17 +29,29 @@ public record TaskStep(
         Instant due,
         String error,
         Object result) {
+    private static final Set<String> VALUE_FIELDS =
+            Set.of("result", "bytes", "parts", "default", "id", "reason", "state", "$sealed");
+
     static TaskStep from(Fields item) {
-        Row row = Row.from(item);
         return new TaskStep(
-                row.number,
-                row.kind,
-                row.call.name(),
+                item.number("number"),
+                item.text("kind"),
+                item.text("name"),
                 item.timeMs("time_ms"),
                 (int) item.number("attempt"),
                 Duration.ofMillis(item.number("duration_ms")),
                 item.timeMs("due_ms"),
-                row.error,
-                row.value == null || row.isObject ? row.value : Row.resultIn(new Fields(row.value)));
+                item.text("error"),
+                resultIn(item.map().get("value")));
+    }
+
+    /** A worker without an mq9 client can store a value of any form. */
+    private static Object resultIn(Object value) {
+        try {
+            boolean isKnown = value instanceof Map<?, ?> fields && VALUE_FIELDS.containsAll(fields.keySet());
+            return isKnown ? Row.resultIn(Fields.of(value)) : value;
+        } catch (IllegalArgumentException | Mq9Exception otherForm) {
+            return value;
+        }
     }
 }

@@ -36,7 +36,11 @@ final class Wait {
     }
 
     private static List<String> names(List<Wait> waits, Function<Wait, String> name) {
-        return waits.stream().map(name).filter(each -> !each.isEmpty()).distinct().toList();
+        return waits.stream()
+                .map(name)
+                .filter(each -> !each.isEmpty())
+                .distinct()
+                .toList();
     }
 
     /** Of several questions, the next runs ask the others. Null if there is none. */

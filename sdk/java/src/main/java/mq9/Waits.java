@@ -297,20 +297,22 @@ final class Waits {
 
     /** The function has ended. Begins nothing new, and gives the steps that still run this time to end. */
     void finish(Duration time) {
+        close();
+        change(this::awaitHandOver);
+        awaitUntil(() -> workCount == 0 || isStopped, time);
+    }
+
+    /** Ends the branches that wait. */
+    void close() {
         change(() -> {
             isClosed = true;
             cancelOutcomes();
-            awaitHandOver();
         });
-        awaitUntil(() -> workCount == 0 || isStopped, time);
     }
 
     /** The lease has ended, so nothing can be stored any more. */
     void stop() {
-        change(() -> {
-            isClosed = true;
-            isStopped = true;
-            cancelOutcomes();
-        });
+        close();
+        change(() -> isStopped = true);
     }
 }

@@ -181,8 +181,11 @@ final class Workers {
     private boolean process(Message message) {
         AtomicBoolean isOver = new AtomicBoolean();
         Thread thread = Thread.currentThread();
-        RunningTask task =
-                new RunningTask(consumer.workplace(message), message, function, own -> beginLimit(new Attempt(own, message, thread, isOver)));
+        RunningTask task = new RunningTask(
+                consumer.workplace(message),
+                message,
+                function,
+                own -> beginLimit(new Attempt(own, message, thread, isOver)));
         Attempt run = new Attempt(task, message, thread, isOver);
         running.put(message.msgId(), run);
         task.run();
@@ -288,7 +291,8 @@ final class Workers {
         if (reason instanceof Mq9Exception.InvalidPayload invalid && invalid.message == task.message()) {
             reason = new Mq9Exception.TaskFailed("invalid input: " + invalid.text());
         }
-        boolean isForbidden = reason instanceof Mq9Exception error && error.code().equals(Mq9Exception.POLICY_VIOLATION);
+        boolean isForbidden =
+                reason instanceof Mq9Exception error && error.code().equals(Mq9Exception.POLICY_VIOLATION);
         if (isForbidden || task.link.isFinal(reason)) { // another run would repeat the work, and get it again
             reason = new Mq9Exception.TaskFailed(reason.getMessage());
         }

@@ -11,6 +11,7 @@ import java.util.function.Supplier;
  * @param makeRoom provides another worker, for example for a subtask in the same mailbox
  * @param yieldsPlace whether a parent also makes room when its subtasks are blocked
  * @param linger how long a run waits before it gives its task back to the broker
+ * @param inlineBytesMax a larger value of a row becomes an object
  */
 record Workplace(
         Commands client,
@@ -18,4 +19,5 @@ record Workplace(
         Supplier<Lease> lease,
         Runnable makeRoom,
         boolean yieldsPlace,
-        Duration linger) {}
+        Duration linger,
+        int inlineBytesMax) {}

@@ -109,7 +109,8 @@ final class Runs implements WorkFunction {
                 task.executor().execute(new FutureTask<>(() -> act(request.id(), requests)));
                 result = Map.of("$record", Map.of());
             }
-            case "step" -> result = task.step(name, Object.class, stepOptions(request), () -> tryOnce("try", actor, name));
+            case "step" -> result =
+                    task.step(name, Object.class, stepOptions(request), () -> tryOnce("try", actor, name));
             case "on_abort" -> task.onAbort(name, stepOptions(request), () -> tryOnce("cleanup", worker, name));
             case "sleep" -> {
                 if (options.containsKey("at")) {
@@ -136,7 +137,8 @@ final class Runs implements WorkFunction {
     }
 
     private Object tryOnce(String event, String on, String name) throws Exception {
-        return announceAndAct(event, on, Map.of("name", name, "key", RunningTask.current().stepKey()));
+        return announceAndAct(
+                event, on, Map.of("name", name, "key", RunningTask.current().stepKey()));
     }
 
     /** Returns or throws what {@code finish}, {@code fail} or {@code rethrow} says. */
@@ -167,7 +169,9 @@ final class Runs implements WorkFunction {
 
     private static Object finish(Request request) throws Exception {
         if (request.call().equals("finish")) {
-            return request.args().get(0) instanceof Path file ? ResultFile.of(file) : withFiles(request.args().get(0));
+            return request.args().get(0) instanceof Path file
+                    ? ResultFile.of(file)
+                    : withFiles(request.args().get(0));
         }
         String reason = (String) request.args().get(0);
         if (request.options().containsKey("state")) {
