@@ -29,7 +29,7 @@ record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
 
     private static Map<String, Object> durableFields(Run run, List<Wait> waits, boolean isAsking) {
         run.storeEarlier();
-        List<Send.Unsent> unsent = Send.unsent(run.history, List.copyOf(run.sends));
+        List<Send.Unsent> unsent = run.unsent();
         Map<String, Object> body =
                 Send.request(unsent.stream().map(Send.Unsent::send).toList());
         body.put(

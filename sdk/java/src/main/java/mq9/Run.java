@@ -27,6 +27,7 @@ final class Run {
     final Queue<Send> sends = new ConcurrentLinkedQueue<>(); // outside steps
     final Queue<Step.Plan> cleanups = new ConcurrentLinkedQueue<>();
     private final Queue<Row> unstored = new ConcurrentLinkedQueue<>();
+    private final List<Send.Unsent> unsent = new ArrayList<>();
     private Signals signals;
     private Subtasks subtasks;
 
@@ -83,15 +84,26 @@ final class Run {
         return Head.idFrom(String.join("\n", link.current.task(), position, call.name(), call.key()));
     }
 
+    /** The messages that no earlier run has sent. Each is counted once, because a run continues after a refused wait. */
+    synchronized List<Send.Unsent> unsent() {
+        unsent.addAll(Send.unsent(history, drainSends()));
+        return List.copyOf(unsent);
+    }
+
     /** For a request after which no run calls {@code send} for these messages again. */
-    List<Send> takeSends() {
+    synchronized List<Send> takeSends() {
+        List<Send> taken =
+                waits.isDurable() ? unsent().stream().map(Send.Unsent::send).toList() : drainSends();
+        unsent.clear();
+        return taken;
+    }
+
+    private List<Send> drainSends() {
         List<Send> taken = new ArrayList<>();
         for (Send send = sends.poll(); send != null; send = sends.poll()) {
             taken.add(send);
         }
-        return waits.isDurable()
-                ? Send.unsent(history, taken).stream().map(Send.Unsent::send).toList()
-                : taken;
+        return taken;
     }
 
     // --- Rows -------------------------------------------------------------------------------------------------------
