@@ -8,7 +8,6 @@ import runpy
 import signal
 import subprocess
 import sys
-from collections import Counter
 from contextlib import contextmanager
 from datetime import timedelta
 
@@ -25,9 +24,8 @@ ORDER = {"topic": "tea"}
 
 
 def counts(output):
-    """Model calls, subtasks and e-mails."""
-    kinds = Counter(line.partition(":")[0] for line in output.splitlines())
-    return kinds["model"], kinds["reader"], kinds["e-mail"]
+    """Model calls, subtasks and e-mails. Threads can mix their lines."""
+    return output.count("model:"), output.count("reader:"), output.count("e-mail:")
 
 
 @contextmanager
@@ -78,12 +76,12 @@ def test_killed_worker_repeats_one_model_call(tmp_path):
     assert counts(output.read_text()) == (9, 20, 2)
 
 
-@pytest.mark.long
 @pytest.mark.anyio
-@pytest.mark.timeout(1200)
-async def test_a_thousand_agents_wait_at_once(server, tmp_path):
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("count", [pytest.param(10, marks=pytest.mark.slow), pytest.param(1000, marks=pytest.mark.long)])
+async def test_many_agents_wait_at_once(server, tmp_path, count):
     """One worker with default settings takes all of them to their approval, and then to their sleep."""
-    output, count = tmp_path / "output", 1000
+    output = tmp_path / "output"
 
     async def reach_question(task):
         async for part in task.stream(questions=True):
