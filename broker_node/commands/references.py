@@ -16,7 +16,7 @@ import msgspec
 from broker_node.commands.content import screen_result
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.tasks import TaskUpdate
+from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.writing.admission import Offer, attach, attach_files
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import Link, object_digest

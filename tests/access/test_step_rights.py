@@ -19,12 +19,12 @@ from tests.support.later import Scene
 # ruff: noqa: F811  # the tests use the fixture
 
 
-def test_accepted_work_continues_and_cleans_up_after_its_caller_has_lost_its_grant(desk: Desk) -> None:
+def test_accepted_work_outlives_the_grant_of_its_caller(desk: Desk) -> None:
     """Only the copies for its session need the grant of the caller."""
     desk.grant("eve may send box", "eve may send talk")
     run = desk.start(session="talk")
     good(desk.store(run, REFUND))
-    desk.sleep(run, 60)
+    desk.park_for(run, 60)
     copies = desk.info("talk")["messages"]
     desk.grant()
     assert desk.signal(run, "paid")["code"] == "FORBIDDEN"
@@ -34,7 +34,7 @@ def test_accepted_work_continues_and_cleans_up_after_its_caller_has_lost_its_gra
     assert desk.info("talk")["messages"] == copies
 
 
-def test_waiting_request_gets_no_signal_after_the_loss_of_its_grant(desk: Desk) -> None:
+def test_waiting_request_gets_no_signal_without_its_grant(desk: Desk) -> None:
     run, caller = desk.start(), desk.eve
     waiting = caller.publish(f"TASK.SIGNALS.box.{run['task']}", {"max_wait_ms": 10_000})
     desk.grant()
@@ -77,7 +77,7 @@ def test_steps_and_signals_count_for_the_quota_of_the_owner(desk: Desk) -> None:
     assert desk.signal(run, "paid")["code"] == "LIMIT_EXCEEDED"
 
 
-def test_tenant_uses_short_addresses_and_its_values_stay_as_they_are(scene: Scene) -> None:
+def test_tenant_uses_short_addresses_and_keeps_its_values(scene: Scene) -> None:
     acme, other, value = connect(scene, "acme", "acme"), connect(scene, "acme2"), {"mail_address": "acme.jobs"}
     fetching = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
     for client in (acme, other):
@@ -112,7 +112,7 @@ def test_each_request_has_one_event_in_the_audit_log() -> None:
         assert sorted(each[:2] for each in brief(broker)[before:]) == [(f"TASK.{verb}", "box") for verb, _ in requests]
 
 
-def test_cluster_with_an_older_broker_stores_nothing_that_it_cannot_read() -> None:
+def test_cluster_stores_nothing_that_an_older_broker_misreads() -> None:
     with Desk(is_cluster=True) as older:
         for broker in older.brokers:
             broker.feature_level = STEPS - 1

@@ -16,7 +16,7 @@ SEND = "eve may send box"
 LINE = "check box card=reject secret=quarantine iban=tag into=review"
 
 
-def test_step_with_a_finding_is_refused_and_its_error_is_replaced(desk: Desk) -> None:
+def test_step_with_a_finding_is_refused_or_loses_its_error(desk: Desk) -> None:
     desk.grant(SEND, LINE)
     run = desk.start()
     file = File(parts=(f'"{CARD}"'.encode(),)).put(desk.boss)
@@ -43,7 +43,7 @@ def test_signal_with_a_finding_is_refused(desk: Desk) -> None:
     assert signals(desk, task) == [(1, "paid", IBAN)]
 
 
-def test_mailbox_that_demands_seals_accepts_sealed_steps_and_signals(desk: Desk) -> None:
+def test_demand_for_seals_accepts_sealed_steps_and_signals(desk: Desk) -> None:
     run, sealed = desk.start(sealed="v1"), {"$sealed": "1 AAAA"}
     desk.grant(SEND, "check box unsealed=reject")
     assert desk.store(run, "plain")["code"] == "POLICY_VIOLATION"

@@ -22,7 +22,7 @@ from broker_node.mailbox.reading.ack_processor import SINGLE, Ack, Outcome
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.tasks.questions import as_json
 from broker_node.mailbox.tasks.task_store import TaskState
-from broker_node.mailbox.tasks.tasks import TaskUpdate
+from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.storage.object_rows import Link
 from mq9.errors import Forbidden, Mq9Error, error
 from mq9.json_depth import shallow

@@ -16,10 +16,10 @@ from broker_node.mailbox.reports.crowding import has_backlog, is_blocked
 from broker_node.mailbox.reports.open_questions import oldest_questions, questions_mark
 from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
+from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskState, TaskStore, snapshot_key
 from broker_node.mailbox.tasks.task_watches import TaskWatch
-from broker_node.mailbox.tasks.tasks import event_fields
 from broker_node.partition import Partition
 from broker_node.storage.layout import TaskRow
 from mq9.clock import Clock, shown_ms

@@ -15,7 +15,7 @@ from broker_node.mailbox.tasks.attempt_log import short_traceback
 from broker_node.mailbox.tasks.questions import parse_ask
 from broker_node.mailbox.tasks.steps import parse_step
 from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskState
-from broker_node.mailbox.tasks.tasks import WORKER_STATES, TaskUpdate
+from broker_node.mailbox.tasks.update_terms import WORKER_STATES, TaskUpdate
 from broker_node.mailbox.tasks.wait_terms import parse_wait
 from broker_node.storage.object_rows import Link
 from mq9.clock import shown_ms

@@ -22,26 +22,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-import msgspec
-
 from broker_node.mailbox.mailboxes import Done, ignore_result
-from broker_node.mailbox.model import UNTIL_ACKED, ConnectionId, Mailbox, Receipt, StorageBackend, TaskOpening, Transfer
+from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, Receipt, StorageBackend, TaskOpening, Transfer
 from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delivery, Lease, StoredDelivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.tasks.attempt_log import put_traceback
 from broker_node.mailbox.tasks.cleanups import Cleanups
+from broker_node.mailbox.tasks.events import SessionCopies
 from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.moves import Moves
 from broker_node.mailbox.tasks.notes import DropLetter, LetterStored, Lost, MovedSignal, Probe, Report, decode_note
-from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.reruns import Reruns
 from broker_node.mailbox.tasks.signals import Signals
-from broker_node.mailbox.tasks.steps import Step, Steps
+from broker_node.mailbox.tasks.steps import Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import inherit, options_in
-from broker_node.mailbox.tasks.task_rights import COPIES, may_pass_on
 from broker_node.mailbox.tasks.task_store import (
     ASKING,
     ENDED,
@@ -54,43 +51,20 @@ from broker_node.mailbox.tasks.task_store import (
     result_key,
 )
 from broker_node.mailbox.tasks.task_watches import TaskWatches
-from broker_node.mailbox.tasks.wait_terms import Wait
+from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.tasks.waits import Waits, is_continuation
-from broker_node.mailbox.writing.admission import BROKER, TASK_SESSION, NewMessage, Offer, admit
+from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, admit
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import Link, ObjectRow
-from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import STEPS, SUBTASKS
-from mq9.limits import SESSION_RESULT_BYTES_MAX, TASK_ATTEMPTS_KEPT, TASK_MESSAGES_MAX
+from mq9.limits import TASK_ATTEMPTS_KEPT, TASK_MESSAGES_MAX
 from mq9.protocol.headers import SendOptions, task_in, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
 
 _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r\n"
 _UNFINISHED: Final = ENDED - {TaskState.COMPLETED}
-_EVENT_TAG: Final = b"task"
-
-
-class TaskUpdate(msgspec.Struct):
-    """A TASK.UPDATE request."""
-
-    fence: int = 0  # the number in the fencing token; 0: the request has `if_generation`
-    if_generation: int = -1
-    state: TaskState | None = None
-    reason: str = ""
-    event: bytes = b""  # this field and the next two contain JSON
-    result: bytes = b""
-    snapshot: bytes = b""
-    owner: ConnectionId = 0  # the connection that continues the lease
-    lease_ms: int = 0
-    link: Link | None = None  # of the upload that the result refers to; without a result, the snapshot or the last step
-    files: tuple[Link, ...] = ()  # of the result
-    ask: Ask | None = None
-    traceback: str = ""
-    steps: list[Step] | None = None
-    wait: Wait | None = None
-    signals_after: int = 0  # a signal with a higher number ends the wait at once
 
 
 class Tasks:
@@ -108,12 +82,12 @@ class Tasks:
         self.signals = Signals(self.store, self._waits)
         self.subtasks.on_node = self._waits.on_node
         self.reruns = Reruns(writer, self.store, transfers)
+        self.sessions = SessionCopies(writer.mailboxes, transfers)
         self._moves = Moves(writer, self.store, transfers)
         self._writer = writer
         self._fetcher = writer.fetcher
         self._clock = writer.mailboxes.clock
         self._objects = writer.mailboxes.large_objects
-        self._stops = writer.mailboxes.stops
         self._transfers = transfers
         self.delays = transfers.delay_queue
         self.delays.on_task_due = self._on_promoted
@@ -150,8 +124,8 @@ class Tasks:
             self._writer.retention.on_released(mailbox)
         if task.head.delayed_ms and event.state in ENDED:
             self._remove_delayed(mailbox, task)
-        if task.head.opening.session and self.may_copy(mailbox, task):
-            self._copy_event(mailbox, task, event, result)
+        if task.head.opening.session:
+            self.sessions.copy_event(mailbox, task, event, result)
 
     def _keep_input(self, mailbox: Mailbox, task: Task) -> None:
         """Other inputs stay until their mailbox needs the room. With a copy, a cancellation would make the mailbox fuller."""
@@ -159,10 +133,6 @@ class Tasks:
         may_leave = head.state is TaskState.FAILED or head.deadline_ms or mailbox.definition.retention == UNTIL_ACKED
         if may_leave and not head.moved_to and self._writer.mailboxes.owner.feature_level >= SUBTASKS:
             self.inputs.keep(mailbox, task)
-
-    def may_copy(self, mailbox: Mailbox, task: Task) -> bool:
-        """Whether the session of the task gets its events and messages now."""
-        return may_pass_on(self._stops, COPIES, mailbox, task.head.opening, task.head.opening.session)
 
     def _withdraw(self, mailbox: Mailbox, group: Group, task: Task) -> None:
         """Acknowledge the messages of a task that has ended. A later one that is READY stays: a FETCH may be examining it."""
@@ -179,24 +149,6 @@ class Tasks:
                 task = self.store.find(mailbox, task_id)
                 if task is not None and task.head.has_ended:
                     self._withdraw(mailbox, group, task)
-
-    def _copy_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
-        """If the result is too large for the session, or may not enter it, the copy contains only its size."""
-        opening = task.head.opening
-        header = b"NATS/1.0\r\nmq9-to: %b\r\n\r\n" % mailbox.address
-        fields = {"mail_address": mailbox.name, "task": task.id.decode()} | event_fields(task.head.generation, event, self._clock)
-
-        def stage(**more: object) -> bool:
-            payload, options = msgspec.json.encode(fields | more), SendOptions(tags=_EVENT_TAG)
-            copy = Offer(TASK_SESSION, mailbox, opening.session, header, b"", payload, opening.author, options=options)
-            return self._transfers.stage_later(copy)
-
-        if not result:
-            stage()
-        elif task.head.object_bytes is not None:
-            stage(result_bytes=task.head.object_bytes)
-        elif len(result) > SESSION_RESULT_BYTES_MAX or not stage(result=msgspec.Raw(result)):
-            stage(result_bytes=len(result))
 
     # --- Messages of callers --------------------------------------------------------------------------------------
 
@@ -664,20 +616,3 @@ def _skip(mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
 
 def _ended(task: Task) -> Mq9Error:
     return error("TASK_ENDED", task=task.id.decode(), state=task.head.state)
-
-
-def event_fields(generation: int, event: TaskEvent, clock: Clock) -> dict[str, object]:
-    """An event as clients get it."""
-    fields: dict[str, object] = {"generation": generation, "time_ms": shown_ms(clock, event.time_ms), "state": event.state}
-    if event.reason:
-        fields["reason"] = event.reason
-    if event.event:
-        fields["event"] = msgspec.Raw(event.event)
-    if event.ask is not None:
-        fields["ask"] = event.ask.fields(clock)
-    if event.msg_id:
-        fields["msg_id"] = event.msg_id
-    return fields
-
-
-WORKER_STATES: Final = ENDED | {TaskState.WORKING, TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED}

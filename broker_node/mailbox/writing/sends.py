@@ -264,7 +264,7 @@ class Sends:
         if session:
             copy = admit(self._mailboxes, copy_for_session(SESSION_COPY, mailbox, message, session, lines)).transfer()
             self._transfers.stage(mailbox, self._transfers.hold(mailbox, copy))
-        if task is not None and task.head.opening.session not in (b"", session) and self._tasks.may_copy(mailbox, task):
+        if task is not None and task.head.opening.session not in (b"", session) and self._tasks.sessions.may_copy(mailbox, task):
             opening = task.head.opening
             offer = copy_for_session(TASK_SESSION, mailbox, message, opening.session, lines)
             self._transfers.stage_later(replace(offer, author=opening.author))

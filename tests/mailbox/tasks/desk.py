@@ -53,7 +53,7 @@ class Desk(Office):
     def park(self, run: Reply, **wait: Any) -> Reply:
         return self.call("UPDATE", run, "boss", fence=run["fence"], wait=wait)
 
-    def sleep(self, run: Reply, seconds: float, **wait: Any) -> Reply:
+    def park_for(self, run: Reply, seconds: float, **wait: Any) -> Reply:
         return good(self.park(run, until_ms=self.steps(run, limit=1)["now_ms"] + round(seconds * 1000), **wait))
 
     def signal(self, task: Reply, name: str, msg_id: str = "", **body: Any) -> Reply:

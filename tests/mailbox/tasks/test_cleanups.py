@@ -18,8 +18,8 @@ ENDS: dict[str, Callable[[Desk, Reply], object]] = {
     "dead letter": lambda desk, run: desk.ack(run, "dead"),
     "deadline": lambda desk, _: desk.wait(100),
     "question": lambda desk, run: (desk.ask(run, timeout_ms=1000), desk.wait(1)),
-    "cancellation": lambda desk, run: (desk.sleep(run, 50), desk.call("CANCEL", run)),
-    "purge": lambda desk, run: (desk.sleep(run, 50), desk.boss.command("MAILBOX.PURGE.box", {"what": "messages"})),
+    "cancellation": lambda desk, run: (desk.park_for(run, 50), desk.call("CANCEL", run)),
+    "purge": lambda desk, run: (desk.park_for(run, 50), desk.boss.command("MAILBOX.PURGE.box", {"what": "messages"})),
 }
 
 
@@ -30,7 +30,7 @@ def cleanup_of(desk: Desk, ended: Reply) -> Reply:
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_each_end_without_a_result_opens_one_cleanup_with_the_input(desk: Desk, end: str) -> None:
+def test_each_end_without_a_result_opens_one_cleanup(desk: Desk, end: str) -> None:
     file = File().put(desk.eve)
     good(file.send(desk.eve, task="new", priority="urgent", ttl=100))
     run = desk.take()
@@ -48,7 +48,7 @@ def test_each_end_without_a_result_opens_one_cleanup_with_the_input(desk: Desk, 
     desk.check_nothing_stays()
 
 
-def test_task_with_a_result_or_without_such_a_step_has_no_cleanup(desk: Desk) -> None:
+def test_no_cleanup_with_a_result_or_without_such_a_step(desk: Desk) -> None:
     good(desk.store(desk.start(), REFUND, state="completed"))
     good(desk.store(desk.start(), "pay", state="failed"))
     desk.wait(5)
@@ -66,10 +66,10 @@ def test_cleanup_lets_the_worker_stop_and_goes_only_to_its_group(desk: Desk) -> 
     cleanup_of(desk, run)
 
 
-def test_steps_stay_until_the_cleanup_has_ended_and_a_retry_then_begins_anew(desk: Desk) -> None:
+def test_steps_stay_for_the_cleanup_and_a_retry_drops_them(desk: Desk) -> None:
     run = desk.start()
     good(desk.store(run, "pay", REFUND, state="failed"))
-    desk.sleep(cleanup_of(desk, run), 8 * 86_400)
+    desk.park_for(cleanup_of(desk, run), 8 * 86_400)
     assert [desk.call(verb, run, "boss")["code"] for verb in ("RETRY", "DELETE")] == ["UNAVAILABLE"] * 2
     desk.wait(8 * 86_400)
     assert desk.steps(run)["count"] == 2

@@ -23,9 +23,9 @@ def drain(desk: Desk) -> list[str]:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_continued_and_answered_tasks_pass_new_ones_but_not_more_urgent_ones(desk: Desk, restarts: bool) -> None:
+def test_continued_tasks_pass_new_ones_of_their_priority(desk: Desk, restarts: bool) -> None:
     sleeper, asker = desk.start(b"sleeper"), desk.start()
-    desk.sleep(sleeper, 5)
+    desk.park_for(sleeper, 5)
     good(desk.ask(asker))
     for payload in (b"new 1", b"new 2"):
         good(send(desk.eve, payload))
@@ -39,7 +39,7 @@ def test_continued_and_answered_tasks_pass_new_ones_but_not_more_urgent_ones(des
     desk.check_nothing_stays()
 
 
-def test_restart_does_not_load_the_backlog_that_a_task_has_passed(desk: Desk) -> None:
+def test_restart_does_not_load_the_passed_backlog(desk: Desk) -> None:
     run = desk.start(b"old")
     for _ in range(5):
         good(send(desk.eve, b"new"))
@@ -51,10 +51,10 @@ def test_restart_does_not_load_the_backlog_that_a_task_has_passed(desk: Desk) ->
     assert drain(desk) == ["old"] + ["new"] * 5
 
 
-def test_fair_keys_keep_their_turns_and_a_waiting_task_frees_its_key(desk: Desk) -> None:
+def test_keys_keep_their_turns_and_a_wait_frees_its_key(desk: Desk) -> None:
     good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1}))
     for payload in (b"a1", b"a2"):
-        desk.sleep(desk.start(payload, fair_key="a"), int(payload[1:]))
+        desk.park_for(desk.start(payload, fair_key="a"), int(payload[1:]))
     for payload in (b"a3", b"b1", b"b2"):
         good(send(desk.eve, payload, fair_key=payload[:1].decode()))
     desk.wait(5)

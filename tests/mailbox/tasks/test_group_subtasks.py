@@ -47,7 +47,7 @@ def test_each_open_question_of_a_descendant_is_listed_once(desk: Desk) -> None:
     assert not desk.host.broker.store.keys(Table.TASK_GROUP, b"", b"\xff" * 9, 1)
 
 
-def test_question_of_a_descendant_ends_only_a_wait_that_asks_for_it(desk: Desk) -> None:
+def test_question_of_a_descendant_ends_only_a_wait_for_it(desk: Desk) -> None:
     subject, (parent, _) = begin(desk)
     caller, body = desk.eve, {"questions_after": 0, "max_wait_ms": 10_000}
     child = desk.child(parent)

@@ -48,7 +48,7 @@ def test_only_a_signal_with_its_name_continues_a_waiting_task(desk: Desk) -> Non
     run = desk.start()
     good(desk.signal(run, "other"))
     assert good(desk.park(run, signals=["paid"]))["state"] == "submitted"  # the worker has not read the first signal
-    desk.sleep(desk.take(), 60, signals=["paid", "stop"], signals_after=1)
+    desk.park_for(desk.take(), 60, signals=["paid", "stop"], signals_after=1)
     good(desk.signal(run, "other"))
     waiting = desk.status(run, why=True)["waiting"]
     assert (waiting["code"], waiting["signals"], "at_ms" in waiting) == ("signal", ["paid", "stop"], True)

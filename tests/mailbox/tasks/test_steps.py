@@ -32,7 +32,7 @@ def fill(desk: Desk, run: Reply, count: int) -> None:
         good(desk.store(run, *[f"s{number}" for number in range(start, min(start + STEPS_MAX, count))]))
 
 
-def test_next_worker_reads_the_steps_and_a_caller_only_their_names(desk: Desk) -> None:
+def test_worker_reads_steps_and_a_caller_only_their_names(desk: Desk) -> None:
     run = desk.start()
     draft = {"kind": "step", "name": "draft", "key": "k.1", "place": 0, "ref": 7, "value": None, "duration_ms": 5}
     failure = {"kind": "failure", "name": "send", "error": "no route", "delay_ms": 3000}
@@ -165,14 +165,14 @@ def test_full_mailbox_accepts_finished_steps_up_to_a_bound() -> None:
         run, step = desk.start(), {"kind": "step", "name": "x", "value": "x" * 300_000}
         stored = STEP_OVERDRAFT_BYTES // 300_000
         assert [desk.store(run, step).get("code") for _ in range(stored + 1)] == [None] * stored + ["MAILBOX_FULL"]
-        desk.sleep(run, 1)
+        desk.park_for(run, 1)
         desk.wait(1)
         good(desk.store(desk.take(), step, state="completed"))
         desk.check_nothing_stays()
 
 
 @pytest.mark.slow
-def test_long_list_costs_the_same_for_each_step_and_leaves_in_short_turns() -> None:
+def test_long_list_has_even_costs_and_leaves_in_short_turns() -> None:
     def calls_for_one() -> int:
         with WorkCounter(desk.host.loop) as work:
             good(desk.store(run, "one"))
@@ -199,6 +199,6 @@ def test_removed_mailbox_leaves_no_steps_and_signals(desk: Desk) -> None:
     run = desk.start()
     good(desk.store(run, "a"))
     good(desk.signal(run, "paid", "once"))
-    desk.sleep(run, 60)
+    desk.park_for(run, 60)
     good(desk.boss.command("MAILBOX.REMOVE.box"))
     desk.check_nothing_stays()

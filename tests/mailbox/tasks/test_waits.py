@@ -23,9 +23,9 @@ def children(desk: Desk, parent: Reply, count: int, to: str = "talk") -> tuple[l
     return [good(desk.submit(parent, to, f"k{number}"))["node"] for number in range(count)], desk.ready(to)
 
 
-def test_sleeping_task_has_no_worker_and_continues_with_its_input(desk: Desk) -> None:
+def test_sleep_has_no_worker_and_continues_with_the_input(desk: Desk) -> None:
     run = desk.start(b"topic", priority="urgent", tags="a", attempt_timeout=60)
-    until_ms = desk.sleep(run, DAY_S, name="follow-up")["now_ms"] + DAY_S * 1000
+    until_ms = desk.park_for(run, DAY_S, name="follow-up")["now_ms"] + DAY_S * 1000
     assert desk.update(run, "completed")["code"] == "DELIVERY_LOST"
     desk.restart()
     desk.wait(DAY_S - 60)
@@ -48,7 +48,7 @@ def test_sleeping_task_has_no_worker_and_continues_with_its_input(desk: Desk) ->
 def test_sleep_ends_within_a_third_of_a_second(desk: Desk) -> None:
     run = desk.start()
     for pause_s in (0.4, 0.7, 1.1, 1.3):
-        desk.sleep(run, pause_s)
+        desk.park_for(run, pause_s)
         desk.host.loop.advance(pause_s - 0.01)
         assert desk.status(run)["state"] == "working"
         desk.host.loop.advance(0.3)
@@ -80,7 +80,7 @@ def test_input_with_its_file_stays_for_a_waiting_task(desk: Desk, retention: str
     good(file.send(desk.eve, task="new"))
     first = run = desk.take()
     for is_deleted in (False, True):
-        desk.sleep(run, 7200)
+        desk.park_for(run, 7200)
         if is_deleted:
             good(desk.boss.command(f"MSG.DELETE.box.{first['msg_id']}"))
         desk.wait(7200)
@@ -100,11 +100,11 @@ def test_task_that_has_lost_its_input_cannot_begin_to_wait(desk: Desk) -> None:
     assert "first message" in desk.park(desk.take(), until_ms=1)["error"]
 
 
-def test_other_group_gets_the_input_once_and_takes_over_a_removed_one(desk: Desk) -> None:
+def test_other_group_gets_the_input_once_and_can_take_over(desk: Desk) -> None:
     run = desk.start(b"topic")
     good(desk.park(run, until_ms=1))
     assert payloads(fetch(desk.boss, "audit")) == ["topic"]
-    desk.sleep(desk.take(), 10)
+    desk.park_for(desk.take(), 10)
     good(desk.boss.command("GROUP.REMOVE.box", {"group_name": "g"}))
     desk.wait(10)
     assert [(each["task"], each["payload"]) for each in fetch(desk.boss, "new")] == [(run["task"], "topic")]
@@ -113,7 +113,7 @@ def test_other_group_gets_the_input_once_and_takes_over_a_removed_one(desk: Desk
 def test_later_messages_wait_behind_the_one_that_continues(desk: Desk) -> None:
     run = desk.start(b"topic")
     good(send(desk.eve, b"before", task=run["task"]))
-    desk.sleep(run, 60)
+    desk.park_for(run, 60)
     good(send(desk.eve, b"during", task=run["task"]))
     assert desk.ready() == []
     desk.restart()
@@ -127,10 +127,10 @@ def test_later_messages_wait_behind_the_one_that_continues(desk: Desk) -> None:
     assert desk.status(run)["state"] == "completed"
 
 
-def test_waiting_task_ends_by_its_deadline_a_cancellation_and_a_purge(desk: Desk) -> None:
+def test_deadline_cancellation_and_purge_end_a_wait(desk: Desk) -> None:
     late, canceled, purged = desk.start(ttl=30), desk.start(), desk.start()
     for run in (late, canceled, purged):
-        desk.sleep(run, 60)
+        desk.park_for(run, 60)
     good(desk.call("CANCEL", canceled))
     desk.wait(30)
     good(desk.boss.command("MAILBOX.PURGE.box", {"what": "messages"}))
@@ -140,7 +140,7 @@ def test_waiting_task_ends_by_its_deadline_a_cancellation_and_a_purge(desk: Desk
     desk.check_nothing_stays()
 
 
-def test_time_closes_a_question_unless_its_answer_or_its_deadline_comes_first(desk: Desk) -> None:
+def test_time_closes_a_question_that_is_still_open(desk: Desk) -> None:
     open_one, answered, late = runs = [desk.start(name) for name in (b"open", b"answered", b"late")]
     wait = {"until_ms": desk.steps(open_one)["now_ms"] + 30_000, "children": ["0" * 16]}
     for run, timeout_ms in zip(runs, (40_000, 40_000, 20_000), strict=True):
@@ -184,7 +184,7 @@ def test_parent_continues_once_when_all_children_have_completed(desk: Desk, to: 
     assert desk.ready() == []
 
 
-def test_parent_does_not_wait_for_a_slow_child_after_a_fast_or_failed_one(desk: Desk) -> None:
+def test_slow_child_does_not_hold_up_its_siblings(desk: Desk) -> None:
     parent = desk.start()
     nodes, runs = children(desk, parent, 4)
     good(desk.park(parent, children=nodes))
@@ -198,7 +198,7 @@ def test_parent_does_not_wait_for_a_slow_child_after_a_fast_or_failed_one(desk: 
         assert good(desk.park(desk.take(), children=[nodes[2], ended]))["state"] == "submitted"
 
 
-def test_parent_continues_when_the_mailbox_of_its_child_is_removed(desk: Desk) -> None:
+def test_parent_continues_if_the_mailbox_of_its_child_is_gone(desk: Desk) -> None:
     parent = desk.start()
     nodes, _ = children(desk, parent, 20)
     good(desk.park(parent, children=nodes))
@@ -214,10 +214,10 @@ def test_sleeping_subtask_is_visible_and_ends_with_its_parent(desk: Desk) -> Non
     parent = desk.start()
     (node,), (child,) = children(desk, parent, 1)
     good(desk.park(parent, children=[node]))
-    desk.sleep(child, 7200)  # it also looks for its parent at this time
+    desk.park_for(child, 7200)  # it also looks for its parent at this time
     assert [each.get("waiting") for each in desk.tree(parent)] == ["children", "sleep"]
     desk.wait(7200)
-    desk.sleep(desk.take("talk"), DAY_S)
+    desk.park_for(desk.take("talk"), DAY_S)
     good(desk.call("CANCEL", parent))
     desk.wait(1)
     assert desk.status(child)["state"] == "canceled"
@@ -232,7 +232,7 @@ def queue(desk: Desk, run: Reply) -> tuple[bool, bool]:
     return status["backlog"], status["blocked"]
 
 
-def test_worker_learns_that_others_wait_while_its_subtask_asks_or_sleeps(desk: Desk) -> None:
+def test_worker_learns_that_its_subtask_blocks_other_tasks(desk: Desk) -> None:
     parent = desk.start()
     child = desk.child(parent)
     good(desk.ask(child))
@@ -243,7 +243,7 @@ def test_worker_learns_that_others_wait_while_its_subtask_asks_or_sleeps(desk: D
     good(desk.answer(parent, "yes"))
     child = desk.take("talk")
     assert queue(desk, parent) == (True, False)
-    desk.sleep(child, 60)
+    desk.park_for(child, 60)
     assert queue(desk, parent) == (True, True)
 
 
@@ -262,7 +262,7 @@ def test_workers_of_two_agents_learn_that_they_block_each_other(desk: Desk) -> N
 
 
 @pytest.mark.slow
-def test_many_tasks_continue_in_short_turns_and_stay_on_disk_until_a_worker_asks() -> None:
+def test_many_tasks_continue_in_short_turns_and_stay_on_disk() -> None:
     count = 5000
     with Desk() as desk:
         caller, worker = desk.eve, desk.boss

@@ -63,11 +63,11 @@ def test_waiting_reader_learns_at_once_that_all_parts_are_void(desk: Desk) -> No
     assert [item["value"] for item in caller.decode(second)["parts"]] == ["b"]
 
 
-def test_output_of_a_waiting_task_leaves_the_memory_and_stays_readable(desk: Desk) -> None:
+def test_output_of_a_waiting_task_moves_to_the_disk(desk: Desk) -> None:
     run = desk.start()
     reader = Reader(desk, run)
     good(emit(desk, run, 1, "a", "b"))
-    desk.sleep(run, 3600)
+    desk.park_for(run, 3600)
     desk.wait(OUTPUT_KEEP_S)
     for broker in desk.brokers:
         assert not any(each.mailboxes.outputs.memory.of("boss") for each in broker.broker.cluster.partitions())

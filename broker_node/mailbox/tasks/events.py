@@ -1,0 +1,66 @@
+"""The events of a task as others get them: in a reply, and as copies in the session of the task."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.task_rights import COPIES, may_pass_on
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent
+from broker_node.mailbox.writing.admission import TASK_SESSION, Offer
+from broker_node.mailbox.writing.transfers import Transfers
+from mq9.clock import Clock, shown_ms
+from mq9.limits import SESSION_RESULT_BYTES_MAX
+from mq9.protocol.headers import SendOptions
+
+_EVENT_TAG: Final = b"task"
+
+
+def event_fields(generation: int, event: TaskEvent, clock: Clock) -> dict[str, object]:
+    """An event as clients get it."""
+    fields: dict[str, object] = {"generation": generation, "time_ms": shown_ms(clock, event.time_ms), "state": event.state}
+    if event.reason:
+        fields["reason"] = event.reason
+    if event.event:
+        fields["event"] = msgspec.Raw(event.event)
+    if event.ask is not None:
+        fields["ask"] = event.ask.fields(clock)
+    if event.msg_id:
+        fields["msg_id"] = event.msg_id
+    return fields
+
+
+class SessionCopies:
+    """Copies the events of the tasks of one partition."""
+
+    def __init__(self, mailboxes: Mailboxes, transfers: Transfers) -> None:
+        self._clock = mailboxes.clock
+        self._stops = mailboxes.stops
+        self._transfers = transfers
+
+    def may_copy(self, mailbox: Mailbox, task: Task) -> bool:
+        """Whether the session of the task gets its events and messages now."""
+        return may_pass_on(self._stops, COPIES, mailbox, task.head.opening, task.head.opening.session)
+
+    def copy_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
+        """If the result is too large for the session, or may not enter it, the copy contains only its size."""
+        if not self.may_copy(mailbox, task):
+            return
+        opening = task.head.opening
+        header = b"NATS/1.0\r\nmq9-to: %b\r\n\r\n" % mailbox.address
+        fields = {"mail_address": mailbox.name, "task": task.id.decode()} | event_fields(task.head.generation, event, self._clock)
+
+        def stage(**more: object) -> bool:
+            payload, options = msgspec.json.encode(fields | more), SendOptions(tags=_EVENT_TAG)
+            copy = Offer(TASK_SESSION, mailbox, opening.session, header, b"", payload, opening.author, options=options)
+            return self._transfers.stage_later(copy)
+
+        if not result:
+            stage()
+        elif task.head.object_bytes is not None:
+            stage(result_bytes=task.head.object_bytes)
+        elif len(result) > SESSION_RESULT_BYTES_MAX or not stage(result=msgspec.Raw(result)):
+            stage(result_bytes=len(result))

@@ -1,0 +1,37 @@
+"""What a TASK.UPDATE asks for. No IO: tasks.py applies it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import ConnectionId
+from broker_node.mailbox.tasks.questions import Ask
+from broker_node.mailbox.tasks.steps import Step
+from broker_node.mailbox.tasks.task_store import ENDED, TaskState
+from broker_node.mailbox.tasks.wait_terms import Wait
+from broker_node.storage.object_rows import Link
+
+WORKER_STATES: Final = ENDED | {TaskState.WORKING, TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED}
+
+
+class TaskUpdate(msgspec.Struct):
+    """A TASK.UPDATE request."""
+
+    fence: int = 0  # the number in the fencing token; 0: the request has `if_generation`
+    if_generation: int = -1
+    state: TaskState | None = None
+    reason: str = ""
+    event: bytes = b""  # this field and the next two contain JSON
+    result: bytes = b""
+    snapshot: bytes = b""
+    owner: ConnectionId = 0  # the connection that continues the lease
+    lease_ms: int = 0
+    link: Link | None = None  # of the upload that the result refers to; without a result, the snapshot or the last step
+    files: tuple[Link, ...] = ()  # of the result
+    ask: Ask | None = None
+    traceback: str = ""
+    steps: list[Step] | None = None
+    wait: Wait | None = None
+    signals_after: int = 0  # a signal with a higher number ends the wait at once
