@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -62,12 +62,13 @@ class Call(NamedTuple):
 class History:
     """The rows of a task, for one run. `secret` hides the names and inputs of a sealed task."""
 
-    def __init__(self, rows: list[Row], floor: int, secret: str) -> None:
-        """The snapshot replaces the rows up to the number `floor`."""
+    def __init__(self, rows: list[Row], floor: int, secret: str, may_skip: Callable[[], bool]) -> None:
+        """The snapshot replaces the rows up to the number `floor`. `may_skip`: the function has read the snapshot."""
         self.rows = rows
         self.floor = floor
         self.is_replaying = bool(rows)  # the run has not reached the point where the previous one has ended
         self.secret = secret
+        self._may_skip = may_skip
         self._last = rows[-1] if rows else None
         self._counts: dict[tuple[str, ...], int] = {}
         self._by_key: dict[tuple[str, str, str], list[Row]] = {}
@@ -114,7 +115,7 @@ class History:
         return next((row for row in rows if not row.is_used and not row.is_saved), None)
 
     def _is_free(self, row: Row) -> bool:
-        return not row.is_used and (self._uses_saved or not row.is_saved)
+        return not row.is_used and (not row.is_saved or self._uses_saved or not self._may_skip())
 
     def _use(self, row: Row | None) -> Row | None:
         if row is not None:

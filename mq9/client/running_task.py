@@ -67,7 +67,7 @@ Result = TypeVar("Result")
 class RunningTask:
     """One run of a function for a message: `async def research(topic: str, task: mq9.RunningTask) -> str: ...`
 
-    `id` names the task, `message` is its first message, and `snapshot` is what an earlier run has saved, or None.
+    `id` names the task, and `message` is its first message.
     If the message belongs to no task, it has no caller and cannot wait, and `step` and `save` store nothing.
     """
 
@@ -81,7 +81,8 @@ class RunningTask:
         `make_room` provides another worker, for example for a subtask in the same mailbox."""
         self.id = message.task
         self.message = message
-        self.snapshot: Any = None
+        self._snapshot: Any = None
+        self._has_read_snapshot = False
         self.limit_end_s = math.inf  # when the time limit of the attempt ends, by `time.monotonic`
         self._link = TaskLink(client, message, lease)
         self._cleanup_of = header(message.headers, CLEANUP_OF) if message.headers and message.task else None
@@ -129,7 +130,7 @@ class RunningTask:
         run, call = self._open_run(), None
         if self.id and run.step is None:
             run.become_durable()
-            call = run.history.call(STEP, plan.name, plan.input, has_place=run.is_in_function)
+            call = run.history.call(STEP, plan.name, plan.input, has_place=bool(plan.input) and run.is_in_function)
         return Step(run, plan, call, self._live_output, in_thread or self._in_thread).result()
 
     @property
@@ -231,15 +232,25 @@ class RunningTask:
 
     # --- For the function: progress and output ----------------------------------------------------------------
 
+    @property
+    def snapshot(self) -> Any:
+        """What an earlier run has saved, or None. Only a function that reads it can skip the steps and questions before it."""
+        self._has_read_snapshot = True
+        return self._snapshot
+
+    @snapshot.setter
+    def snapshot(self, value: Any) -> None:
+        self._snapshot = value
+
     async def save(self, snapshot: Any) -> None:
         """Store the state of the work, which JSON can represent. After a crash, the next run gets it as `task.snapshot`.
 
-        It replaces the steps and answers before it, so the function must continue from the snapshot.
+        For a run that has read it, it replaces the steps and answers before it. So the function must continue from there.
         """
         self._link.check_running("save")
         with self._link.own_call():
             value = _json(snapshot, "snapshot")
-            self.snapshot = snapshot
+            self._snapshot = snapshot
             if self.id:
                 await self._save(self._open_run(), value)
 
@@ -251,7 +262,7 @@ class RunningTask:
             if not run.is_collecting:
                 first = None if self._link.first is self._link.current else self.message
                 await self._link.update(snapshot=self._stored.stored(value, first, floor=floor), sends=sends)
-                self._stored.on_saved(self.snapshot, value, floor)
+                self._stored.on_saved(self._snapshot, value, floor)
             run.on_saved(floor)
 
     async def progress(self, value: Any) -> None:
@@ -307,7 +318,7 @@ class RunningTask:
         link = self._link
         self._stored = stored = await load_snapshot(link)
         link.first.headers = {name: value for name, value in link.first.headers.items() if name != CONTINUED}
-        self.message, self.snapshot, self.is_loaded = link.first, stored.value, True
+        self.message, self._snapshot, self.is_loaded = link.first, stored.value, True
         if stored.step_count or stored.is_record:
             store = StepStore(link, link.name)
             self._run = self._new_run(store, await store.load() if stored.step_count else [])
@@ -316,7 +327,7 @@ class RunningTask:
         """Run the function, or the clean-up of its task."""
         try:
             result = await (function(self) if self._cleanup_of is None else self._clean_up(function, self._cleanup_of))
-        except Exception as failure:
+        except Exception as failure:  # other branches may still run
             if self._run is not None and self._run.is_durable:
                 needs_steps = self._cleanups or not isinstance(failure, TaskFailed)
                 await self._run.waits.finish(FINISH_S if needs_steps else 0)
@@ -329,7 +340,7 @@ class RunningTask:
 
     async def _clean_up(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], name: str) -> None:
         link, own_run, store = self._link, self._open_run(), StepStore(self._link, name)
-        history = History(await store.load(), 0, self.message.sealed_id)
+        history = History(await store.load(), floor=0, secret=self.message.sealed_id, may_skip=lambda: False)
 
         async def has_all() -> bool:
             return not history.unused(CLEANUP)
@@ -444,7 +455,12 @@ class RunningTask:
         """The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again."""
         known = {row.ref for row in rows if row.kind == ANSWER}
         self._stored.answered = [each for each in self._stored.answered if each.row.ref not in known]
-        history = History(rows + [each.row for each in self._stored.answered], self._stored.floor, self.message.sealed_id)
+        history = History(
+            rows + [each.row for each in self._stored.answered],
+            floor=self._stored.floor,
+            secret=self.message.sealed_id,
+            may_skip=lambda: self._has_read_snapshot,
+        )
         run = Run(self._link, store, history, Waits(self._hand_over, self._has_backlog, self._link.client.linger_s))
         if rows:
             run.become_durable()
@@ -470,7 +486,7 @@ class RunningTask:
         """For a request after which no run calls `send` for these messages again."""
         sends, self._sends = self._sends, []
         if self._run is not None and self._run.is_durable:
-            sends = [send for send, _ in unsent(self._run, sends)]
+            sends = unsent(self._run, sends)
         return await send_items(self._link, sends)
 
     async def _has_backlog(self) -> bool:
@@ -486,16 +502,13 @@ class RunningTask:
         await run.flush()
         fields: dict[str, Any] = {}
         if run.is_durable:
-            new = unsent(run, self._sends)
+            self._sends = unsent(run, self._sends)  # they stay if the broker refuses the request
             fields["wait"] = wait_fields(waits, is_asking=asked is not None) or None
-            fields["steps"] = [run.store.item(row) for _, row in new] or None
-            sends = [send for send, _ in new]
-        else:
-            sends = self._sends
-        fields["sends"] = await send_items(self._link, sends)
+            fields["steps"] = [run.store.item(send.row) for send in self._sends if send.row is not None] or None
+        fields["sends"] = await send_items(self._link, self._sends)
         # The next run repeats what a durable one has done to the saved object. Other runs store their changes with a question.
-        is_as_saved = run.is_durable and self.snapshot is stored.value
-        snapshot = partial(stored.stored, stored.json if is_as_saved else _json(self.snapshot, "snapshot"))
+        is_as_saved = run.is_durable and self._snapshot is stored.value
+        snapshot = partial(stored.stored, stored.json if is_as_saved else _json(self._snapshot, "snapshot"))
         if asked is not None:
             fields |= {"state": "input-required", "event": _json(asked.question, "question"), "ask": asked.fields or None}
             fields["snapshot"] = snapshot(self.message, new=asked)

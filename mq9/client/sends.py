@@ -24,6 +24,7 @@ class Send(NamedTuple):
     item: dict[str, Any]
     raw: bytes
     options: SendOptions
+    row: Row | None = None  # from `unsent`
 
 
 def new_send(link: TaskLink, mail_address: str, payload: Payload, options: SendOptions) -> Send:
@@ -35,7 +36,7 @@ def new_send(link: TaskLink, mail_address: str, payload: Payload, options: SendO
 async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] | None:
     """The field `sends` of a request."""
     items = []
-    for item, raw, options in sends:
+    for item, raw, options, _ in sends:
         address = await address_of(link, item["to"])
         if address != item["to"] and options.get("seal_for") is not None:  # the envelope contains the address
             item["payload"] = send_item(address, raw, options, link.client.sealer)["payload"]
@@ -43,12 +44,13 @@ async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] 
     return items or None
 
 
-def unsent(run: Run, sends: list[Send]) -> list[tuple[Send, Row]]:
+def unsent(run: Run, sends: list[Send]) -> list[Send]:
     """The messages that no earlier run has sent, each with its new row. Equal payloads find their rows first."""
     history = run.history
-    calls = [(send, history.call(SEND, public_address(send.item["to"]), _input_of(send), has_place=True)) for send in sends]
+    known, new = [send for send in sends if send.row is not None], [send for send in sends if send.row is None]
+    calls = [(send, history.call(SEND, public_address(send.item["to"]), _input_of(send), has_place=True)) for send in new]
     calls = [(send, call) for send, call in calls if history.take_equal(SEND, call) is None]
-    return [(send, call.row(SEND)) for send, call in calls if history.take(SEND, call) is None]
+    return known + [send._replace(row=call.row(SEND)) for send, call in calls if history.take(SEND, call) is None]
 
 
 def _input_of(send: Send) -> bytes:

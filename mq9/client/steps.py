@@ -150,7 +150,7 @@ class Step:
         try:
             with source.collecting():
                 value = self._value_of(await self._call_function())
-        except BaseException as failure:
+        except BaseException as failure:  # also a cancellation withdraws the output
             if source.parts():
                 self._output().withdraw(source)
             if not isinstance(failure, Exception) or isinstance(failure, RetryLater) or run.link.stopped_by is not None:
@@ -193,7 +193,7 @@ class Step:
             number += 1
             try:
                 return await self._call_function()
-            except Exception as failure:
+            except Exception as failure:  # the next try may succeed
                 if isinstance(failure, RetryLater) or self._plan.attempts is None:
                     raise
                 if (final := self._final_failure(failure, number)) is not None:

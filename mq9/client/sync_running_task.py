@@ -30,9 +30,19 @@ class SyncRunningTask:
     def __init__(self, task: RunningTask) -> None:
         self.id = task.id
         self.message = task.message
-        self.snapshot = task.snapshot
+        self._snapshot = task._snapshot  # noqa: SLF001  # for this package
         self._task = task
         self._link = task._link  # noqa: SLF001  # for this package
+
+    @property
+    def snapshot(self) -> Any:
+        """What an earlier run has saved, or None; see `RunningTask.snapshot`."""
+        self._task._has_read_snapshot = True  # noqa: SLF001  # for this package
+        return self._snapshot
+
+    @snapshot.setter
+    def snapshot(self, value: Any) -> None:
+        self._snapshot = value
 
     @property
     def _is_on_loop(self) -> bool:

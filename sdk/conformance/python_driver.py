@@ -218,13 +218,15 @@ async def linger(request: dict[str, Any], run: str, requests: asyncio.Queue[dict
 class Runs:
     """Runs of the function of a worker: the suite says what each run does, and each of its branches and steps."""
 
-    def __init__(self, worker: str) -> None:
+    def __init__(self, worker: str, *, reads_snapshot: bool) -> None:
         self.worker = worker
+        self.reads_snapshot = reads_snapshot
         self.numbers = count(1)
         self.branches: set[asyncio.Task[Any]] = set()
 
     async def __call__(self, value: Any, task: mq9.RunningTask) -> Any:
-        record = {"value": value, "snapshot": task.snapshot, "task": task.id, "message": task.message}
+        snapshot = task.snapshot if self.reads_snapshot else None
+        record = {"value": value, "snapshot": snapshot, "task": task.id, "message": task.message}
         return await self.act(self.announce("run", self.worker, record))
 
     def announce(self, event: str, on: str, record: dict[str, Any]) -> str:
@@ -307,7 +309,8 @@ async def answer(request: dict[str, Any], target: Any) -> None:
     elif call == "file":
         value = target.message.file
     elif call == "work":
-        value = target.work(*arguments, Runs(name), **options)
+        runs = Runs(name, reads_snapshot=options.pop("reads_snapshot", True))
+        value = target.work(*arguments, runs, **options)
         value.start()
     elif call == "agent":
         value = await target.agent(*arguments, **options).__aenter__()

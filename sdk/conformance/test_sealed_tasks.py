@@ -61,8 +61,8 @@ async def test_task(planner: Any, translator: Any) -> None:
     for ends_well in (False, True):
         run = await worker.event("run")
         assert (run.value, run.message.sender, run.message.sealed_id) == ({"city": "Paris"}, "planner", first_id)
-        assert await run.ask("Which day?") == 7
         await (run.send(out, "booked", seal_for="planner") if ends_well else run.save({"step": 2}))
+        assert await run.ask("Which day?") == 7
         await (run.finish(None) if ends_well else run.fail("no answer"))
     assert run.snapshot == {"step": 2}
     again = await planner.submit(box, {"city": "Paris"}, seal_for="translator", msg_id=f"id-{box}")
@@ -317,12 +317,13 @@ async def test_long_input_and_answers(planner: Any, translator: Any, kind: str, 
     for number in range(4):
         run = await worker.event("run")
         assert (run.value == text, run.snapshot) == (True, "saved" if number == 3 else None)
+        if number == 2:
+            await run.save("saved")
         assert all([await run.ask(question) == answers[question] for question in [*answers][:number]])
         if number < 2:
             await run.ask([*answers][number])
             assert await task.answer([*answers.values()][number])
         elif number == 2:
-            await run.save("saved")
             await run.fail("no model")
         else:
             await run.finish("done")

@@ -224,6 +224,22 @@ async def test_function_that_saves_and_starts_from_the_top(client: Any) -> None:
             await task.answer(answers.setdefault(question, model()))
 
 
+async def test_question_before_the_snapshot_is_read(client: Any) -> None:
+    """S29: a function asks for its parameters, and then saves its progress. After a crash, it does not ask again."""
+    box, plan = await new_box(client), model()
+    task = await client.submit(box, "go")
+    worker = await client.work(box, reads_snapshot=False)
+    await (await worker.event("run")).ask("Which day?")
+    await task.answer("Monday")
+    for number in range(3):
+        run = await worker.event("run")
+        assert await run.ask("Which day?") == "Monday"
+        if number:
+            assert await (run.step("plan") if number == 2 else run_step(run, "plan", plan)) == plan
+        await run.save(number)
+        await run.fail("crash")
+
+
 async def test_loop_with_steps_and_snapshots(client: Any) -> None:
     """S23, S22: a snapshot replaces the signals and steps before it, so a conversation can use the same names for ever."""
     box, keys = await new_box(client), set()

@@ -1,4 +1,4 @@
-"""What only the Python client has for steps and waits: types, arguments, asyncio and threads. The conformance suite has the rest."""
+"""What only the Python client has for steps and waits: types, arguments, asyncio and threads."""
 
 from __future__ import annotations
 
@@ -62,9 +62,7 @@ async def after_a_day(clocked: MemoryServer, client: mq9.Client, function: Calla
     """The result of a function that sleeps once."""
     async with client.work("box", function):
         task = await client.submit("box", "go")
-        while not ((status := await task.status()).waiting_code == "sleep" or status.has_ended):
-            await asyncio.sleep(0.005)
-        clocked.advance(DAY_S)
+        await clocked.elapse(task, DAY_S)
         return await task.result(timeout_s=30)
 
 
@@ -277,12 +275,16 @@ async def test_changed_snapshot_object_is_not_stored_with_a_wait(clocked: Memory
     assert await after_a_day(clocked, client, function) == 1
 
 
+async def count_words(text: str) -> int:
+    return len(text.split())
+
+
 def wrong_type() -> int:
     return "many"  # type: ignore[return-value]
 
 
 MISTAKES: dict[str, Callable[[mq9.RunningTask], Any]] = {
-    "the function itself, and then its arguments": lambda task: task.step("nap", asyncio.sleep(0)),
+    "the function itself, and then its arguments": lambda task: task.step("count", count_words("one two")),
     "needs a name first": lambda task: task.sleep(5),
     "either a duration or `at`": lambda task: task.sleep("day"),
     "has no time zone": lambda task: task.sleep("day", at=datetime(2030, 1, 1)),  # noqa: DTZ001  # the mistake
