@@ -104,7 +104,7 @@ async def simulate_crashes(
     The other arguments are those of `simulate`.
     """
     effects = effects or {}
-    if not all(map(callable, effects.values())):
+    if not hasattr(effects, "values") or not all(map(callable, effects.values())):
         raise TypeError('each effect needs a function that returns a count: effects={"e-mails": lambda: len(outbox)}')
     calm = _Crashing(function, script, 0)
     outcome, expected = await calm.count(payload, effects)

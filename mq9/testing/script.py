@@ -77,7 +77,7 @@ class Script:
         keys = [each for each in (name, question) if each and isinstance(each, str)]
         key = next((each for each in keys if each in self._answers), None)
         if key is None:
-            advice = f"add answers={{{keys[0]!r}: ...}}" if keys else "give it a `name`, or pass a function as `answers`"
+            advice = f"add answers={{{name!r}: ...}}" if name else "`answers` needs its exact text, or give the question a `name`"
             raise ScriptError(f"the question {question!r} has no answer: {advice}")
         answer = self._next("answers", key, self._answers[key])
         return After(answer.delay_ms / 1000, answer.value(question)) if callable(answer.value) else answer

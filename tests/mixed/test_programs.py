@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from itertools import count
 from random import Random
 
@@ -16,7 +15,6 @@ from tests.mixed.programs import Interpreter, Job, Journal, Operation, attend, o
 from tests.mixed.verdict import Kind, Verdict
 
 LEASE_S = 1  # so the tasks of a crashed worker return soon
-FIRST_SEED = int(os.environ.get("MQ9_TEST_SEED", "0"))
 
 
 def crash(client):
@@ -113,7 +111,7 @@ async def test_more_programs_survive_crashes(server, seed):
 
 @pytest.mark.long
 @pytest.mark.anyio
-@pytest.mark.parametrize("seed", range(FIRST_SEED + 4, FIRST_SEED + 24))
+@pytest.mark.parametrize("seed", range(4, 24))
 async def test_many_programs_survive_crashes(server, seed):
     await survive(server, seed, programs=40)
 
