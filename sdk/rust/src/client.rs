@@ -28,6 +28,7 @@ use crate::workers::current;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(4); // for a broker that does not respond
 const END_PAUSE: Duration = Duration::from_millis(250); // between two attempts to end a FETCH: it may not wait yet
+const LINGER: Duration = Duration::from_secs(1); // a worker waits so long for a task, because that is cheaper than a new run
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client of mq9. Its clones share one connection, which any number of tasks can use.
@@ -53,6 +54,7 @@ pub(crate) struct Core {
     pub own_agents: Arc<OwnAgents>,
     pub sealer: Sealer,
     pub names: Names,
+    pub linger: Duration, // see LINGER
 }
 
 /// Connect to a broker.
@@ -68,21 +70,7 @@ pub fn connect(servers: &str) -> Connect<Reply<Client>> {
         let timeout = options.timeout.unwrap_or(Duration::from_secs(5));
         let sealer = Sealer::new(options.key.clone(), options.agents.clone())?;
         let connection = Connection::open(&servers, options).await?;
-        let core = Core {
-            own_agents: OwnAgents::of(connection.servers()),
-            connection,
-            ids: IdSource::new(),
-            ack_ids: AckIds::default(),
-            closing: Event::new(),
-            leases: Mutex::default(),
-            calls: watch::Sender::new(0),
-            consumers: Mutex::default(),
-            agents: Mutex::default(),
-            inboxes: Inboxes::default(),
-            sealer,
-            names: Names::default(),
-        };
-        Ok(Client { core: Arc::new(core), timeout })
+        Ok(Client { core: Arc::new(Core::new(connection, sealer)), timeout })
     })
 }
 
@@ -99,6 +87,24 @@ impl Drop for RunningCall<'_> {
 }
 
 impl Core {
+    pub fn new(connection: Connection, sealer: Sealer) -> Self {
+        Self {
+            own_agents: OwnAgents::of(connection.servers()),
+            connection,
+            ids: IdSource::new(),
+            ack_ids: AckIds::default(),
+            closing: Event::new(),
+            leases: Mutex::default(),
+            calls: watch::Sender::new(0),
+            consumers: Mutex::default(),
+            agents: Mutex::default(),
+            inboxes: Inboxes::default(),
+            sealer,
+            names: Names::default(),
+            linger: LINGER,
+        }
+    }
+
     pub fn running_call(&self) -> RunningCall<'_> {
         self.calls.send_if_modified(|calls| {
             *calls += 1;

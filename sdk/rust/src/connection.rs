@@ -27,7 +27,8 @@ use crate::stream::next;
 use crate::wire::random_hex;
 
 const FETCH: &str = "$mq9.AI.MSG.FETCH.";
-const TASK_WAITS: [&str; 3] = ["$mq9.AI.TASK.GET.", "$mq9.AI.TASK.STREAM.", "$mq9.AI.TASKGROUP.GET."]; // an address and an id follow
+// An address and an id follow.
+const TASK_WAITS: [&str; 4] = ["$mq9.AI.TASK.GET.", "$mq9.AI.TASK.STREAM.", "$mq9.AI.TASK.SIGNALS.", "$mq9.AI.TASKGROUP.GET."];
 const SUBJECT_BYTES_MAX: usize = 1024; // four times the longest address
 const HEADERS_BYTES_MAX: usize = 16 * 1024;
 pub(crate) const DEFAULT_URL: &str = "nats://127.0.0.1:4222";

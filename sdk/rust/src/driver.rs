@@ -2,9 +2,7 @@
 //! sdk/conformance/README.md. It is the test program of the library, because it also tests parts that are not public.
 
 use std::collections::{BTreeMap, HashMap};
-use std::error::Error as StdError;
 use std::io::stdin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
@@ -17,12 +15,12 @@ use tokio::runtime::Builder;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
+use self::runs::start_worker;
 use crate::agent_key::own_key;
 use crate::agent_names::{address_of, owner_token};
 use crate::file::{Origin, replace_parts};
 use crate::inflight::{InflightMessages, Returned};
 use crate::leases::Lease;
-use crate::questions::Rules;
 use crate::reference::Reference;
 use crate::retry::Backoff;
 use crate::times::{self, duration_s};
@@ -30,7 +28,7 @@ use crate::values::Decoded;
 use crate::wire::{WireMessage, list, text, time_ms, unix_ms};
 use crate::{
     Agent, Attempt, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox, MailboxInfo, Message, MsgIds, Part,
-    Payload, Priority, Question, RunningTask, Schedule, SendItem, Task, TaskEvent, TaskGroup, TaskNode, TaskStatus, Webhook,
+    Payload, Priority, Question, Schedule, SendItem, StoredStep, Task, TaskEvent, TaskGroup, TaskNode, TaskStatus, Webhook,
     When, Worker,
 };
 
@@ -146,6 +144,8 @@ macro_rules! with_options {
         call
     }};
 }
+
+mod runs; // here, because it uses the macros above
 
 impl Request {
     /// An argument that is text, or a capability.
@@ -419,7 +419,18 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
         },
         "attempts" => Ok(task.attempts().await?.into_iter().map(attempt_record).collect()),
         "tree" => Ok(task.tree().await?.into_iter().map(node_record).collect()),
-        "retry" => task.retry().await.map(Value::from),
+        "steps" => {
+            let after = request.options.get("after").and_then(Value::as_i64);
+            Ok(task.steps(after.unwrap_or_default()).await?.into_iter().map(step_record).collect())
+        }
+        "signal" => {
+            let value = Sent(request.args.get(1).cloned().unwrap_or(true.into()));
+            with_options!(request, task.signal(&request.text(0), &value)).await.map(Value::from)
+        }
+        "retry" => match request.options.get("from_step").and_then(Value::as_str) {
+            Some(step) => task.retry_from(step).await.map(Value::from),
+            None => task.retry().await.map(Value::from),
+        },
         "read_result" => Ok(bytes(&task.open_result().await?.bytes().await?)),
         "save_result" => task.save_result(request.text(0)).await.map(Value::from),
         "events" => {
@@ -480,111 +491,6 @@ fn keep_group(request: &Request, group: TaskGroup) -> Value {
     record
 }
 
-// --- Workers --------------------------------------------------------------------------------------------------------
-
-fn start_worker(request: &Request, client: &Client, address: &str) -> Result<Value, Error> {
-    let (worker, count) = (request.id.clone(), AtomicUsize::new(1));
-    let function = move |task| {
-        let run = format!("{worker}.{}", count.fetch_add(1, Ordering::Relaxed));
-        scripted(worker.clone(), run, task)
-    };
-    let worker = with_options!(request, client.work(address, function)).start();
-    request.keep(Object::Worker(Arc::new(worker)));
-    Ok(json!({"$record": {}}))
-}
-
-/// A run of a function. Tells the suite if the client drops the function.
-struct ScriptedRun {
-    id: String,
-    question: Option<String>, // the request that asks
-    has_ended: bool,
-}
-
-impl Drop for ScriptedRun {
-    fn drop(&mut self) {
-        if let Some(question) = &self.question {
-            println!("{}", json!({"id": question, "ok": null})); // it ends the run
-        } else if !self.has_ended {
-            println!("{}", json!({"event": "stopped", "on": self.id}));
-        }
-    }
-}
-
-/// A function for which the suite says what each run does.
-async fn scripted(worker: String, run: String, task: RunningTask) -> Result<Sent, Box<dyn StdError + Send + Sync>> {
-    let (sender, mut requests) = mpsc::unbounded_channel();
-    OBJECTS.lock().unwrap().insert(run.clone(), Object::Run(sender));
-    let value = message_value(&task.message.loaded().await?)?;
-    let snapshot: Option<Json> = task.snapshot()?;
-    let message = message_record(&task.message);
-    let record = json!({"value": value, "snapshot": snapshot, "task": task.id, "message": message});
-    println!("{}", json!({"event": "run", "on": worker, "id": run, "ok": {"$record": record}}));
-    let mut run = ScriptedRun { id: run, question: None, has_ended: false };
-    let mut last_failure = None;
-    while let Some(request) = requests.recv().await {
-        if request.call == "rethrow" {
-            run.has_ended = true;
-            println!("{}", json!({"id": request.id, "ok": null}));
-            return Err(Box::<Error>::new(last_failure.expect("no call of this run has failed")));
-        }
-        let argument = request.args.first().cloned().unwrap_or_default();
-        if ["finish", "fail"].contains(&request.call.as_str()) {
-            run.has_ended = true;
-            println!("{}", json!({"id": request.id, "ok": null}));
-            if request.call == "finish" {
-                return Ok(Sent(argument));
-            }
-            let (reason, options) = (text(&argument), &request.options);
-            assert!(!options.contains_key("abrupt"), "{reason}");
-            return Err(match (options.get("state"), options.get("delay_s"), options.get("at")) {
-                (Some(state), ..) => Error::TaskFailed { reason, state: text(state) }.into(),
-                (.., Some(time)) => Error::retry_at(SystemTime::given(time)?, reason).into(),
-                (_, Some(pause), _) => Error::retry_later(Duration::given(pause)?, reason).into(),
-                _ => format!("Error: {reason}").into(),
-            });
-        }
-        if request.call == "block" {
-            thread::sleep(Duration::given(&argument)?);
-            println!("{}", json!({"id": request.id, "ok": null}));
-            continue;
-        }
-        run.question = (request.call == "ask").then(|| request.id.clone());
-        let result = call_running(&request, &task, &argument).await;
-        run.question = None;
-        match result {
-            Ok(result) => println!("{}", json!({"id": request.id, "ok": result})),
-            Err(failure) => println!("{}", json!({"id": request.id, "error": describe(last_failure.insert(failure))})),
-        }
-    }
-    unreachable!("the driver keeps the sender")
-}
-
-async fn call_running(request: &Request, task: &RunningTask, argument: &Value) -> Result<Value, Error> {
-    match request.call.as_str() {
-        "ask" if request.options.is_empty() => task.answer_to(argument, &Rules::default()).await.map(decoded),
-        "ask" => {
-            let mut ask = task.ask_for(argument);
-            for (name, value) in &request.options {
-                ask = match name.as_str() {
-                    "choices" => ask.choices(list(value)),
-                    "type" => ask.kind(&text(value)),
-                    "timeout_s" => ask.timeout(Duration::given(value)?),
-                    _ => ask.default(value),
-                };
-            }
-            ask.await
-        }
-        "submit" => Ok(keep_task(request, with_options!(request, task.submit(&request.text(0), request.payload(1))).await?)),
-        "call" => with_options!(request, task.call(&request.text(0), request.payload(1))).await.map(shown),
-        "file" => task.message.file().map(keep_file),
-        "save" => task.save(argument).await.map(Value::from),
-        "emit" => task.emit(&Sent(argument.clone())).map(Value::from),
-        "progress" => task.progress(argument).await.map(Value::from),
-        "send" => with_options!(request, task.send(&request.text(0), request.payload(1))).await.map(Value::from),
-        call => panic!("unknown call {call}"),
-    }
-}
-
 // --- The results, with the names and units of the Python client -----------------------------------------------------
 
 fn bytes(data: &[u8]) -> Value {
@@ -629,6 +535,11 @@ fn node_record(node: TaskNode) -> Value {
 fn attempt_record(attempt: Attempt) -> Value {
     record!(attempt: attempt worker outcome reason traceback;
         "started_ms": unix_ms(attempt.started), "ended_ms": attempt.ended.map_or(0, unix_ms))
+}
+
+fn step_record(step: StoredStep) -> Value {
+    record!(step: number kind name attempt error result;
+        "time_ms": unix_ms(step.time), "duration_ms": step.duration.as_millis(), "due_ms": step.due.map_or(0, unix_ms))
 }
 
 fn unix_s(time: Option<SystemTime>) -> i64 {

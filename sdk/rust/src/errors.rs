@@ -3,6 +3,9 @@
 use std::time::{Duration, SystemTime};
 use std::{error, fmt};
 
+/// Any error of the program.
+pub(crate) type Failure = Box<dyn error::Error + Send + Sync>;
+
 /// An error of the broker or the client.
 ///
 /// A call that the program cancels, by dropping its future, returns nothing. It changes nothing in the client.
@@ -48,6 +51,9 @@ pub enum Error {
     },
     /// The function of a worker cannot work now: [`retry_later`](Self::retry_later) and [`retry_at`](Self::retry_at).
     RetryLater(Later),
+    /// The function of a step has returned an error of another type, has panicked, or has reached its time limit. The next run
+    /// of the task tries the step again.
+    StepFailed(Details),
 }
 
 /// When a function wants to run again, and why.
@@ -83,6 +89,7 @@ macro_rules! details_of {
             | Error::Timeout(details)
             | Error::Canceled(details)
             | Error::Storage(details)
+            | Error::StepFailed(details)
             | Error::Internal(details) => Some(details),
             Error::TaskFailed { .. } | Error::RetryLater(_) => None,
         }
@@ -168,6 +175,10 @@ impl Error {
 
     pub(crate) fn invalid_request(reason: impl fmt::Display) -> Self {
         Self::new("INVALID_REQUEST", format!("invalid request: {reason}"))
+    }
+
+    pub(crate) fn step_failed(text: impl Into<String>) -> Self {
+        Self::StepFailed(Details { code: "STEP_FAILED".into(), text: text.into(), is_response_lost: false })
     }
 
     pub(crate) fn no_key(reason: impl fmt::Display) -> Self {

@@ -26,6 +26,8 @@ mod agent;
 mod agent_key;
 mod agent_mailbox;
 mod agent_names;
+mod asking;
+mod cleanup;
 mod client;
 mod commands;
 mod connection;
@@ -41,6 +43,7 @@ mod environment;
 mod errors;
 mod file;
 mod finite;
+mod history;
 mod inflight;
 mod keys;
 mod leases;
@@ -56,9 +59,17 @@ mod questions;
 mod receive;
 mod reference;
 mod retry;
+mod run;
+mod run_output;
 mod running_task;
 mod schedules;
+mod scope;
 mod sealing;
+mod sends;
+mod sleeps;
+mod snapshots;
+mod step_store;
+mod steps;
 mod stream;
 mod subtasks;
 mod suite;
@@ -66,10 +77,14 @@ mod tail;
 mod task;
 mod task_details;
 mod task_group;
+mod task_link;
+mod task_signals;
+mod task_steps;
 mod task_stream;
 mod time_limits;
 mod times;
 mod values;
+mod waits;
 mod webhooks;
 mod window;
 mod wire;
@@ -89,15 +104,18 @@ pub use message::{
 };
 pub use options::{
     Ack, Connect, Consume, CreateMailbox, Discover, Fetch, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive,
-    Reply, SelectSchedule, SendMessage, SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,
+    Reply, SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox,
+    Watch,
 };
 pub use questions::{Ask, Question};
-pub use running_task::RunningTask;
+pub use running_task::{RunningTask, current_task};
 pub use schedules::{Schedule, When};
+pub use steps::Step;
 pub use stream::Items;
 pub use task::{Task, TaskEvent, TaskStatus};
 pub use task_details::{Attempt, TaskNode};
 pub use task_group::{TaskGroup, TaskGroupStatus};
+pub use task_steps::StoredStep;
 pub use webhooks::Webhook;
 pub use wire::SendItem;
 

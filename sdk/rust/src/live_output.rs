@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::mem::replace;
+use std::mem::{replace, take};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use serde_json::{Value, json};
@@ -19,12 +19,12 @@ use tracing::warn;
 use crate::errors::Error;
 use crate::message::Json;
 use crate::questions::Question;
-use crate::running_task::Run;
+use crate::task_link::Link;
 
 const PART_BYTES_MAX: usize = 64 * 1024; // as JSON; the limit of the broker
 const REQUEST_PARTS_MAX: usize = 1000; // the limit of the broker
 const REQUEST_BYTES_MAX: usize = 128 * 1024; // of the parts of one request; well below the maximum payload
-const UNSENT_BYTES_MAX: usize = 1024 * 1024; // with more, the client drops the oldest parts
+pub(crate) const UNSENT_BYTES_MAX: usize = 1024 * 1024; // with more, the client drops the oldest parts
 
 /// One item of [`Task::stream`](crate::Task::stream).
 ///
@@ -32,7 +32,7 @@ const UNSENT_BYTES_MAX: usize = 1024 * 1024; // with more, the client drops the 
 /// | --- | --- |
 /// | "part" | what the function has emitted |
 /// | "summary" | the joined text of older parts |
-/// | "restart" | null: a new attempt has begun, and the earlier parts are void |
+/// | "restart" | null: the earlier parts are void, for example because a new attempt has begun |
 /// | "question" | what the task or a subtask asks; only with [`questions`](crate::ReadStream::questions) |
 /// | "result" | the result of the task, or null for a file; this is the last item |
 #[derive(Clone, Debug)]
@@ -68,7 +68,9 @@ pub(crate) struct Output {
 struct State {
     unsent: VecDeque<(Value, usize)>, // each with its size as JSON
     unsent_bytes: usize,
-    taken: u64, // the number of parts that are sent or dropped
+    taken: u64,         // the number of parts that are sent or dropped
+    first: Option<u64>, // the parts before this number are void
+    is_restart_unsent: bool,
     is_sending: bool,
     is_flushing: bool,
     is_closed: bool,
@@ -112,7 +114,7 @@ impl Output {
     /// The attempt has ended: drop all parts.
     pub fn close(&self) {
         let mut state = self.state();
-        (state.is_closed, state.unsent_bytes) = (true, 0);
+        (state.is_closed, state.is_restart_unsent, state.unsent_bytes) = (true, false, 0);
         state.unsent.clear();
     }
 
@@ -127,16 +129,16 @@ impl Output {
             size_bytes += size;
             parts.extend(state.take_oldest());
         }
-        if parts.is_empty() {
+        if !take(&mut state.is_restart_unsent) && parts.is_empty() {
             state.is_sending = false;
             self.idle.notify_waiters();
             return None;
         }
-        Some(json!({"number": number, "parts": parts}))
+        Some(json!({"number": number, "parts": parts, "first": state.first}))
     }
 }
 
-impl Run {
+impl Link {
     /// Wait until the broker has all parts, or has not answered within the deadline of a call. It would reject them after the end
     /// of the attempt.
     pub async fn flush_output(&self) {
@@ -146,8 +148,8 @@ impl Run {
         }
     }
 
-    /// Send a part. Any thread can call this.
-    pub fn add_part(self: &Arc<Self>, part: Value) -> Result<(), Error> {
+    /// Send a part, and return its size. Any thread can call this.
+    pub fn add_part(self: &Arc<Self>, part: Value) -> Result<usize, Error> {
         let size_bytes = part.to_string().len();
         if size_bytes > PART_BYTES_MAX {
             return Err(Error::new(
@@ -157,7 +159,7 @@ impl Run {
         }
         let mut state = self.output.state();
         if state.is_closed {
-            return Ok(());
+            return Ok(size_bytes);
         }
         state.unsent.push_back((part, size_bytes));
         state.unsent_bytes += size_bytes;
@@ -165,24 +167,38 @@ impl Run {
             state.take_oldest();
             state.warn("the function emits them faster than the broker takes them");
         }
+        self.begin_sending(state);
+        Ok(size_bytes)
+    }
+
+    /// Make all earlier parts void. Any thread can call this.
+    pub fn restart_output(self: &Arc<Self>) {
+        let mut state = self.output.state();
+        if !state.is_closed {
+            while state.take_oldest().is_some() {}
+            (state.first, state.is_restart_unsent) = (Some(state.taken + 1), true);
+            self.begin_sending(state);
+        }
+    }
+
+    fn begin_sending(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let was_sending = replace(&mut state.is_sending, true);
         drop(state); // a runtime that has ended drops the sender at once
         if !was_sending {
-            self.consumer.client.core.connection.runtime().spawn(Sender { run: self.clone(), is_done: false }.send_all());
+            self.client().core.connection.runtime().spawn(Sender { link: self.clone(), is_done: false }.send_all());
         }
-        Ok(())
     }
 }
 
 /// Sends parts in their order, until none is left.
 struct Sender {
-    run: Arc<Run>,
+    link: Arc<Link>,
     is_done: bool,
 }
 
 impl Sender {
     async fn send_all(mut self) {
-        while let Some(fields) = self.run.output.next_batch() {
+        while let Some(fields) = self.link.output.next_batch() {
             self.send(fields).await;
         }
         self.is_done = true;
@@ -190,8 +206,8 @@ impl Sender {
 
     /// Send one request. Repeat it while the function runs and no broker is available: the broker ignores known numbers.
     async fn send(&self, mut fields: Value) {
-        let Run { consumer, output, msg_id, fence, task, .. } = &*self.run;
-        while let Some(lease) = consumer.lease_of(*msg_id, fence).filter(|_| !output.state().is_closed) {
+        let Link { consumer, output, task, .. } = &*self.link;
+        while let Some(lease) = self.link.lease().filter(|_| !output.state().is_closed) {
             fields["fence"] = lease.fence.as_str().into();
             match consumer.client.call("TASK.EMIT", &[&lease.mail_address, task], fields.clone()).await {
                 Ok(_) => return,
@@ -212,8 +228,8 @@ impl Drop for Sender {
     /// If the connection closes, its runtime drops the sender. Then no call may wait for it.
     fn drop(&mut self) {
         if !self.is_done {
-            self.run.output.close();
-            self.run.output.next_batch();
+            self.link.output.close();
+            self.link.output.next_batch();
         }
     }
 }

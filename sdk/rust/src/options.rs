@@ -231,6 +231,8 @@ calls! {
         /// The idempotency id: the broker stores two sends with the same id as one message. By default, each call has its
         /// own.
         msg_id: String,
+        /// Only for a subtask: names it in each run of its parent, so that its payload can differ between runs.
+        name: String,
         /// The address of a mailbox that gets a copy, so that it contains a whole conversation.
         session: String,
         /// The recipient also gets up to this many bytes of earlier messages of the session:
@@ -249,6 +251,11 @@ calls! {
         max_deliver: usize,
         /// The pause before the second attempt, the third, and so on. They replace those of the mailbox.
         retry_delay: Durations,
+    }
+    /// Sends a signal: [`Task::signal`](crate::Task::signal).
+    SendSignal, SignalOptions {
+        /// Signals with the same id count once. By default, each call has its own.
+        msg_id: String,
     }
     /// Changes when something is due: [`Client::delayed_move`](crate::Client::delayed_move) and
     /// [`Task::move_due`](crate::Task::move_due). It needs exactly one option.
@@ -441,7 +448,8 @@ calls! {
         num_msgs: usize,
         /// How long one FETCH waits for messages: 5 s, or 500 ms with `until_empty`.
         max_wait: Duration,
-        /// How many calls of a function run at the same time: 1.
+        /// How many calls of a function run at the same time. By default it is one, and a parent whose subtasks are blocked gives up
+        /// its place.
         concurrency: usize,
         /// End when no more messages wait for the group, for example in a program that a webhook has started.
         until_empty: bool,

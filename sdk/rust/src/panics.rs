@@ -4,10 +4,14 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::cell::Cell;
 use std::error::Error;
 use std::fmt;
+use std::future::poll_fn;
 use std::iter::successors;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
+use std::pin::pin;
 use std::sync::Once;
+use std::task::Poll;
 
+use crate::errors::Failure;
 use crate::logs::report;
 
 const TRACEBACK_CHARS_MAX: usize = 8000;
@@ -20,7 +24,7 @@ thread_local! {
 
 /// A panic, with its traceback.
 #[derive(Debug)]
-pub(crate) struct Panic(String);
+pub(crate) struct Panic(pub String);
 
 impl fmt::Display for Panic {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,6 +43,16 @@ pub(crate) fn caught<T>(is_sealed: bool, code: impl FnOnce() -> T) -> Result<T, 
     let result = catch_unwind(AssertUnwindSafe(code));
     IS_SEALED.set(outer);
     result.map_err(|_| Panic(TRACEBACK.take()))
+}
+
+/// The same for a future: a panic is its error.
+pub(crate) async fn without_panic<T>(future: impl Future<Output = Result<T, Failure>>, is_sealed: bool) -> Result<T, Failure> {
+    let mut future = pin!(future);
+    poll_fn(|context| {
+        let result = caught(is_sealed, || future.as_mut().poll(context));
+        result.unwrap_or_else(|panic| Poll::Ready(Err(panic.into())))
+    })
+    .await
 }
 
 /// Only a hook knows the place of a panic, and can prevent that its text is printed.

@@ -95,6 +95,7 @@ impl Rules {
 pub struct Ask<T> {
     task: RunningTask,
     question: Result<Json, Error>, // or the error of an option
+    name: Option<String>,
     rules: Rules,
     answer: PhantomData<fn() -> T>,
 }
@@ -104,7 +105,7 @@ impl RunningTask {
     /// An answer that does not fit is refused, and the question stays open.
     pub fn ask_for<T>(&self, question: &(impl Serialize + ?Sized)) -> Ask<T> {
         let question = Json::named(question, "question");
-        let ask = Ask { task: self.clone(), question, rules: Rules::default(), answer: PhantomData };
+        let ask = Ask { task: self.clone(), question, name: None, rules: Rules::default(), answer: PhantomData };
         macro_rules! kinds {
             ($($kind:literal: $($each:ty)*;)*) => {
                 $(if [$(typeid::of::<$each>()),*].contains(&typeid::of::<T>()) { return ask.kind($kind); })*
@@ -116,6 +117,11 @@ impl RunningTask {
 }
 
 impl<T> Ask<T> {
+    /// Names the question in each run, so that its text can differ between runs, for example because a model has written it.
+    pub fn name(self, name: impl Into<String>) -> Self {
+        Self { name: Some(name.into()), ..self }
+    }
+
     /// The possible answers: 1 to 100 values.
     pub fn choices(self, choices: impl IntoIterator<Item = impl Serialize>) -> Self {
         self.with("choices", Vec::from_iter(choices))
@@ -150,6 +156,8 @@ impl<T: DeserializeOwned + 'static> IntoFuture for Ask<T> {
     type IntoFuture = Reply<T>;
 
     fn into_future(self) -> Reply<T> {
-        Box::pin(async move { self.task.decode_answer(&self.task.answer_to(&self.question?, &self.rules).await?) })
+        Box::pin(async move {
+            self.task.decode_answer(&self.task.answer_to(self.question, self.name.as_deref(), &self.rules).await?)
+        })
     }
 }

@@ -49,7 +49,7 @@ pub(crate) struct Head {
     /// Of a message: its `mq9-type`.
     #[serde(default, rename = "type", skip_serializing_if = "String::is_empty")]
     value_type: String,
-    /// Of a snapshot: the agent that has submitted the task.
+    /// Of a snapshot or a step: the agent that has submitted the task.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub caller: String,
     /// The body is a reference, with the key of its parts.
@@ -76,6 +76,11 @@ fn signed_address(address: &str) -> &str {
 /// The id of an envelope.
 pub(crate) fn new_id() -> String {
     random_hex() + &random_hex()
+}
+
+/// The name of a step or a signal as the broker gets it. `sealed_id` is that of the first message; empty if it is plain.
+pub(crate) fn stored_name(sealed_id: &str, name: &str) -> String {
+    if sealed_id.is_empty() { name.into() } else { hex_digest(format!("{sealed_id}\n{name}").as_bytes(), 32) }
 }
 
 /// For whom the client seals a message, and with which head.

@@ -19,6 +19,7 @@ use crate::options::{Move, Reply, SendOptions, TaskResult};
 use crate::reference::{BYTES, OBJECT, Reference, damaged};
 use crate::sealing::{Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content};
 use crate::stream::{Cursor, Items};
+use crate::subtasks::Child;
 use crate::times::optional_time_ms;
 use crate::values::{Decoded, TEXT, TYPE};
 use crate::wire::{WireMessage, header, integer, list, milliseconds, optional_text, short_reason, text, time_ms};
@@ -116,6 +117,10 @@ impl TaskStatus {
     }
 }
 
+fn is_asking(state: &str) -> bool {
+    ["input-required", "auth-required"].contains(&state)
+}
+
 fn has_ended(state: &str) -> bool {
     ["completed", "failed", "rejected", "canceled"].contains(&state)
 }
@@ -131,6 +136,8 @@ pub struct Task {
     id: String,
     index: Option<usize>,
     question: Option<Json>,
+    question_id: Option<String>,          // if a subtask asks it
+    pub(crate) child: Option<Arc<Child>>, // if its parent has submitted it
     pub(crate) seal: Option<TaskSeal>,
     state: Arc<Mutex<State>>,
 }
@@ -138,7 +145,8 @@ pub struct Task {
 struct State {
     address: String, // changes when the broker moves the task to another agent
     last_event: i64,
-    question: Value, // the value of this event, as the broker has it
+    question: Value,          // the value of this event, as the broker has it
+    knows_own_question: bool, // then an answer without an id is never for a subtask
 }
 
 /// What the id of a task or a task group contains.
@@ -176,12 +184,25 @@ impl Task {
             let agent = client.core.sealer.name_of(&key_id)?.into();
             seal = Some(TaskSeal { address: public_address(&address).into(), id, agent });
         }
-        let state = State { address, last_event: 0, question: Value::Null };
-        Ok(Self { client, id: id.into(), index: None, question: None, seal, state: Arc::new(Mutex::new(state)) })
+        let state = State { address, last_event: 0, question: Value::Null, knows_own_question: false };
+        Ok(Self {
+            client,
+            id: id.into(),
+            index: None,
+            question: None,
+            question_id: None,
+            child: None,
+            seal,
+            state: Arc::new(Mutex::new(state)),
+        })
     }
 
     pub(crate) fn with_index(self, index: usize) -> Self {
         Self { index: Some(index), ..self }
+    }
+
+    pub(crate) fn with_child(self, child: Child) -> Self {
+        Self { child: Some(Arc::new(child)), ..self }
     }
 
     /// The position of its payload, if a [`TaskGroup`](crate::TaskGroup) has returned the task.
@@ -189,7 +210,7 @@ impl Task {
         self.index
     }
 
-    /// What the task asks, if [`TaskGroup::questions`](crate::TaskGroup::questions) has returned it.
+    /// What the task or one of its subtasks asks, if [`TaskGroup::questions`](crate::TaskGroup::questions) has returned it.
     pub fn question(&self) -> Option<&Json> {
         self.question.as_ref()
     }
@@ -208,8 +229,20 @@ impl Task {
         let question = Some(self.event_from(event)?.value);
         let mut state = self.state.lock().unwrap();
         (state.last_event, state.question) = (generation, event["event"].clone());
+        state.knows_own_question = true;
         drop(state);
         Ok(Some(Self { question, ..self }))
+    }
+
+    /// The task with the question of a subtask, or None if only the parent of that subtask can answer it.
+    pub(crate) fn with_question_of_subtask(self, fields: &Value) -> Result<Option<Self>, Error> {
+        let question = self.question_from(fields)?;
+        Ok(question.map(|question| Self { question: Some(question.value), question_id: Some(question.id), ..self }))
+    }
+
+    /// The program has got a question of this task itself.
+    pub(crate) fn on_own_question(&self) {
+        self.state.lock().unwrap().knows_own_question = true;
     }
 
     /// The id of the task.
@@ -328,6 +361,7 @@ impl Task {
         if !status.result_object && !is_file {
             return Ok(Decoded::Json(status.result.0));
         }
+        let _work = self.child.as_deref().map(Child::work);
         let reference = Reference::from_value(&status.result.0)?;
         let content = Box::pin(Content::stored(&self.client, reference.clone()).load("`open_result` or `save_result`")).await?;
         let value = match reference.kind.as_str() {
@@ -339,6 +373,18 @@ impl Task {
     }
 
     pub(crate) async fn wait_for_result(&self, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+        match &self.child {
+            Some(child) => Box::pin(child.wait_for_result(self, timeout)).await,
+            None => self.follow_to_result(timeout).await,
+        }
+    }
+
+    pub(crate) async fn has_ended(&self) -> Result<bool, Error> {
+        follow(|| self.current(), None).await.map(|reply| has_ended(&text(&reply["state"])))
+    }
+
+    /// Wait with requests to the broker.
+    pub(crate) async fn follow_to_result(&self, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
         let (start, mut is_question_logged) = (Instant::now(), false);
         loop {
             let remaining = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(start.elapsed()));
@@ -392,36 +438,59 @@ impl Task {
         Items::of(events)
     }
 
-    /// Answer the question of the worker: the latest one, or that of the last event from `events`.
+    /// Answer the question of the worker: the latest one, or that of the last event from `events`. If only a subtask asks, this
+    /// answers its question. If several do, use [`answer_question`](Self::answer_question).
     ///
     /// Returns false if the task does not wait for this answer any more, for example because somebody else has answered.
     pub async fn answer(&self, payload: impl Into<Payload>) -> Result<bool, Error> {
         let payload = payload.into();
-        let (last_event, question) = {
+        if let Some(id) = &self.question_id {
+            return self.answer_question(id, payload).await;
+        }
+        let (last_event, question, knows_own_question) = {
             let state = self.state.lock().unwrap();
-            (state.last_event, state.question.clone())
+            (state.last_event, state.question.clone(), state.knows_own_question)
         };
-        self.answer_own(&payload, (last_event != 0).then_some(last_event), (last_event != 0).then_some(question)).await
+        let reply = self.current().await?;
+        if reply["state"] == "working" && !knows_own_question {
+            let Some(id) = self.only_question_of_subtask().await? else { return Ok(false) };
+            return self.answer_question(&id, payload).await;
+        }
+        self.answer_own(&reply, &payload, (last_event != 0).then_some(last_event), (last_event != 0).then_some(question)).await
+    }
+
+    async fn only_question_of_subtask(&self) -> Result<Option<String>, Error> {
+        let nodes = match self.tree().await {
+            Err(failure) if ["UNKNOWN_COMMAND", "INVALID_REQUEST"].contains(&failure.code()) => return Ok(None), // an older broker
+            nodes => nodes?,
+        };
+        let mut ids = Vec::from_iter(nodes.into_iter().skip(1).filter_map(|node| Some(node.question?.id)));
+        if ids.len() > 1 {
+            let advice = "use `answer_question` with an id from `stream_with` or `tree`";
+            return Err(Error::invalid_request(format_args!("{} subtasks ask: {advice}", ids.len())));
+        }
+        Ok(ids.pop())
     }
 
     /// Like [`answer`](Self::answer), for the [`Question`](crate::Question) with this id. That of a subtask needs no more grants.
     pub async fn answer_question(&self, id: &str, payload: impl Into<Payload>) -> Result<bool, Error> {
         let payload = payload.into();
         if let Some(generation) = id.strip_prefix('.').and_then(|number| number.parse().ok()) {
-            return self.answer_own(&payload, Some(generation), None).await;
+            return self.answer_own(&self.current().await?, &payload, Some(generation), None).await;
         }
         match Decoded::new(payload.bytes()?, &[(TYPE.into(), payload.kind.into())].into()) {
             _ if self.is_sealed() => Err(Error::invalid_request("a sealed task takes answers only to its own questions")),
             Decoded::Bytes(_) => Err(Error::invalid_request("the answer for a subtask is text or JSON, not bytes")),
-            Decoded::Json(answer) => is_accepted(self.change("TASK.ANSWER", &json!({"id": id, "answer": answer})).await),
+            Decoded::Json(answer) => is_accepted(self.change("TASK.ANSWER", &json!({"id": id, "answer": answer}), None).await),
         }
     }
 
-    async fn answer_own(&self, payload: &Payload, generation: Option<i64>, question: Option<Value>) -> Result<bool, Error> {
-        let status = TaskStatus::from_reply(String::new(), &self.current().await?);
+    async fn answer_own(
+        &self, current: &Value, payload: &Payload, generation: Option<i64>, question: Option<Value>,
+    ) -> Result<bool, Error> {
+        let status = TaskStatus::from_reply(String::new(), current);
         let address = self.address();
-        let is_asking = ["input-required", "auth-required"].contains(&status.state.as_str());
-        if !is_asking || generation.is_some_and(|generation| generation != status.generation) {
+        if !is_asking(&status.state) || generation.is_some_and(|generation| generation != status.generation) {
             return Ok(false);
         }
         let latest = json!({"after": status.generation - 1, "limit": 1});
@@ -452,17 +521,21 @@ impl Task {
     }
 
     /// Run a failed, rejected or canceled task again, under its id. The error is `TaskChanged` if it is open, and `TaskEnded` if it
-    /// is completed.
+    /// is completed. The task keeps its steps.
     pub async fn retry(&self) -> Result<(), Error> {
-        self.change("TASK.RETRY", &json!({})).await?;
+        self.retry_with(json!({})).await
+    }
+
+    pub(crate) async fn retry_with(&self, fields: Value) -> Result<(), Error> {
+        self.change("TASK.RETRY", &fields, None).await?;
         self.state.lock().unwrap().last_event = 0; // `answer` is for the next question
         Ok(())
     }
 
     /// Send a command that must take effect only once.
-    async fn change(&self, command: &str, fields: &Value) -> Result<Value, Error> {
+    pub(crate) async fn change(&self, command: &str, fields: &Value, msg_id: Option<String>) -> Result<Value, Error> {
         let subject = self.client.target(command, &self.current_address().await?, &[self.parts().1])?;
-        let headers = [("mq9-msg-id".into(), self.client.core.ids.next())].into();
+        let headers = [("mq9-msg-id".into(), msg_id.unwrap_or_else(|| self.client.core.ids.next()))].into();
         self.client.send_command(Request { headers, ..Request::new(subject) }, fields).await
     }
 
@@ -551,6 +624,7 @@ impl Cursor for Events {
         let event = self.task.event_from(&item);
         let mut state = self.task.state.lock().unwrap();
         (state.last_event, state.question) = (integer(&item["generation"]), item["event"].clone());
+        state.knows_own_question |= is_asking(&text(&item["state"]));
         event.map(Some)
     }
 }

@@ -82,7 +82,7 @@ impl TaskGroup {
     }
 
     /// Get each task that waits for an answer, once for each question, until the group has ended. [`Task::question`] is what it
-    /// asks, and [`Task::answer`] answers this question.
+    /// or one of its subtasks asks, and [`Task::answer`] answers this question.
     pub fn questions(&self) -> Items<Task> {
         Items::of(Questions::new(self, true))
     }
@@ -205,7 +205,7 @@ impl Questions {
     async fn read(&mut self) -> Result<(), Error> {
         let (wait_ms, limit) = (milliseconds(self.wait), BATCH_REQUESTS_MAX);
         // No end of a task ends the wait.
-        let fields = json!({"after": TASKS_MAX, "questions_after": self.after, "limit": limit, "max_wait_ms": wait_ms});
+        let fields = json!({"after": TASKS_MAX, "questions_after": self.after, "limit": limit, "max_wait_ms": wait_ms, "subtasks": true});
         let reply = follow(|| self.group.get(self.wait, fields.clone()), None).await?;
         let Some(next) = reply["next_question"].as_i64() else {
             return Err(Error::invalid_request("the broker lists no questions, and must be upgraded"));
@@ -226,7 +226,10 @@ impl Cursor for Questions {
                 self.read().await?;
             }
             let Some(item) = self.page.front() else { return Ok(None) };
-            let task = self.group.task(item)?.with_question(integer(&item["generation"])).await;
+            let task = match item.get("question") {
+                Some(question) => self.group.task(item)?.with_question_of_subtask(question),
+                None => self.group.task(item)?.with_question(integer(&item["generation"])).await,
+            };
             self.page.pop_front(); // not earlier, because the program can drop this call
             if let Some(task) = task? {
                 return Ok(Some(task));

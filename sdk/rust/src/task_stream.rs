@@ -8,7 +8,9 @@ use crate::errors::Error;
 use crate::live_output::Part;
 use crate::options::ReadStream;
 use crate::stream::{Cursor, Items};
+use crate::subtasks::Child;
 use crate::task::{TASK_WAIT, Task, follow};
+use crate::waits::Work;
 use crate::wire::{integer, list, milliseconds, optional_text, text};
 
 impl Task {
@@ -20,12 +22,17 @@ impl Task {
 
     /// The same with options: `task.stream_with().questions(true).after(last_event_id).start()`.
     pub fn stream_with(&self) -> ReadStream<Items<Part>> {
-        let (task, address) = (self.clone(), self.address());
+        let parts = Parts::new(self);
         ReadStream::new(move |options| {
             let after = options.after.filter(|cursor| !cursor.is_empty());
             let extra = if options.questions == Some(true) { "questions" } else { "cursors" };
-            Items::of(Parts { task, address, after, extra, page: VecDeque::new(), has_ended: false, has_result: false })
+            Items::of(Parts { after, extra, ..parts })
         })
+    }
+
+    /// The loop ends with the task, in any state.
+    pub(crate) fn stream_without_result(&self) -> Items<Part> {
+        Items::of(Parts { needs_result: false, ..Parts::new(self) })
     }
 
     /// Of a sealed task, only values that its agent has sealed: the broker could invent all others.
@@ -41,6 +48,9 @@ impl Task {
             (Some(_), "restart") => ("restart", Value::Null),
             (Some(seal), _) => ("part", self.client.core.sealer.open_value(&item["value"], "part", seal)?.0),
         };
+        if question.as_ref().is_some_and(|question| question.id.starts_with('.')) {
+            self.on_own_question();
+        }
         let (omitted, cursor) = (integer(&item["omitted"]), text(&item["cursor"]));
         Ok(Some(Part { kind: kind.into(), value: self.value(value, false), omitted, cursor, question }))
     }
@@ -53,8 +63,9 @@ struct Parts {
     after: Option<String>,
     extra: &'static str, // the field that requests cursors, or also questions
     page: VecDeque<Value>,
-    has_ended: bool,  // the page has the last parts
-    has_result: bool, // the program has got it
+    has_ended: bool,    // the page has the last parts
+    needs_result: bool, // the program has not got it yet
+    work: Option<Work>, // of the parent that reads
 }
 
 impl Cursor for Parts {
@@ -70,20 +81,35 @@ impl Cursor for Parts {
                 return Ok(Some(part));
             }
         }
-        if self.has_result {
+        self.work = None;
+        if !self.needs_result {
             return Ok(None);
         }
         let status = self.task.wait_for_result(None).await?;
         let (is_file, has_files) = (status.file().is_some(), status.has_files); // as JSON, a file would be 32 times larger
         let value = if is_file { Value::Null } else { self.task.load_result(status).await?.into_json() };
         let (value, cursor) = (self.task.value(value, has_files), self.after.clone().unwrap_or_default());
-        self.has_result = true;
+        self.needs_result = false;
         Ok(Some(Part { kind: "result".into(), value, omitted: 0, cursor, question: None }))
     }
 }
 
 impl Parts {
+    fn new(task: &Task) -> Self {
+        Self {
+            task: task.clone(),
+            address: task.address(),
+            after: None,
+            extra: "cursors",
+            page: VecDeque::new(),
+            has_ended: task.child.as_ref().is_some_and(|child| !child.has_output()),
+            needs_result: true,
+            work: None,
+        }
+    }
+
     async fn read(&mut self) -> Result<(), Error> {
+        self.work = self.task.child.as_deref().map(Child::work);
         let fields = json!({"after": self.after, "max_wait_ms": milliseconds(TASK_WAIT), self.extra: true});
         let get = || self.task.client.read("TASK.STREAM", &self.address, self.task.parts().1, TASK_WAIT, &fields);
         let reply = follow(get, None).await?;

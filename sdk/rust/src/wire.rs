@@ -56,11 +56,11 @@ pub(crate) fn check_mailbox(mail_address: &str, call: &str) -> Result<(), Error>
 /// The fields of a TASK.UPDATE that contain values of the program. Null is such a value.
 pub(crate) const VALUES: [&str; 3] = ["event", "result", "snapshot"];
 
-/// An object as JSON, without the options that are null: they are absent. Values and answers stay.
+/// An object as JSON, without the options that are null: they are absent. Values, answers and the values of signals stay.
 pub(crate) fn body(fields: &Value) -> Vec<u8> {
     let Value::Object(fields) = fields else { return fields.to_string().into_bytes() };
-    let present =
-        fields.iter().filter(|(name, value)| !value.is_null() || VALUES.contains(&name.as_str()) || *name == "answer");
+    let is_value = |name: &str| VALUES.contains(&name) || ["answer", "value"].contains(&name);
+    let present = fields.iter().filter(|(name, value)| !value.is_null() || is_value(name));
     let mut json = serde_json::Serializer::new(Vec::with_capacity(128));
     json.collect_map(present).expect("JSON can represent each `Value`");
     json.into_inner()
@@ -111,6 +111,9 @@ fn invalid_header(name: &str, reason: impl Display) -> Error {
 
 /// The headers of a SEND, or INVALID_HEADER if a header cannot contain a value.
 pub(crate) fn send_headers(options: SendOptions, msg_id: Option<String>) -> Result<Headers, Error> {
+    if options.name.is_some() {
+        return Err(Error::invalid_request("only a subtask has a `name`; other messages have a `msg_id`"));
+    }
     let priority = options.priority.filter(|priority| *priority != Priority::Normal);
     let time = |name, duration: Option<Duration>| {
         duration.filter(|duration| !duration.is_zero()).map(|duration| seconds_text(name, duration)).transpose()

@@ -1,43 +1,47 @@
 //! Runs the function of a program for each message of a consumer.
 
 use std::collections::HashMap;
-use std::error::Error as StdError;
-use std::future::poll_fn;
 use std::mem::forget;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::task::Poll;
 
 use serde::Serialize;
+use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, unconstrained};
 use tracing::{info, warn};
 
+use crate::cleanup::{CLEANUP_OF, clean_up};
 use crate::client::Client;
 use crate::consumer::{Consumer, Running, Worker};
-use crate::errors::{Error, Later, verdict};
+use crate::errors::{Error, Failure, Later, verdict};
 use crate::inflight::Handled;
 use crate::logs::report;
 use crate::message::{Message, public_address};
 use crate::objects::WithFiles;
 use crate::options::{AckOptions, Consume, ConsumeOptions};
-use crate::panics::{caught, traceback};
+use crate::panics::{caught, traceback, without_panic};
 use crate::retry::either;
-use crate::running_task::{Run, RunningTask, Stopped, unstorable};
+use crate::run::Run;
+use crate::running_task::RunningTask;
+use crate::scope::Scope;
+use crate::sends::Outgoing;
 use crate::stream::Items;
+use crate::task_link::{Link, Stopped, unstorable};
 use crate::time_limits::{TimeLimit, wait_for_end};
+use crate::wire::header;
 
-type Failure = Box<dyn StdError + Send + Sync>;
+type Finished = (WithFiles, Vec<Outgoing>); // the result, and the messages that leave with it
 type Outcome = Pin<Box<dyn Future<Output = Result<WithFiles, Failure>> + Send>>;
-type Function = Arc<dyn Fn(RunningTask) -> Outcome + Send + Sync>; // the members of a pattern share it
+pub(crate) type Function = Arc<dyn Fn(RunningTask) -> Outcome + Send + Sync>; // the members of a pattern share it
 
 /// The functions that run for the messages of one consumer.
 pub(crate) struct Workers {
     pub function: Function,
-    vacancies: Semaphore,                    // one permit for each worker that must start
-    running: Mutex<HashMap<i64, Weak<Run>>>, // by message
-    pub has_worked: AtomicBool,              // on any message
+    vacancies: Semaphore,                     // one permit for each worker that must start
+    running: Mutex<HashMap<i64, Weak<Link>>>, // by message
+    pub has_worked: AtomicBool,               // on any message
 }
 
 impl Client {
@@ -77,9 +81,10 @@ impl Client {
     /// | returns a result | completed, with this result | acknowledged |
     /// | returns [`Error::TaskFailed`], also inside another error | failed or rejected | moved to the dead-letter mailbox |
     /// | returns the error `POLICY_VIOLATION`, also inside another error | failed | moved to the dead-letter mailbox |
+    /// | returns the error for an invalid call of its [`RunningTask`] | failed | moved to the dead-letter mailbox |
     /// | returns [`Error::retry_later`] or [`Error::retry_at`] | tried again then | tried again then |
     /// | returns another error, or panics | tried again later | tried again later |
-    /// | waits for an answer ([`RunningTask::ask`]) | waits, without a worker | |
+    /// | asks, or only waits ([`RunningTask::sleep`]) | waits, without a worker | |
     /// | runs until its time limit | a failed attempt | a failed attempt |
     ///
     /// If JSON cannot represent the result, or the content policy rejects it, the task fails at once.
@@ -88,7 +93,7 @@ impl Client {
     /// get it. Only the caller gets the reason of a `TaskFailed`.
     ///
     /// The worker drops the future of the function when it must stop: the time limit of the attempt has ended, the task was
-    /// canceled, another worker has the message, or the program ends.
+    /// canceled or waits, another worker has the message, or the program ends.
     ///
     /// With a pattern such as `jobs.>`, each matching mailbox gets a worker with these options, also one that is created later.
     pub fn work<F, R, E>(
@@ -156,22 +161,41 @@ impl Workers {
 
     /// The program must not work on this message any more.
     pub fn stop_function(&self, msg_id: i64, reason: Error) {
-        if let Some(run) = self.running.lock().unwrap().get(&msg_id).and_then(Weak::upgrade) {
-            run.stop(Stopped::Canceled(reason));
+        if let Some(link) = self.running.lock().unwrap().get(&msg_id).and_then(Weak::upgrade) {
+            link.stop(Stopped::Canceled(reason));
         }
     }
 
     /// Forget a run. Its message has another one if this function has blocked until the next attempt.
-    fn forget(&self, run: &Arc<Run>) {
+    fn forget(&self, link: &Arc<Link>) {
         let mut running = self.running.lock().unwrap();
-        if running.get(&run.msg_id).is_some_and(|each| each.as_ptr() == Arc::as_ptr(run)) {
-            running.remove(&run.msg_id);
+        if running.get(&link.current.msg_id).is_some_and(|each| each.as_ptr() == Arc::as_ptr(link)) {
+            running.remove(&link.current.msg_id);
         }
+    }
+
+    /// Run the function, or the clean-up of its task. `None` means that the task waits in the broker.
+    async fn execute(&self, run: &Arc<Run>) -> Option<Result<Finished, Failure>> {
+        let result = match header(&run.link.current.headers, CLEANUP_OF).filter(|_| !run.id.is_empty()) {
+            None => run.execute(call_function(run, &self.function)).await?,
+            Some(name) => {
+                let result = Box::pin(run.execute(clean_up(run, &self.function, name))).await?;
+                result.map(|()| WithFiles { value: Value::Null, files: Vec::new() })
+            }
+        };
+        Some(result.map(|result| (result, run.take_sends())))
     }
 }
 
+/// Call the function of the program. One that panics has failed, and its worker continues.
+pub(crate) fn call_function(run: &Arc<Run>, function: &Function) -> impl Future<Output = Result<WithFiles, Failure>> + use<> {
+    let scope = Scope::of(run);
+    let outcome = function(RunningTask::new(scope.clone()));
+    scope.around(without_panic(outcome, run.link.head().is_some()))
+}
+
 /// Ends a run, also if the worker is dropped. Clones of its `RunningTask` then send no more parts.
-struct RunGuard<'a>(&'a Run);
+struct RunGuard<'a>(&'a Link);
 
 impl Drop for RunGuard<'_> {
     fn drop(&mut self) {
@@ -184,18 +208,18 @@ impl Consumer {
     /// One worker.
     async fn process_all(self: Arc<Self>) {
         while let Some(message) = self.next().await {
-            let run = Arc::new(Run::new(self.clone(), &message));
-            self.process(run.clone(), message).await;
-            if *run.is_replaced.get_or_init(|| false) {
+            let link = Arc::new(Link::new(self.clone(), message));
+            self.process(&link).await;
+            if *link.is_replaced.get_or_init(|| false) {
                 return self.add_workers(-1);
             }
         }
     }
 
-    /// Start a worker instead of that of this run, which may wait for a subtask in the same mailbox.
-    pub fn replace_worker(&self, run: &Run) {
+    /// Start a worker instead of that of this run, whose place another task needs, such as its child.
+    pub fn replace_worker(&self, link: &Link) {
         let Some(workers) = &self.workers else { return };
-        run.is_replaced.get_or_init(|| {
+        link.is_replaced.get_or_init(|| {
             self.add_workers(1);
             workers.vacancies.add_permits(1);
             true
@@ -208,45 +232,49 @@ impl Consumer {
         self.has_room.set();
     }
 
-    async fn process(self: &Arc<Self>, run: Arc<Run>, message: Message) {
-        let Some(workers) = &self.workers else { return };
-        workers.running.lock().unwrap().insert(message.msg_id, Arc::downgrade(&run));
+    async fn process(self: &Arc<Self>, link: &Arc<Link>) {
+        let (Some(workers), message) = (&self.workers, &link.current) else { return };
+        workers.running.lock().unwrap().insert(message.msg_id, Arc::downgrade(link));
         workers.has_worked.store(true, Ordering::Relaxed);
-        let _guard = RunGuard(&run);
+        let _guard = RunGuard(link);
         let mut refusal = None;
         let function = async {
-            let task = run.load(&message).await.inspect_err(|failure| {
-                refusal = (failure.code() == "NOT_SEALED").then(|| failure.text().to_owned());
-            })?;
-            without_panic((workers.function)(task), message.is_sealed()).await
+            match Run::load(link).await {
+                Ok(run) => workers.execute(&run).await,
+                Err(failure) => {
+                    refusal = (failure.code() == "NOT_SEALED").then(|| failure.text().to_owned());
+                    Some(Err(failure.into()))
+                }
+            }
         };
         let function = CURRENT.scope(Arc::downgrade(self), function);
-        let result = either(either(function, run.watch()), either(run.stopped(), wait_for_end(run.limit))).await.flatten();
-        workers.forget(&run);
-        run.on_ended();
-        if let Some(limit) = run.limit.filter(TimeLimit::has_ended).filter(|_| !run.is_suspended()) {
+        let result = either(either(function, link.watch()), either(link.stopped(), wait_for_end(link.limit))).await;
+        workers.forget(link);
+        link.on_ended();
+        if let Some(limit) = link.limit.filter(TimeLimit::has_ended).filter(|_| !link.is_suspended()) {
             // The broker has ended the attempt itself, and would reject a result.
             warn!("the function for message {} is stopped: {}", message.msg_id, limit.error().text());
-            run.stop(Stopped::Canceled(limit.error()));
-            return self.on_dropped(&message).await;
+            link.stop(Stopped::Canceled(limit.error()));
+            return self.on_dropped(message).await;
         }
         if let Some(reason) = refusal {
-            return message.refuse(self.mail_address(), &reason).await;
+            return message.clone().refuse(self.mail_address(), &reason).await;
         }
-        match result {
-            Some(result) => self.report(&run, &message, result).await,
-            None if run.is_suspended() => self.on_reported(&message),
-            None => self.on_dropped(&message).await,
+        match result.flatten().flatten() {
+            Some(result) => self.report(link, result).await,
+            None if link.is_suspended() => self.on_reported(message),
+            None => self.on_dropped(message).await,
         }
     }
 
     /// Tell the broker what the function has returned.
-    async fn report(&self, run: &Run, message: &Message, result: Result<WithFiles, Failure>) {
-        run.flush_output().await;
+    async fn report(&self, link: &Link, result: Result<Finished, Failure>) {
+        let message = &link.current;
+        link.flush_output().await;
         let result = match result {
             // The function acknowledges its messages itself.
-            Ok(_) if !self.auto_ack || self.lease_of(message.msg_id, &message.fence).is_none() => Ok(false),
-            Ok(result) => match run.complete(result).await {
+            Ok(_) if !self.auto_ack || link.lease().is_none() => Ok(false),
+            Ok((result, sends)) => match link.complete(result, sends).await {
                 Err(failure @ Error::TaskFailed { .. }) => Err(failure.into()),
                 Err(failure) => return self.on_unreported(message, &failure).await,
                 Ok(is_reported) => Ok(is_reported),
@@ -256,13 +284,13 @@ impl Consumer {
         let is_reported = match result {
             Ok(is_reported) => Ok(is_reported),
             Err(failure) => {
-                let (verdict, text) = judge(&failure, message.is_sealed());
+                let (verdict, text) = judge(link, &failure);
                 if !matches!(verdict, Some(Error::RetryLater(_))) {
                     report(&format!("the function has failed for message {}: {text}", message.msg_id));
                 }
-                let traceback = if message.is_sealed() || run.task.is_empty() { None } else { traceback(&*failure) };
+                let traceback = if message.is_sealed() || link.task.is_empty() { None } else { traceback(&*failure) };
                 let returning = match verdict {
-                    Some(Error::TaskFailed { reason, state }) => run.fail(&reason, &state, traceback).await.map(|()| true),
+                    Some(Error::TaskFailed { reason, state }) => link.fail(&reason, &state, traceback).await.map(|()| true),
                     _ if message.outcome.get().is_some() => return, // the function has acknowledged or returned it
                     Some(Error::RetryLater(later)) => {
                         info!("message {} waits: {later}", message.msg_id);
@@ -295,10 +323,12 @@ impl Consumer {
 }
 
 /// What the failure of a function means, and its text for the broker and the log.
-fn judge(failure: &Failure, is_sealed: bool) -> (Option<Error>, String) {
+fn judge(link: &Link, failure: &Failure) -> (Option<Error>, String) {
+    let is_sealed = link.current.is_sealed();
     let Ok((verdict, text)) = caught(is_sealed, || verdict(&**failure)) else {
         return (None, "an error whose text panics".into());
     };
+    let verdict = verdict.or_else(|| link.is_invalid_call(&text).then(|| Error::task_failed(&text)));
     let hidden = |name| format!("{name} (no text, because the message is sealed)");
     match verdict {
         _ if !is_sealed => (verdict, text),
@@ -308,13 +338,4 @@ fn judge(failure: &Failure, is_sealed: bool) -> (Option<Error>, String) {
         Some(_) => (verdict, hidden("TaskFailed")), // the run seals its reason
         None => (None, hidden("an error or a panic")),
     }
-}
-
-/// A function that panics has failed. Its worker continues.
-async fn without_panic(mut function: Outcome, is_sealed: bool) -> Result<WithFiles, Failure> {
-    poll_fn(|context| {
-        let result = caught(is_sealed, || function.as_mut().poll(context));
-        result.unwrap_or_else(|panic| Poll::Ready(Err(panic.into())))
-    })
-    .await
 }

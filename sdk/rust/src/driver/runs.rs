@@ -1,0 +1,205 @@
+//! The workers of the driver: the suite says what each run does, and each of its branches and steps.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
+use tokio::sync::mpsc::{self, UnboundedReceiver};
+use tokio::task::JoinSet;
+
+use super::{
+    Given, OBJECTS, Object, Request, Sent, decoded, describe, keep_file, keep_task, message_record, message_value, shown,
+};
+use crate::errors::Failure;
+use crate::questions::Rules;
+use crate::scope::Scope;
+use crate::steps::Pending;
+use crate::wire::{list, text};
+use crate::{Client, Error, Json, RunningTask, Step, Task, current_task};
+
+pub(super) fn start_worker(request: &Request, client: &Client, address: &str) -> Result<Value, Error> {
+    let runs = Runs { worker: request.id.clone(), count: Arc::new(AtomicUsize::new(1)) };
+    let worker = with_options!(request, client.work(address, move |task| runs.clone().run(task))).start();
+    request.keep(Object::Worker(Arc::new(worker)));
+    Ok(json!({"$record": {}}))
+}
+
+/// The runs of one worker.
+#[derive(Clone)]
+struct Runs {
+    worker: String,
+    count: Arc<AtomicUsize>,
+}
+
+impl Runs {
+    async fn run(self, task: RunningTask) -> Result<Sent, Failure> {
+        let value = message_value(&task.message.loaded().await?)?;
+        let snapshot: Option<Json> = task.snapshot()?;
+        let record = json!({"value": value, "snapshot": snapshot, "task": task.id, "message": message_record(&task.message)});
+        self.announce("run", &self.worker, record).act().await.map(Sent)
+    }
+
+    /// Tell the suite that code has begun which it controls.
+    fn announce(&self, event: &str, on: &str, record: Value) -> Actor {
+        let actor = self.actor(format!("{}.{}", self.worker, self.count.fetch_add(1, Ordering::Relaxed)));
+        println!("{}", json!({"event": event, "on": on, "id": actor.id, "ok": {"$record": record}}));
+        actor
+    }
+
+    fn actor(&self, id: String) -> Actor {
+        let (sender, requests) = mpsc::unbounded_channel();
+        OBJECTS.lock().unwrap().insert(id.clone(), Object::Run(sender));
+        Actor { runs: self.clone(), id, requests, branches: JoinSet::new(), running: None, has_ended: false }
+    }
+
+    /// The function of a step.
+    fn tries(&self, event: &'static str, on: &str, name: &str) -> impl FnMut() -> Pending<'static, Value, Failure> + use<> {
+        let (runs, on, name) = (self.clone(), on.to_owned(), name.to_owned());
+        move || {
+            let key = current_task().unwrap().step_key().unwrap();
+            runs.announce(event, &on, json!({"name": name, "key": key})).act()
+        }
+    }
+}
+
+/// A run, a branch or a try of a step. Tells the suite if the client drops it.
+struct Actor {
+    runs: Runs,
+    id: String,
+    requests: UnboundedReceiver<Request>,
+    branches: JoinSet<Result<Value, Failure>>,
+    running: Option<String>, // the request that has no answer yet
+    has_ended: bool,
+}
+
+impl Drop for Actor {
+    fn drop(&mut self) {
+        if let Some(request) = &self.running {
+            println!("{}", json!({"id": request, "ok": null})); // it has ended the run
+        }
+        if !self.has_ended {
+            println!("{}", json!({"event": "stopped", "on": self.id}));
+        }
+    }
+}
+
+impl Actor {
+    /// Execute the requests of the suite.
+    fn act(mut self) -> Pending<'static, Value, Failure> {
+        Box::pin(async move {
+            let mut last_failure = None;
+            while let Some(request) = self.requests.recv().await {
+                if ["finish", "fail", "rethrow"].contains(&request.call.as_str()) {
+                    self.has_ended = true;
+                    println!("{}", json!({"id": request.id, "ok": null}));
+                    return outcome(&request, last_failure);
+                }
+                self.running = Some(request.id.clone());
+                let result = self.call(&request, &current_task().unwrap()).await;
+                self.running = None;
+                match result {
+                    Ok(result) => println!("{}", json!({"id": request.id, "ok": result})),
+                    Err(failure) => println!("{}", json!({"id": request.id, "error": describe(last_failure.insert(failure))})),
+                }
+            }
+            unreachable!("the driver keeps the sender")
+        })
+    }
+
+    async fn call(&mut self, request: &Request, task: &RunningTask) -> Result<Value, Error> {
+        let (argument, name) = (request.args.first().unwrap_or(&Value::Null), &request.text(0));
+        match request.call.as_str() {
+            "block" => {
+                thread::sleep(Duration::given(argument)?);
+                Ok(Value::Null)
+            }
+            "branch" => {
+                self.branches.spawn(Scope::current().unwrap().around(self.runs.actor(request.id.clone()).act()));
+                Ok(json!({"$record": {}}))
+            }
+            "step" => with_step_options(request, task.step(name, self.runs.tries("try", &self.id, name)))?.await,
+            "on_abort" => {
+                let tries = self.runs.tries("cleanup", &self.runs.worker, name);
+                with_step_options(request, task.on_abort(name, tries))?.await.map(Value::from)
+            }
+            "sleep" => match request.options.get("at") {
+                Some(time) => task.sleep_until(name, SystemTime::given(time)?).await.map(Value::from),
+                None => task.sleep(name, Duration::given(&request.args[1])?).await.map(Value::from),
+            },
+            "wait_for" => match request.options.get("timeout_s") {
+                Some(limit) => {
+                    let value = task.wait_for_within(name, Duration::given(limit)?).await?;
+                    Ok(value.or_else(|| request.options.get("default").cloned()).into())
+                }
+                None => task.wait_for(name).await,
+            },
+            "ask" => ask(request, task, argument).await,
+            "submit" => Ok(keep_task(request, with_options!(request, task.submit(name, request.payload(1))).await?)),
+            "call" => with_options!(request, task.call(name, request.payload(1))).await.map(shown),
+            "wait" => kept_task(name).result().await.map(shown),
+            "relay" => task.relay(&kept_task(name)).await.map(shown),
+            "file" => task.message.file().map(keep_file),
+            "save" => task.save(argument).await.map(Value::from),
+            "emit" => task.emit(&Sent(argument.clone())).map(Value::from),
+            "progress" => task.progress(argument).await.map(Value::from),
+            "send" => with_options!(request, task.send(name, request.payload(1))).await.map(Value::from),
+            call => panic!("unknown call {call}"),
+        }
+    }
+}
+
+/// What `finish`, `fail` or `rethrow` says.
+fn outcome(request: &Request, last_failure: Option<Error>) -> Result<Value, Failure> {
+    let (reason, options) = (request.text(0), &request.options);
+    assert!(!options.contains_key("abrupt"), "{reason}");
+    let failure: Failure = match (request.call.as_str(), options.get("state"), options.get("delay_s"), options.get("at")) {
+        ("finish", ..) => return Ok(request.args.first().cloned().unwrap_or_default()),
+        ("rethrow", ..) => last_failure.expect("no call of this run has failed").into(),
+        (_, Some(state), ..) => Error::TaskFailed { reason, state: text(state) }.into(),
+        (.., Some(time)) => Error::retry_at(SystemTime::given(time)?, reason).into(),
+        (.., Some(pause), _) => Error::retry_later(Duration::given(pause)?, reason).into(),
+        _ => format!("Error: {reason}").into(),
+    };
+    // Rust has no groups of errors. `try_join!` returns the first one, in a type that all branches share.
+    Err(if options.contains_key("grouped") { io::Error::other(failure).into() } else { failure })
+}
+
+fn with_step_options<T>(request: &Request, mut step: Step<'static, T>) -> Result<Step<'static, T>, Error> {
+    for (name, value) in &request.options {
+        step = match name.as_str() {
+            "input" => step.input(value),
+            "attempts" => step.attempts(usize::given(value)?),
+            "retry_delay_s" => step.retry_delay(Vec::<Duration>::given(value)?),
+            "timeout_s" => step.timeout(Duration::given(value)?),
+            name => panic!("a step has no option {name}"),
+        };
+    }
+    Ok(step)
+}
+
+async fn ask(request: &Request, task: &RunningTask, question: &Value) -> Result<Value, Error> {
+    if request.options.is_empty() {
+        return task.answer_to(Json::new(question), None, &Rules::default()).await.map(decoded); // the answer can be bytes
+    }
+    let mut ask = task.ask_for(question);
+    for (name, value) in &request.options {
+        ask = match name.as_str() {
+            "name" => ask.name(text(value)),
+            "choices" => ask.choices(list(value)),
+            "type" => ask.kind(&text(value)),
+            "timeout_s" => ask.timeout(Duration::given(value)?),
+            _ => ask.default(value),
+        };
+    }
+    ask.await
+}
+
+fn kept_task(id: &str) -> Task {
+    match &OBJECTS.lock().unwrap()[id] {
+        Object::Task(task) => task.clone(),
+        _ => panic!("the call {id} has returned no task"),
+    }
+}

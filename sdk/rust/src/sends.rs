@@ -1,0 +1,82 @@
+//! The messages that a function sends with `task.send`. Each leaves in the commit of something else, so it arrives exactly once.
+//!
+//! | the function has called `send` | the message leaves with |
+//! | --- | --- |
+//! | inside a step | the row of this step |
+//! | elsewhere | the result, the next snapshot, or the next question |
+//! | elsewhere, in a durable run | the same, or the next wait. It gets a row, because the next run calls `send` again |
+
+use std::mem::take;
+
+use serde_json::Value;
+
+use crate::errors::Error;
+use crate::history::{Call, Row, SEND};
+use crate::message::{Payload, public_address};
+use crate::options::{Reply, SendMessage, SendOptions};
+use crate::run::{Run, State};
+use crate::running_task::RunningTask;
+use crate::scope::Scope;
+use crate::sealing::MessageSeal;
+use crate::wire::{SendItem, text};
+
+/// A message that waits for its commit.
+pub(crate) struct Outgoing {
+    pub item: SendItem,
+    payload: Vec<u8>,   // plain, because each envelope differs
+    call: Option<Call>, // since a durable run has counted it
+}
+
+impl Outgoing {
+    pub fn row(&self) -> Option<Row> {
+        self.call.as_ref().map(|call| call.row(SEND))
+    }
+}
+
+impl RunningTask {
+    /// Send a message together with the running step, or else with the result, the next wait or the next `save`.
+    ///
+    /// The broker stores both or nothing. So the message arrives exactly once, even if this program crashes. Also in a sealed
+    /// task, it is sealed only with its own `seal_for`.
+    pub fn send(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<()>> {
+        let (scope, address, payload) = (self.scope(), mail_address.to_owned(), payload.into());
+        SendMessage::call(move |options| async move {
+            scope.run.link.check_running("send")?;
+            scope.run.link.own_call(add_send(&scope, &address, &payload, options).await)
+        })
+    }
+}
+
+async fn add_send(scope: &Scope, to: &str, payload: &Payload, mut options: SendOptions) -> Result<(), Error> {
+    let (_work, link) = (scope.run.waits.work(), &scope.run.link);
+    let address = link.client().look_up(to).await?; // the error for a name would come only with the result
+    link.client().resolve_option(&mut options.session).await?;
+    let seal = MessageSeal::of(&address, &options);
+    let item = SendItem::with_options(&address, payload, options, seal, link.sealer())?;
+    let send = Outgoing { item, payload: payload.bytes()?.into(), call: None };
+    match &scope.step {
+        Some(step) => step.sends.lock().unwrap().push(send),
+        None => scope.run.state().sends.push(send),
+    }
+    Ok(())
+}
+
+impl Run {
+    /// Take the messages that no earlier run has sent. Equal payloads find their rows first.
+    pub fn take_sends(&self) -> Vec<Outgoing> {
+        let is_durable = self.waits.is_durable();
+        let State { sends, history, .. } = &mut *self.state();
+        let mut sends = take(sends);
+        for send in sends.iter_mut().filter(|send| is_durable && send.call.is_none()) {
+            send.call = Some(history.call_with_place(SEND, public_address(&text(&send.item.0["to"])), &send.payload));
+        }
+        sends.retain(|send| send.call.as_ref().is_none_or(|call| history.take_equal(SEND, call).is_none()));
+        sends.retain(|send| send.call.as_ref().is_none_or(|call| history.take(SEND, call).is_none()));
+        sends
+    }
+}
+
+/// The field `sends` of a request.
+pub(crate) fn send_items(sends: &[Outgoing]) -> Option<Vec<Value>> {
+    (!sends.is_empty()).then(|| sends.iter().map(|send| send.item.0.clone()).collect())
+}

@@ -1,0 +1,199 @@
+//! The snapshot of a task as the broker stores it: that of the function, or a *record* that contains it.
+//!
+//! ```text
+//! {"$mq9": {"snapshot": ...,
+//!           "message": ...,                      the first message, if the next run gets an answer in its place
+//!           "questions": [[question, answer]],   the last one has no answer while the task asks; a remark can follow
+//!           "marks": [{...}],                    for each question: name, key, place, ref, until_ms, saved
+//!           "steps": 7}}                         the snapshot replaces the rows up to this number
+//! ```
+//!
+//! A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
+
+use serde_json::{Value, json};
+
+use crate::context::take_context;
+use crate::errors::Error;
+use crate::history::{ANSWER, Call, History, Row};
+use crate::message::Message;
+use crate::sealing::{TaskSeal, is_sealed_value};
+use crate::step_store::{result_value, without_empty};
+use crate::task_link::{Link, Update};
+use crate::values::Decoded;
+use crate::wire::{WireMessage, header, integer, list, message_item, text};
+
+const RECORD: &str = "$mq9"; // the key that distinguishes a record from the snapshot of a function
+const BASE64: &str = "base64"; // marks an answer that is bytes
+const DEFAULT: &str = "default"; // marks an answer that the broker has given at the deadline
+const CONTINUED: &str = "mq9-continued"; // the header of the first message, if the task has waited
+
+/// A question without an answer.
+pub(crate) struct Asked {
+    /// It has the question, and no value.
+    pub row: Row,
+    /// The deadline, or 0.
+    pub until_ms: i64,
+    /// `ask` of the TASK.UPDATE, if this run asks it.
+    pub rules: Value,
+}
+
+/// What the broker has stored for a task.
+#[derive(Default)]
+pub(crate) struct Snapshot {
+    pub value: Value,
+    pub floor: i64,
+    /// Their rows have no number.
+    pub answers: Vec<Row>,
+    /// Another wait has ended before the answer has come.
+    pub interrupted: Option<Asked>,
+    pub is_record: bool,
+    /// The delivered message is an answer, so the record must keep the first one.
+    pub has_message: bool,
+    pub has_rows: bool,
+}
+
+/// Why a run writes the snapshot.
+pub(crate) enum Occasion<'a> {
+    Save { floor: i64 },
+    Question(&'a Asked),
+    Wait,
+}
+
+/// The next snapshot for the broker.
+pub(crate) fn stored_snapshot(value: &Value, history: &History, first: Option<&Message>, occasion: Occasion) -> Value {
+    let mut kept = Vec::from_iter(history.rows.iter().filter(|row| is_needed(row)).map(|row| (row, 0)));
+    let (floor, is_saving) = match occasion {
+        Occasion::Save { floor } => (floor, true),
+        Occasion::Question(asked) => {
+            kept.push((&asked.row, asked.until_ms));
+            (history.floor, false)
+        }
+        Occasion::Wait => (history.floor, false),
+    };
+    if kept.is_empty() && floor == 0 && first.is_none() {
+        return value.clone();
+    }
+    let marks_of = |(position, (row, until_ms)): (i64, &(&Row, i64))| {
+        let named = Some(row).filter(|row| row.place != 0);
+        without_empty(json!({
+            "name": named.map(|row| &row.name), "key": named.map(|row| &row.key), "place": row.place,
+            "ref": (row.reference != position).then_some(row.reference), "until_ms": until_ms,
+            "saved": row.is_saved || (is_saving && row.is_used),
+        }))
+    };
+    let marks = Vec::from_iter((1..).zip(&kept).map(marks_of));
+    let has_marks = marks.iter().any(|each| *each != json!({}));
+    let mut record =
+        without_empty(json!({"message": first.map(message_item), "marks": has_marks.then_some(marks), "steps": floor}));
+    record["questions"] = kept.iter().map(|(row, _)| entry(row)).collect();
+    record["snapshot"] = value.clone();
+    json!({RECORD: record})
+}
+
+/// Not if the answer has a row in the broker, or the function has skipped its question.
+fn is_needed(row: &Row) -> bool {
+    row.question.is_some() && row.number == 0 && (row.is_used || !row.is_saved)
+}
+
+/// The element of `questions` for a row.
+fn entry(row: &Row) -> Value {
+    match &row.value {
+        Value::Null => json!([row.question]),
+        value if value["bytes"] == true => json!([row.question, value["result"], BASE64]),
+        value if value["default"] == true => json!([row.question, value["result"], DEFAULT]),
+        value => json!([row.question, value["result"]]),
+    }
+}
+
+/// Get the snapshot, and tell the link its first message. The error is NOT_SEALED if they do not belong together.
+pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
+    let (current, mut reply) = (&link.current, Value::Null);
+    if !link.task.is_empty() && current.attempt != 1 {
+        reply = link.send(Update::task("TASK.GET", json!({"limit": 0, "objects": true}))).await?;
+    }
+    let mut stored = reply["snapshot"].take();
+    if reply["snapshot_object"] == true {
+        stored = link.download_json(&stored).await?;
+    }
+    let (is_continued, has_rows) = (header(&current.headers, CONTINUED).is_some(), integer(&reply["steps"]) > 0);
+    let (stored, first_id) = open(link, stored, is_continued)?;
+    if is_continued {
+        let mut first = current.clone();
+        first.headers.retain(|name, _| !name.eq_ignore_ascii_case(CONTINUED));
+        link.set_first(first);
+    }
+    let record = &stored[RECORD];
+    if !record.is_object() {
+        return Ok(Snapshot { value: stored, has_rows, ..Snapshot::default() });
+    }
+    let has_message = record.get("message").is_some() && !is_continued;
+    if has_message {
+        link.set_first(first_message(link, &record["message"], &first_id)?);
+    }
+    let (mut questions, mut interrupted) = (questions_in(record, &first_id), None);
+    if let Some(mut last) = questions.pop_if(|last| last.row.value.is_null()) {
+        if is_continued {
+            interrupted = Some(last);
+        } else {
+            last.row.value = result_value(Decoded::new(&current.payload, &current.headers));
+            if link.head().is_none() && header(&current.headers, "mq9-default").is_some() {
+                last.row.value["default"] = true.into();
+            }
+            questions.push(last);
+        }
+    }
+    let (value, floor) = (record["snapshot"].clone(), integer(&record["steps"]));
+    let answers = questions.into_iter().map(|asked| asked.row).collect();
+    Ok(Snapshot { value, floor, answers, interrupted, is_record: true, has_message, has_rows })
+}
+
+fn questions_in(record: &Value, secret: &str) -> Vec<Asked> {
+    let asked = |(index, entry): (usize, &Value)| {
+        let marks = &record["marks"][index];
+        let call = match marks["name"].as_str() {
+            Some(name) => Call { name: name.into(), key: text(&marks["key"]), place: integer(&marks["place"]) },
+            None => Call::of_question(secret, &entry[0]),
+        };
+        let mut row =
+            Row { question: Some(entry[0].clone()), is_used: false, is_saved: marks["saved"] == true, ..call.row(ANSWER) };
+        row.reference = marks["ref"].as_i64().unwrap_or(index as i64 + 1);
+        if let Some(answer) = entry.get(1) {
+            row.value = without_empty(json!({"bytes": entry[2] == BASE64, "default": entry[2] == DEFAULT}));
+            row.value["result"] = answer.clone();
+        }
+        Asked { row, until_ms: integer(&marks["until_ms"]), rules: Value::Null }
+    };
+    list(&record["questions"]).iter().enumerate().map(asked).collect()
+}
+
+fn first_message(link: &Link, item: &Value, first_id: &str) -> Result<Message, Error> {
+    let mut message = WireMessage::from(item)?.message()?;
+    take_context(&mut message);
+    message.read_with(link.client());
+    (message.sender, message.sealed_id) = (link.caller().into(), first_id.into());
+    Ok(message)
+}
+
+/// The snapshot, and the id of the first message. That needs its own snapshot or none; an answer needs its question.
+fn open(link: &Link, stored: Value, is_continued: bool) -> Result<(Value, String), Error> {
+    let Some(head) = link.head() else {
+        if is_sealed_value(&stored) {
+            return Err(Error::not_sealed("a message of a sealed task is plain"));
+        }
+        return Ok((stored, String::new()));
+    };
+    let is_answer = head.kind == "answer";
+    if stored.is_null() && !is_answer {
+        return Ok((stored, head.id.clone()));
+    }
+    let id = if is_answer { String::new() } else { head.id.clone() };
+    let seal = TaskSeal { address: head.to.clone(), id, agent: link.sealer().own_key()?.name.clone() };
+    let (snapshot, saved) = link.sealer().open_value(&stored, "snapshot", &seal)?;
+    let record = &snapshot[RECORD];
+    let expects_answer = record.get("message").is_some() && !is_continued;
+    let is_waiting = expects_answer && list(&record["questions"]).iter().any(|entry| entry.get(1).is_none());
+    if saved.caller != link.caller() || expects_answer != is_answer || (is_waiting && head.re != saved.id) {
+        return Err(Error::not_sealed("the message and the snapshot do not belong together"));
+    }
+    Ok((snapshot, saved.re))
+}

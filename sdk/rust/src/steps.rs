@@ -1,0 +1,318 @@
+//! Runs one step: it returns the stored result, or calls the function of the step and stores its result.
+//!
+//! | the function of the step | row | then |
+//! | --- | --- | --- |
+//! | returns a value | step | the caller gets the value, as JSON makes it |
+//! | returns `TaskFailed` | failure | the caller gets it, also in later runs |
+//! | returns `RetryLater` | | the caller gets it |
+//! | returns another error, or panics | failure | with `attempts`: a pause and the next try, and after the last one `TaskFailed`. Without: the caller gets the error, and the next run tries again |
+
+use std::mem::take;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use crate::errors::{Error, Failure, verdict};
+use crate::history::{Call, FAILURE, Row, STEP, check_name, input_json};
+use crate::message::Json;
+use crate::panics::{Panic, caught, without_panic};
+use crate::run::Run;
+use crate::running_task::RunningTask;
+use crate::scope::{Scope, StepScope};
+use crate::sealing::without_content;
+use crate::sends::send_items;
+use crate::step_store::{Extras, result_in, result_value};
+use crate::values::Decoded;
+use crate::wire::{list, milliseconds, short_reason, text};
+
+const RETRY_DELAYS_S: [u64; 6] = [1, 2, 5, 10, 30, 60]; // those of the attempts of an agent
+const LAST_TRY: i64 = 1; // `ref` of a failure
+
+pub(crate) type Pending<'a, T, E = Error> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;
+
+/// One call of `step` or `on_abort`, as the program has written it.
+pub(crate) struct Plan<'a> {
+    pub name: String,
+    pub input: Vec<u8>,
+    function: Box<dyn FnMut() -> Pending<'a, Value, Failure> + Send + 'a>,
+    attempts: Option<usize>,
+    delays: Option<Vec<Duration>>,
+    timeout: Option<Duration>,
+    problem: Option<Error>, // of an option
+}
+
+impl<'a> Plan<'a> {
+    pub fn new<F, T, E>(name: &str, mut function: impl FnMut() -> F + Send + 'a) -> Self
+    where
+        F: Future<Output = Result<T, E>> + Send + 'a,
+        T: Serialize,
+        E: Into<Failure>,
+    {
+        let own_name = Arc::<str>::from(name);
+        let function = Box::new(move || {
+            let (future, name) = (function(), own_name.clone());
+            Box::pin(async move {
+                let result = future.await.map_err(Into::into)?;
+                // Another try would repeat the work, and return the same kind of value.
+                let unstorable =
+                    |failure: Error| format!("the step {name} has ended, but cannot be stored: {}", failure.text());
+                Ok(Json::named(&result, "its result").map_err(|failure| Error::task_failed(unstorable(failure)))?.0)
+            }) as Pending<'a, Value, Failure>
+        });
+        Self { name: name.into(), input: Vec::new(), function, attempts: None, delays: None, timeout: None, problem: None }
+    }
+
+    /// INVALID_REQUEST for a wrong name or option.
+    pub fn check(&self, call: &str) -> Result<(), Error> {
+        check_name(&self.name, call)?;
+        match (self.attempts, &self.delays) {
+            (Some(0), _) => Err(Error::invalid_request("`attempts` of a step must be at least 1")),
+            (None, Some(_)) => Err(Error::invalid_request("`retry_delay` of a step needs `attempts`")),
+            _ => self.problem.clone().map_or(Ok(()), Err),
+        }
+    }
+
+    /// The pause after so many failed tries.
+    fn delay(&self, failures: usize) -> Duration {
+        let usual = RETRY_DELAYS_S.map(Duration::from_secs);
+        let delays = self.delays.as_deref().unwrap_or(&usual);
+        delays.get(failures - 1).or(delays.last()).copied().unwrap_or_default()
+    }
+}
+
+/// A step with options: [`RunningTask::step`] and [`RunningTask::on_abort`].
+#[must_use = "a call does nothing until it is awaited"]
+pub struct Step<'a, T> {
+    pub(crate) scope: Scope,
+    pub(crate) plan: Plan<'a>,
+    pub(crate) begin: fn(Scope, Plan<'a>) -> Pending<'a, T>,
+}
+
+impl<T> Step<'_, T> {
+    /// Tells steps with the same name apart, for example those of branches whose order differs between runs. A step with
+    /// another input runs again.
+    pub fn input(mut self, input: &(impl Serialize + ?Sized)) -> Self {
+        match Json::named(input, "input") {
+            Ok(input) => self.plan.input = input_json(&input.0),
+            Err(failure) => self.plan.problem = Some(failure),
+        }
+        self
+    }
+
+    /// The number of all tries, also those of earlier runs. After the last one, the error is `TaskFailed`.
+    pub fn attempts(mut self, attempts: usize) -> Self {
+        self.plan.attempts = Some(attempts);
+        self
+    }
+
+    /// The pause before the second try, the third, and so on: 1, 2, 5, 10, 30 and 60 s. The last one applies to all later tries.
+    pub fn retry_delay(mut self, delays: impl IntoIterator<Item = Duration>) -> Self {
+        self.plan.delays = Some(delays.into_iter().collect());
+        self
+    }
+
+    /// The time limit of each try.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.plan.timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
+        self
+    }
+}
+
+impl<'a, T> IntoFuture for Step<'a, T> {
+    type Output = Result<T, Error>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        (self.begin)(self.scope, self.plan)
+    }
+}
+
+impl RunningTask {
+    /// Call a function, and store its result for all later runs: `let draft = task.step("draft", || write(&topic)).await?;`
+    ///
+    /// The result is anything that JSON can represent. An error that is not one of this client becomes [`Error::StepFailed`].
+    /// Steps with the same name and [`input`](Step::input) get their results in the order of their calls.
+    pub fn step<'a, T, E, F>(&self, name: &str, function: impl FnMut() -> F + Send + 'a) -> Step<'a, T>
+    where
+        F: Future<Output = Result<T, E>> + Send + 'a,
+        T: Serialize + DeserializeOwned + 'a,
+        E: Into<Failure>,
+    {
+        Step { scope: self.scope(), plan: Plan::new(name, function), begin: begin_typed }
+    }
+
+    /// Names the running step for other systems, as their idempotency key: the same text in each try and each run.
+    pub fn step_key(&self) -> Result<String, Error> {
+        let outside = || Error::invalid_request("only the function of a step of a task has a `step_key`");
+        self.link().own_call(self.scope().step.map(|step| step.key.clone()).ok_or_else(outside))
+    }
+}
+
+fn begin_typed<'a, T: DeserializeOwned + 'a>(scope: Scope, plan: Plan<'a>) -> Pending<'a, T> {
+    let (name, is_sealed) = (plan.name.clone(), scope.run.link.head().is_some());
+    let result = begin_step(scope, plan);
+    Box::pin(async move {
+        without_content(result.await?.decode(), is_sealed).map_err(|failure| {
+            Error::task_failed(format!("the result of the step {name} does not have its declared type: {}", failure.text()))
+        })
+    })
+}
+
+/// This is not `async`, so that steps that run at the same time are counted in the order of their calls.
+pub(crate) fn begin_step(scope: Scope, plan: Plan<'_>) -> Pending<'_, Decoded> {
+    let run = scope.run.clone();
+    if let Err(failure) = run.link.own_call(plan.check("step")) {
+        return Box::pin(async { Err(failure) });
+    }
+    if run.id.is_empty() || scope.step.is_some() {
+        return Box::pin(Tries { run, plan }.without_rows(scope));
+    }
+    run.waits.become_durable();
+    let call = run.state().history.call(STEP, &plan.name, &plan.input);
+    Box::pin(Tries { run, plan }.result(call))
+}
+
+/// The tries of one step in one run.
+struct Tries<'a> {
+    run: Arc<Run>,
+    plan: Plan<'a>,
+}
+
+/// Withdraws the output of a try that has no result, also if the function drops its future.
+struct Withdrawing<'a>(&'a Run, &'a StepScope);
+
+impl Drop for Withdrawing<'_> {
+    fn drop(&mut self) {
+        self.0.link.withdraw(&self.1.output);
+    }
+}
+
+impl Tries<'_> {
+    async fn result(mut self, call: Call) -> Result<Decoded, Error> {
+        let run = self.run.clone();
+        let row = run.find(STEP, &call).await?;
+        let mut failures = run.state().history.take_all(FAILURE, &call, row.as_ref());
+        let Some(row) = row else {
+            failures.retain(|failure| failure.number > run.store.retried_at);
+            return self.until_stored(&call, &failures).await.map(result_in);
+        };
+        let value = run.value(&row).await?;
+        if !run.is_collecting {
+            list(&value["parts"]).iter().try_for_each(|part| run.link.emit(part.clone(), []))?;
+        }
+        Ok(result_in(value))
+    }
+
+    async fn until_stored(&mut self, call: &Call, failures: &[Row]) -> Result<Value, Error> {
+        let run = self.run.clone();
+        if let Some(last) = failures.last().filter(|last| last.reference == LAST_TRY) {
+            let value = run.value(last).await?;
+            return Err(Error::TaskFailed { reason: text(&value["reason"]), state: text(&value["state"]) });
+        }
+        let (mut count, mut due_ms) = (failures.len(), failures.last().map_or(0, |last| last.due_ms));
+        loop {
+            run.sleep_until(&call.name, due_ms).await?;
+            let _work = run.begin_new_work().await?;
+            count += 1;
+            let outcome = self.try_once(call, count).await?;
+            if outcome.kind == STEP {
+                return Ok(outcome.value);
+            }
+            due_ms = outcome.due_ms;
+        }
+    }
+
+    /// Call the function once, and store its row. Returns the failure unless there is a further try.
+    async fn try_once(&mut self, call: &Call, number: usize) -> Result<Row, Error> {
+        let (run, started) = (self.run.clone(), Instant::now());
+        let step = Arc::new(StepScope { key: run.stable_key(call), ..StepScope::default() });
+        let outcome = {
+            let _withdrawing = Withdrawing(&run, &step);
+            let result = self.call_function(Scope { run: run.clone(), step: Some(step.clone()) }).await;
+            result.map(|result| (result, step.output.take_parts()))
+        };
+        let extras = Extras { duration_ms: Some(milliseconds(started.elapsed())), ..Extras::default() };
+        let (result, parts) = match outcome {
+            Ok(outcome) => outcome,
+            Err(failure) if matches!(failure, Error::RetryLater(_)) || run.link.is_stopped() => return Err(failure),
+            Err(failure) => return self.on_failure(call.row(FAILURE), number, failure, extras).await,
+        };
+        let mut row = Row { value: result_value(Decoded::Json(result)), ..call.row(STEP) };
+        if !parts.is_empty() {
+            row.value["parts"] = parts.into();
+        }
+        let sends = send_items(&take(&mut *step.sends.lock().unwrap()));
+        run.record(row, Extras { sends, ..extras }).await
+    }
+
+    async fn on_failure(&mut self, mut row: Row, number: usize, failure: Error, extras: Extras) -> Result<Row, Error> {
+        row.error = if self.run.link.head().is_some() { failure.code() } else { short_reason(failure.text()) }.into();
+        let failure = self.after_try(failure, number);
+        if let Error::TaskFailed { reason, state } = &failure {
+            (row.reference, row.value) = (LAST_TRY, json!({"reason": short_reason(reason), "state": state}));
+        } else if self.plan.attempts.is_some() {
+            warn!("try {number} of the step {} has failed: {}", row.name, row.error);
+            let delay_ms = Some(milliseconds(self.plan.delay(number)) as i64);
+            return self.run.record(row, Extras { delay_ms, ..extras }).await;
+        }
+        self.run.record(row, extras).await?;
+        Err(failure)
+    }
+
+    /// The failure of the last try becomes `TaskFailed`.
+    fn after_try(&self, failure: Error, number: usize) -> Error {
+        let is_last = self.plan.attempts.is_some_and(|attempts| number >= attempts);
+        if !is_last || matches!(failure, Error::TaskFailed { .. } | Error::RetryLater(_)) {
+            return failure;
+        }
+        Error::task_failed(format!("the step {} has failed in try {number}: {}", self.plan.name, failure.text()))
+    }
+
+    /// The step is inside another one, or there is no task.
+    async fn without_rows(mut self, scope: Scope) -> Result<Decoded, Error> {
+        let mut number = 0;
+        loop {
+            number += 1;
+            let failure = match self.call_function(scope.clone()).await {
+                Ok(result) => return Ok(Decoded::Json(result)),
+                Err(failure) => self.after_try(failure, number),
+            };
+            if self.plan.attempts.is_none() || matches!(failure, Error::TaskFailed { .. } | Error::RetryLater(_)) {
+                return Err(failure);
+            }
+            sleep(self.plan.delay(number)).await;
+        }
+    }
+
+    async fn call_function(&mut self, scope: Scope) -> Result<Value, Error> {
+        let (is_sealed, Plan { name, function, timeout: limit, .. }) = (self.run.link.head().is_some(), &mut self.plan);
+        let calling = scope.around(without_panic(async { function().await }, is_sealed));
+        let too_long =
+            |limit: Duration| Error::step_failed(format!("the step {name} took longer than {} s", limit.as_secs_f64()));
+        let result = match *limit {
+            Some(limit) => timeout(limit, calling).await.map_err(|_| too_long(limit))?,
+            None => calling.await,
+        };
+        result.map_err(|failure| step_error(&failure, is_sealed))
+    }
+}
+
+/// What the caller of a step gets for the error of its function.
+fn step_error(failure: &Failure, is_sealed: bool) -> Error {
+    if let Some(own) = failure.downcast_ref::<Error>() {
+        return own.clone();
+    }
+    if let Some(Panic(place)) = failure.downcast_ref() {
+        return Error::step_failed(if place.is_empty() { "the step panicked" } else { place });
+    }
+    match caught(is_sealed, || verdict(&**failure)) {
+        Ok((verdict, text)) => verdict.unwrap_or_else(|| Error::step_failed(text)),
+        Err(_) => Error::step_failed("an error whose text panics"),
+    }
+}

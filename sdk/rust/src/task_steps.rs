@@ -1,0 +1,106 @@
+//! The steps and signals of a task as its caller sees them.
+
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::errors::Error;
+use crate::history::check_name;
+use crate::message::Json;
+use crate::options::{Reply, SendSignal};
+use crate::sealing::{Head, new_id, stored_name};
+use crate::step_store::result_in;
+use crate::task::Task;
+use crate::times::optional_time_ms;
+use crate::wire::{integer, list, text, time_ms};
+
+/// What a function has stored: [`Task::steps`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct StoredStep {
+    /// It rises with each one.
+    pub number: i64,
+    /// "step", "failure" (of one try), "sleep", "wait" (for a signal), "signal", "answer", "subtask", "result" (of a subtask),
+    /// "send" or "cleanup".
+    pub kind: String,
+    /// Of a sealed task, it is a hash.
+    pub name: String,
+    /// When the broker has stored it.
+    pub time: SystemTime,
+    /// The attempt of the task.
+    pub attempt: i64,
+    /// How long the try has taken.
+    pub duration: Duration,
+    /// The end of a sleep or a wait, or the time of the next try.
+    pub due: Option<SystemTime>,
+    /// Why the try has failed.
+    pub error: String,
+    /// Only for who may receive from the mailbox, and not of a sealed task. A large one is a reference.
+    pub result: Json,
+}
+
+impl StoredStep {
+    pub(crate) fn from_reply(fields: &Value) -> Self {
+        let value = fields["value"].clone();
+        Self {
+            number: integer(&fields["number"]),
+            kind: text(&fields["kind"]),
+            name: text(&fields["name"]),
+            time: time_ms(&fields["time_ms"]),
+            attempt: integer(&fields["attempt"]),
+            duration: Duration::from_millis(integer(&fields["duration_ms"]).unsigned_abs()),
+            due: optional_time_ms(&fields["due_ms"]),
+            error: text(&fields["error"]),
+            result: Json::plain(if value.is_object() && fields["object"] != true {
+                result_in(value).into_json()
+            } else {
+                value
+            }),
+        }
+    }
+}
+
+impl Task {
+    /// Get what the function has stored: steps, failed tries, sleeps, signals and so on. `after` is 0, or the `number` of a known one.
+    pub async fn steps(&self, mut after: i64) -> Result<Vec<StoredStep>, Error> {
+        let (address, mut steps) = (self.current_address().await?, Vec::new());
+        self.client.try_key(&address).await; // without it, the request succeeds too, but has no results
+        loop {
+            let reply =
+                self.client.call("TASK.STEPS", &[&address, self.parts().1], json!({"after": after, "values": true})).await?;
+            steps.extend(list(&reply["steps"]).iter().map(StoredStep::from_reply));
+            after = integer(&reply["next"]);
+            if after == 0 {
+                return Ok(steps);
+            }
+        }
+    }
+
+    /// Send a named value, which the function gets from [`wait_for`](crate::RunningTask::wait_for), also if it calls this later:
+    /// `task.signal("paid", &20).await?`. Returns false if the task has ended.
+    pub fn signal(&self, name: &str, value: &(impl Serialize + ?Sized)) -> SendSignal<Reply<bool>> {
+        let (task, name, value) = (self.clone(), name.to_owned(), Json::new(value));
+        SendSignal::call(move |options| async move {
+            check_name(&name, "signal")?;
+            let mut fields = json!({"name": task.stored_name(&name), "value": value?});
+            if let Some(seal) = &task.seal {
+                let head = Head::new("signal", &seal.address, &new_id(), &seal.id);
+                fields["value"] = task.client.core.sealer.seal_value(&seal.agent, &head, &fields)?;
+            }
+            match task.change("TASK.SIGNAL", &fields, options.msg_id.filter(|msg_id| !msg_id.is_empty())).await {
+                Err(Error::TaskEnded(_)) => Ok(false),
+                reply => reply.map(|_| true),
+            }
+        })
+    }
+
+    /// Like [`retry`](Self::retry), but the task forgets the first step with this name, and all later ones. With "", it forgets all.
+    pub async fn retry_from(&self, step: &str) -> Result<(), Error> {
+        self.retry_with(json!({"from_step": if step.is_empty() { String::new() } else { self.stored_name(step) }})).await
+    }
+
+    fn stored_name(&self, name: &str) -> String {
+        stored_name(self.seal.as_ref().map_or("", |seal| &seal.id), name)
+    }
+}
