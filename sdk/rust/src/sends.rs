@@ -23,7 +23,7 @@ use crate::wire::{SendItem, text};
 /// A message that waits for its commit.
 pub(crate) struct Outgoing {
     pub item: SendItem,
-    payload: Vec<u8>,   // plain, because each envelope differs
+    input: Vec<u8>,     // for the key of its row
     call: Option<Call>, // since a durable run has counted it
 }
 
@@ -52,8 +52,9 @@ async fn add_send(scope: &Scope, to: &str, payload: &Payload, mut options: SendO
     let address = link.client().look_up(to).await?; // the error for a name would come only with the result
     link.client().resolve_option(&mut options.session).await?;
     let seal = MessageSeal::of(&address, &options);
+    let input = if seal.is_some() { Vec::new() } else { payload.bytes()?.into() }; // a hash would let the broker guess it
     let item = SendItem::with_options(&address, payload, options, seal, link.sealer())?;
-    let send = Outgoing { item, payload: payload.bytes()?.into(), call: None };
+    let send = Outgoing { item, input, call: None };
     match &scope.step {
         Some(step) => step.sends.lock().unwrap().push(send),
         None => scope.run.state().sends.push(send),
@@ -68,7 +69,7 @@ impl Run {
         let State { sends, history, .. } = &mut *self.state();
         let mut sends = take(sends);
         for send in sends.iter_mut().filter(|send| is_durable && send.call.is_none()) {
-            send.call = Some(history.call_with_place(SEND, public_address(&text(&send.item.0["to"])), &send.payload));
+            send.call = Some(history.call_with_place(SEND, public_address(&text(&send.item.0["to"])), &send.input));
         }
         sends.retain(|send| send.call.as_ref().is_none_or(|call| history.take_equal(SEND, call).is_none()));
         sends.retain(|send| send.call.as_ref().is_none_or(|call| history.take(SEND, call).is_none()));

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::errors::Error;
-use crate::file::replace_parts;
+use crate::file::{File, replace_parts};
 use crate::history::{Call, NAME_BYTES_MAX, RESULT, Row, SUBTASK, check_name, input_json};
 use crate::keys::hex_digest;
 use crate::message::{Json, Payload, Priority, public_address};
@@ -116,7 +116,11 @@ async fn submit(scope: &Scope, to: &str, mut payload: Payload, mut options: Send
     check(run, to, &options)?;
     let name = options.name.take();
     let named = match &name {
-        Some(name) if scope.step.is_none() => Some(reserve(run, name, to, &payload).await?),
+        Some(name) if scope.step.is_none() => {
+            // A hash would let the broker guess a sealed payload.
+            let input = if options.seal_for.is_some() { Value::Null } else { outline(&payload)? };
+            Some(reserve(run, name, to, &input).await?)
+        }
         _ => None,
     };
     let _work = run.waits.enter().await?;
@@ -162,12 +166,18 @@ fn check(run: &Run, to: &str, options: &SendOptions) -> Result<(), Error> {
     }
 }
 
-/// The call for the result of a child with a name. Its key is the number of the child.
-async fn reserve(run: &Arc<Run>, name: &str, to: &str, payload: &Payload) -> Result<Call, Error> {
+/// What counts of a payload for the row of a child with a name.
+fn outline(payload: &Payload) -> Result<Value, Error> {
     let data = payload.data.as_ref().map_err(Error::clone)?;
     let mut value = result_value(Decoded::new(data, &[(TYPE.into(), payload.kind.into())].into()))["result"].take();
-    replace_parts(&mut value, &|part| payload.files.iter().any(|file| *part == file.mark).then(|| "File".into()));
-    let input = [input_json(&public_address(to).into()), input_json(&value)].join(&b',');
+    let of_file = |file: &File| json!([file.name(), file.reference().map_or("", |stored| &stored.sha256)]);
+    replace_parts(&mut value, &|part| payload.files.iter().find(|file| *part == file.mark).map(of_file));
+    Ok(value)
+}
+
+/// The call for the result of a child with a name. Its key is the number of the child.
+async fn reserve(run: &Arc<Run>, name: &str, to: &str, payload: &Value) -> Result<Call, Error> {
+    let input = [input_json(&public_address(to).into()), input_json(payload)].join(&b',');
     run.waits.become_durable();
     let call = run.state().history.call_with_place(SUBTASK, name, &input);
     let row = match run.find(SUBTASK, &call).await? {
@@ -312,6 +322,8 @@ impl Child {
             }
             Err(_) => return result,
         };
+        let would_be_plain = task.is_sealed() && self.scope.run.link.head().is_none(); // as all rows of a plain parent
+        let value = if would_be_plain { json!({"id": task.id()}) } else { value };
         if let Some(call) = self.call.as_ref().filter(|_| self.outcome.is_none() && !self.has_row.swap(true, Ordering::Relaxed))
         {
             self.scope.run.record(Row { value, error: error.into(), ..call.row(RESULT) }, Extras::default()).await?;

@@ -240,9 +240,9 @@ impl Task {
         Ok(question.map(|question| Self { question: Some(question.value), question_id: Some(question.id), ..self }))
     }
 
-    /// The program has got a question of this task itself.
-    pub(crate) fn on_own_question(&self) {
-        self.state.lock().unwrap().knows_own_question = true;
+    /// The program has got this question from the live output.
+    pub(crate) fn on_question(&self, id: &str) {
+        self.state.lock().unwrap().knows_own_question = id.starts_with('.');
     }
 
     /// The id of the task.

@@ -15,6 +15,8 @@ use crate::task::Task;
 use crate::times::optional_time_ms;
 use crate::wire::{integer, list, text, time_ms};
 
+const VALUE_FIELDS: [&str; 8] = ["result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"]; // see decision 0094
+
 /// What a function has stored: [`Task::steps`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -43,6 +45,9 @@ pub struct StoredStep {
 impl StoredStep {
     pub(crate) fn from_reply(fields: &Value) -> Self {
         let value = fields["value"].clone();
+        // A worker without an mq9 client can store a value of any form.
+        let is_of_client =
+            value.as_object().is_some_and(|fields| fields.keys().all(|name| VALUE_FIELDS.contains(&name.as_str())));
         Self {
             number: integer(&fields["number"]),
             kind: text(&fields["kind"]),
@@ -52,11 +57,7 @@ impl StoredStep {
             duration: Duration::from_millis(integer(&fields["duration_ms"]).unsigned_abs()),
             due: optional_time_ms(&fields["due_ms"]),
             error: text(&fields["error"]),
-            result: Json::plain(if value.is_object() && fields["object"] != true {
-                result_in(value).into_json()
-            } else {
-                value
-            }),
+            result: Json::plain(if is_of_client { result_in(value).into_json() } else { value }),
         }
     }
 }

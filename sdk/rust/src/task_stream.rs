@@ -48,8 +48,8 @@ impl Task {
             (Some(_), "restart") => ("restart", Value::Null),
             (Some(seal), _) => ("part", self.client.core.sealer.open_value(&item["value"], "part", seal)?.0),
         };
-        if question.as_ref().is_some_and(|question| question.id.starts_with('.')) {
-            self.on_own_question();
+        if let Some(question) = &question {
+            self.on_question(&question.id);
         }
         let (omitted, cursor) = (integer(&item["omitted"]), text(&item["cursor"]));
         Ok(Some(Part { kind: kind.into(), value: self.value(value, false), omitted, cursor, question }))

@@ -93,9 +93,7 @@ impl Actor {
             let mut last_failure = None;
             while let Some(request) = self.requests.recv().await {
                 if ["finish", "fail", "rethrow"].contains(&request.call.as_str()) {
-                    self.has_ended = true;
-                    println!("{}", json!({"id": request.id, "ok": null}));
-                    return outcome(&request, last_failure);
+                    return self.end(&request, last_failure);
                 }
                 self.running = Some(request.id.clone());
                 let result = self.call(&request, &current_task().unwrap()).await;
@@ -107,6 +105,12 @@ impl Actor {
             }
             unreachable!("the driver keeps the sender")
         })
+    }
+
+    fn end(&mut self, request: &Request, last_failure: Option<Error>) -> Result<Value, Failure> {
+        self.has_ended = true;
+        println!("{}", json!({"id": request.id, "ok": null}));
+        outcome(request, last_failure)
     }
 
     async fn call(&mut self, request: &Request, task: &RunningTask) -> Result<Value, Error> {
