@@ -70,7 +70,7 @@ pub fn connect(servers: &str) -> Connect<Reply<Client>> {
         let timeout = options.timeout.unwrap_or(Duration::from_secs(5));
         let sealer = Sealer::new(options.key.clone(), options.agents.clone())?;
         let connection = Connection::open(&servers, options).await?;
-        Ok(Client { core: Arc::new(Core::new(connection, sealer)), timeout })
+        Ok(Client { core: Arc::new(Core::new(connection, sealer, LINGER)), timeout })
     })
 }
 
@@ -87,7 +87,7 @@ impl Drop for RunningCall<'_> {
 }
 
 impl Core {
-    pub fn new(connection: Connection, sealer: Sealer) -> Self {
+    pub fn new(connection: Connection, sealer: Sealer, linger: Duration) -> Self {
         Self {
             own_agents: OwnAgents::of(connection.servers()),
             connection,
@@ -101,7 +101,7 @@ impl Core {
             inboxes: Inboxes::default(),
             sealer,
             names: Names::default(),
-            linger: LINGER,
+            linger,
         }
     }
 

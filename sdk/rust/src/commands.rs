@@ -91,7 +91,7 @@ impl Client {
                 }
                 at_deadline = None;
                 let response = connection.request(&request.subject, &request.headers, body(is_lost), token).await;
-                let failure = match response.and_then(|reply| decode(&reply.payload)) {
+                let failure = match response.and_then(|reply| decode(&reply)) {
                     Ok(result) => return Ok(result),
                     Err(failure) => failure,
                 };

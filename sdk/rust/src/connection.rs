@@ -5,6 +5,8 @@
 
 use std::collections::HashMap;
 use std::fmt::Write;
+use std::ops::Deref;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
@@ -31,6 +33,7 @@ const FETCH: &str = "$mq9.AI.MSG.FETCH.";
 const TASK_WAITS: [&str; 4] = ["$mq9.AI.TASK.GET.", "$mq9.AI.TASK.STREAM.", "$mq9.AI.TASK.SIGNALS.", "$mq9.AI.TASKGROUP.GET."];
 const SUBJECT_BYTES_MAX: usize = 1024; // four times the longest address
 const HEADERS_BYTES_MAX: usize = 16 * 1024;
+const USUAL_PAYLOAD_MAX: usize = 1024 * 1024;
 pub(crate) const DEFAULT_URL: &str = "nats://127.0.0.1:4222";
 
 /// The random end of a reply subject. It has 32 hexadecimal digits there.
@@ -58,9 +61,18 @@ struct Shared {
     open: Mutex<HashMap<Token, mpsc::UnboundedSender<Option<async_nats::Message>>>>, // see `OpenRequest`
 }
 
+/// Returns the reply for the subject, the headers and the payload of a request.
+pub(crate) type InMemory = Box<dyn Fn(&str, &Headers, &[u8]) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync>;
+
+enum Server {
+    Nats(async_nats::Client),
+    /// For the unit tests of programs: see testing.rs.
+    InMemory(InMemory),
+}
+
 pub(crate) struct Connection {
     pub tenant: Option<String>,
-    nats: async_nats::Client,
+    server: Server,
     runtime: Handle, // of the thread
     shared: Arc<Shared>,
     stop: Mutex<Option<oneshot::Sender<()>>>, // dropping it ends the connection
@@ -69,7 +81,20 @@ pub(crate) struct Connection {
 impl Connection {
     /// The largest message that the server accepts.
     pub fn payload_max(&self) -> usize {
-        self.nats.max_payload()
+        self.nats().map_or(USUAL_PAYLOAD_MAX, async_nats::Client::max_payload)
+    }
+
+    fn nats(&self) -> Option<&async_nats::Client> {
+        match &self.server {
+            Server::Nats(nats) => Some(nats),
+            Server::InMemory(_) => None,
+        }
+    }
+
+    /// A connection without a socket and a thread. It has only requests with one reply.
+    pub fn in_memory(server: InMemory) -> Self {
+        let shared = Shared::new(String::new(), "a simulation".into(), Status::Connected);
+        Self { tenant: None, server: Server::InMemory(server), runtime: Handle::current(), shared, stop: Mutex::default() }
     }
 
     /// Connect, in a thread of its own.
@@ -88,8 +113,7 @@ impl Connection {
             options.inbox_prefix = Some(format!("_INBOX_TENANT.{name}"));
         }
         let inbox = format!("{}.{}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
-        let status = watch::Sender::new((Status::Disconnected, 0));
-        let shared = Arc::new(Shared { inbox, servers: names, status, pending: Mutex::default(), open: Mutex::default() });
+        let shared = Shared::new(inbox, names, Status::Disconnected);
         let (stop, stopped) = oneshot::channel();
         let (opened, opening) = oneshot::channel();
         let connecting = shared.clone();
@@ -104,7 +128,7 @@ impl Connection {
         thread::Builder::new().name("mq9".into()).spawn(run).map_err(cannot_start)?;
         let (nats, runtime) = opening.await.unwrap_or_else(|_| Err(shared.closed()))?;
         let _ = shared.status.subscribe().wait_for(|(status, _)| *status != Status::Disconnected).await;
-        Ok(Self { tenant, nats, runtime, shared, stop: Mutex::new(Some(stop)) })
+        Ok(Self { tenant, server: Server::Nats(nats), runtime, shared, stop: Mutex::new(Some(stop)) })
     }
 
     /// The runtime of the connection. Its tasks also run while the program blocks all threads of its own runtime. They end with
@@ -126,7 +150,7 @@ impl Connection {
 
     /// Whether the server checks who its clients are.
     pub fn needs_credentials(&self) -> bool {
-        self.nats.server_info().auth_required
+        self.nats().is_some_and(|nats| nats.server_info().auth_required)
     }
 
     /// The number of connections so far.
@@ -150,6 +174,9 @@ impl Connection {
     /// Close now. Waiting requests fail. Further calls have no effect.
     pub async fn close(&self) {
         drop(self.stop.lock().unwrap().take());
+        if self.nats().is_none() {
+            self.shared.on_closed();
+        }
         self.ended().await;
     }
 
@@ -171,7 +198,7 @@ impl Connection {
             let text = format!("all headers together have {size} bytes, and the limit is {HEADERS_BYTES_MAX}");
             return Err(Error::new("INVALID_HEADER", format!("invalid header {name:?}: {text}")));
         }
-        let limit = self.nats.max_payload();
+        let limit = self.payload_max();
         if payload + size > limit {
             let text = format!("payload too large: {payload} bytes and {size} bytes of headers, limit {limit}");
             return Err(Error::new("PAYLOAD_TOO_LARGE", text));
@@ -179,12 +206,19 @@ impl Connection {
         Ok(())
     }
 
-    /// Publish a request and wait for the reply. The reply subject ends with `token`, which is random, and the same for all
+    /// Publish a request and return the payload of its reply. The reply subject ends with `token`, which is random, and the same for all
     /// attempts of a call: so the broker recognizes a repeated FETCH.
     pub async fn request(
         &self, subject: &str, headers: &Headers, payload: Vec<u8>, token: Token,
-    ) -> Result<async_nats::Message, Error> {
+    ) -> Result<impl Deref<Target = [u8]> + use<>, Error> {
         self.check_sizes(subject, headers, payload.len())?;
+        let nats = match &self.server {
+            Server::Nats(nats) => nats,
+            Server::InMemory(server) => {
+                let reply = Box::pin(either(server(subject, headers, &payload), self.ended())).await;
+                return reply.map(Into::into).ok_or_else(|| self.shared.closed());
+            }
+        };
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             let invalid = |_| Error::new("INVALID_HEADER", format!("invalid header {name:?}"));
@@ -200,7 +234,7 @@ impl Connection {
             return Err(Error::unavailable(format_args!("not connected to {}", self.shared.servers)));
         }
         let inbox = self.shared.reply_subject(token);
-        if let Err(failure) = self.nats.publish_with_reply_and_headers(subject, inbox, map, payload.into()).await {
+        if let Err(failure) = nats.publish_with_reply_and_headers(subject, inbox, map, payload.into()).await {
             return Err(match failure.kind() {
                 PublishErrorKind::MaxPayloadExceeded => {
                     Error::new("PAYLOAD_TOO_LARGE", format!("payload too large: {failure}"))
@@ -209,7 +243,7 @@ impl Connection {
                 PublishErrorKind::Send => self.shared.closed(),
             });
         }
-        response.await.unwrap_or_else(|_| Err(self.shared.closed()))
+        response.await.unwrap_or_else(|_| Err(self.shared.closed())).map(|reply| reply.payload)
     }
 
     /// Each FETCH waits for no more messages.
@@ -222,28 +256,31 @@ impl Connection {
     /// If this request waits at the broker, it gets its reply at once, and its place there is free.
     fn end_wait(&self, token: Token, subject: &str) {
         let of_task = || Some(TASK_WAITS.iter().find_map(|prefix| subject.strip_prefix(prefix))?.rsplit_once('.')?.0);
-        if let Some(address) = subject.strip_prefix(FETCH).or_else(of_task).filter(|_| self.is_connected()) {
-            let (nats, subject, reply) =
-                (self.nats.clone(), format!("$mq9.AI.WAIT.END.{address}"), self.shared.reply_subject(token));
+        if let Some(address) = subject.strip_prefix(FETCH).or_else(of_task).filter(|_| self.is_connected())
+            && let Some(nats) = self.nats().cloned()
+        {
+            let (subject, reply) = (format!("$mq9.AI.WAIT.END.{address}"), self.shared.reply_subject(token));
             self.runtime().spawn(async move { nats.publish(subject, reply.into()).await });
         }
     }
 
     /// Publish an empty message that gets no reply. It can be lost with the connection.
     pub async fn notify(&self, subject: Subject) {
-        let _ = self.nats.publish(subject, Default::default()).await;
+        if let Some(nats) = self.nats() {
+            let _ = nats.publish(subject, Default::default()).await;
+        }
     }
 
     pub fn open_request(&self, subject: String) -> OpenRequest {
         let (token, (sender, receiver)) = (rand::random(), mpsc::unbounded_channel());
         self.shared.open.lock().unwrap().insert(token, sender);
-        OpenRequest { nats: self.nats.clone(), shared: self.shared.clone(), subject, token, receiver }
+        OpenRequest { nats: self.nats().cloned(), shared: self.shared.clone(), subject, token, receiver }
     }
 }
 
 /// A request that gets any number of replies, until it is dropped.
 pub(crate) struct OpenRequest {
-    nats: async_nats::Client,
+    nats: Option<async_nats::Client>,
     shared: Arc<Shared>,
     subject: String,
     token: Token,
@@ -254,7 +291,9 @@ impl OpenRequest {
     /// Send the request, or replace it. Without a connection, async-nats sends it on the next one.
     pub async fn send(&self, payload: Vec<u8>) {
         let inbox = self.shared.reply_subject(self.token);
-        let _ = self.nats.publish_with_reply(self.subject.clone(), inbox, payload.into()).await;
+        if let Some(nats) = &self.nats {
+            let _ = nats.publish_with_reply(self.subject.clone(), inbox, payload.into()).await;
+        }
     }
 
     /// Wait for the next replies. `None` stands where a connection was lost.
@@ -287,6 +326,11 @@ impl Drop for Forget<'_> {
 }
 
 impl Shared {
+    fn new(inbox: String, servers: String, status: Status) -> Arc<Self> {
+        let status = watch::Sender::new((status, 0));
+        Arc::new(Self { inbox, servers, status, pending: Mutex::default(), open: Mutex::default() })
+    }
+
     fn pending(&self) -> MutexGuard<'_, HashMap<Token, Pending>> {
         self.pending.lock().unwrap()
     }

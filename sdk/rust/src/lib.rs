@@ -81,6 +81,7 @@ mod task_link;
 mod task_signals;
 mod task_steps;
 mod task_stream;
+pub mod testing;
 mod time_limits;
 mod times;
 mod values;

@@ -25,7 +25,7 @@ use crate::wire::{WireMessage, header, integer, list, message_item, text};
 const RECORD: &str = "$mq9"; // the key that distinguishes a record from the snapshot of a function
 const BASE64: &str = "base64"; // marks an answer that is bytes
 const DEFAULT: &str = "default"; // marks an answer that the broker has given at the deadline
-const CONTINUED: &str = "mq9-continued"; // the header of the first message, if the task has waited
+pub(crate) const CONTINUED: &str = "mq9-continued"; // the header of the first message, if the task has waited
 
 /// A question without an answer.
 pub(crate) struct Asked {
@@ -103,6 +103,11 @@ fn entry(row: &Row) -> Value {
         value if value["default"] == true => json!([row.question, value["result"], DEFAULT]),
         value => json!([row.question, value["result"]]),
     }
+}
+
+/// The name of the question that a record asks, if it has one.
+pub(crate) fn name_of_question(stored: &Value) -> Option<&str> {
+    list(&stored[RECORD]["marks"]).last()?["name"].as_str()
 }
 
 /// Get the snapshot, and tell the link its first message. The error is NOT_SEALED if they do not belong together.

@@ -127,14 +127,16 @@ async fn submit(scope: &Scope, to: &str, mut payload: Payload, mut options: Send
     let address = client.look_up(to).await?; // a name can stand for the own mailbox
     client.resolve_option(&mut options.session).await?;
     client.attach_files(to, &mut payload, &mut options).await?;
-    let (mailbox, data) = (public_address(&address), payload.bytes()?);
-    let stem = options.msg_id.clone().or(name).unwrap_or_else(|| stable_hash(data));
+    let (mailbox, data) = (public_address(&address), stable_bytes(payload.bytes()?));
+    let own_name = options.msg_id.clone().or(name);
     let key = match (&named, &options.msg_id) {
         (Some(named), _) => format!("{}.{}", named.name, named.key),
         (None, Some(msg_id)) => msg_id.clone(),
-        (None, None) => next_key(scope, mailbox, &stem),
+        (None, None) => next_key(scope, mailbox, &own_name.clone().unwrap_or_else(|| hex_digest(&data, 32))),
     };
-    let call = named.or_else(|| scope.step.is_none().then(|| run.state().history.call(RESULT, mailbox, stem.as_bytes())));
+    // The row has the hash of all clients. The key of the child lacks the type, because open tasks have such children.
+    let input = own_name.unwrap_or_else(|| hex_digest(&[payload.kind.as_bytes(), b"\n", &data].concat(), 32));
+    let call = named.or_else(|| scope.step.is_none().then(|| run.state().history.call(RESULT, mailbox, input.as_bytes())));
     let reserved = Reserved { scope, mailbox, key: &key };
     let mut child =
         Child { scope: scope.clone(), call, node: String::new(), is_known: false, outcome: None, has_row: false.into() };
@@ -217,11 +219,11 @@ fn with_used_keys<T>(scope: &Scope, change: impl FnOnce(&mut HashSet<(String, St
     }
 }
 
-/// It depends neither on the order of a `HashMap` nor on the ids of uploads, which are random.
-fn stable_hash(payload: &[u8]) -> String {
-    let Ok(mut value) = serde_json::from_slice::<Value>(payload) else { return hex_digest(payload, 32) };
+/// They depend neither on the order of a `HashMap` nor on the ids of uploads, which are random.
+fn stable_bytes(payload: &[u8]) -> Vec<u8> {
+    let Ok(mut value) = serde_json::from_slice::<Value>(payload) else { return payload.into() };
     replace_parts(&mut value, &|part| Reference::of_file(part).map(|file| json!([file.sha256, file.name])));
-    hex_digest(&input_json(&value), 32)
+    input_json(&value)
 }
 
 /// The value of the row, if an earlier run has seen the end of the child. After a retry, one without a result runs again.

@@ -1,0 +1,44 @@
+//! What the world around a simulated task does.
+
+use std::collections::{HashMap, VecDeque};
+
+use serde_json::Value;
+
+use crate::agent_names::address_of;
+use crate::message::public_address;
+
+#[derive(Default)]
+pub(super) struct Script {
+    /// `None`: nobody answers.
+    pub answers: InOrder<Option<Value>>,
+    /// The result, or the reason of a failure.
+    pub subtasks: InOrder<Result<Value, String>>,
+    pub signals: Vec<(String, Value)>,
+    pub cancel_at: Option<String>,
+    pub has_crashes: bool,
+}
+
+/// Values by name. The last one of a name stays for all later calls.
+pub(super) struct InOrder<T>(HashMap<String, VecDeque<T>>);
+
+impl<T> Default for InOrder<T> {
+    fn default() -> Self {
+        Self(HashMap::new())
+    }
+}
+
+impl<T: Clone> InOrder<T> {
+    pub fn add(&mut self, name: &str, value: T) {
+        self.0.entry(name.into()).or_default().push_back(value);
+    }
+
+    pub fn next(&mut self, name: &str) -> Option<T> {
+        let values = self.0.get_mut(name)?;
+        if values.len() > 1 { values.pop_front() } else { values.front().cloned() }
+    }
+}
+
+/// The same text for the name of an agent and for its address.
+pub(super) fn address_key(text: &str) -> String {
+    if text.contains(['~', '@']) { public_address(text).into() } else { address_of(text) }
+}

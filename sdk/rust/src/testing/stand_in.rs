@@ -1,0 +1,343 @@
+//! Answers the commands of a worker for one task and its clean-up, in memory. Its clock jumps to the end of each wait.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::mem::take;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::Outcome;
+use super::script::{Script, address_key};
+use crate::cleanup::CLEANUP_OF;
+use crate::connection::InMemory;
+use crate::history::{CLEANUP, STEP};
+use crate::message::{Json, Payload};
+use crate::options::Headers;
+use crate::questions::Rules;
+use crate::reference::OBJECT;
+use crate::retry::Event;
+use crate::snapshots::{CONTINUED, name_of_question};
+use crate::task_steps::StoredStep;
+use crate::times::duration_s;
+use crate::values::{Decoded, JSON, TYPE};
+use crate::wire::{integer, list, text, unix_ms};
+
+pub(super) const ADDRESS: &str = "simulation";
+const TASK_NAMES: [&str; 2] = ["task", "cleanup"];
+
+/// What the stand-in does with a request.
+enum Response {
+    Reply(Value),
+    /// The request waits in vain for its `max_wait_ms`.
+    Late(Value),
+    Silence,
+    /// The run is over. The worker gets no reply, so the function does nothing more.
+    End,
+}
+
+#[derive(Default)]
+struct StoredTask {
+    rows: Vec<Value>,
+    snapshot: Value,
+    attempt: i64,
+    next_message: (Vec<u8>, Headers),
+    has_ended: bool,
+}
+
+#[derive(Default)]
+pub(super) struct StandIn {
+    script: Script,
+    input: (Vec<u8>, Headers),
+    tasks: Vec<StoredTask>, // in the order of TASK_NAMES
+    is_delivered: bool,
+    children: Vec<((String, String), Value)>, // the address and the key of each, and the reply to its TASK.GET
+    names: HashMap<String, String>,           // of agents, by their addresses
+    objects: HashMap<(String, i64), Vec<u8>>,
+    parts: Vec<(i64, Value)>,
+    outcome: Outcome,
+    problem: Option<String>,
+}
+
+impl StandIn {
+    pub fn new(input: Payload, script: Script) -> Self {
+        let data = input.bytes().unwrap_or_else(|failure| panic!("{failure}")).to_vec();
+        let headers = Headers::from_iter((!input.kind.is_empty()).then(|| (TYPE.into(), input.kind.into())));
+        let task = StoredTask { next_message: (data.clone(), headers.clone()), ..StoredTask::default() };
+        Self { script, input: (data, headers), tasks: vec![task], ..Self::default() }
+    }
+
+    /// The server for the next run. It sets the event at the end of this run.
+    pub fn server(stand_in: &Arc<Mutex<Self>>, has_ended: &Arc<Event>) -> InMemory {
+        stand_in.lock().unwrap().is_delivered = false;
+        let (stand_in, has_ended) = (stand_in.clone(), has_ended.clone());
+        Box::new(move |subject, headers, payload| {
+            let (mut stand_in, fields) = (stand_in.lock().unwrap(), serde_json::from_slice(payload).unwrap_or(Value::Null));
+            let (command, target) = split_subject(subject);
+            let response = match command {
+                "MSG.ACK" if has_ended.happened() => Response::Reply(json!({})), // the worker stops
+                _ if has_ended.happened() => Response::Silence,
+                "OBJECT.PUT" => stand_in.put_part(headers, payload),
+                _ => stand_in.respond(command, target, headers, &fields),
+            };
+            if matches!(response, Response::End) {
+                has_ended.set();
+            }
+            Box::pin(async move {
+                let reply = match response {
+                    Response::Reply(reply) => reply,
+                    Response::Late(mut reply) => {
+                        let wait_ms = integer(&fields["max_wait_ms"]);
+                        sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
+                        reply["now_ms"] = (integer(&reply["now_ms"]) + wait_ms).into();
+                        reply
+                    }
+                    Response::Silence | Response::End => pending().await,
+                };
+                reply.to_string().into()
+            })
+        })
+    }
+
+    /// `None` while a task needs another run. The error says why the script does not fit.
+    pub fn outcome(&mut self) -> Option<Result<Outcome, String>> {
+        if let Some(problem) = self.problem.take() {
+            return Some(Err(problem));
+        }
+        if !self.task().has_ended {
+            return None;
+        }
+        if let Some(name) = &self.script.cancel_at {
+            return Some(Err(format!("the task is {} without reaching {name:?}", self.outcome.state)));
+        }
+        let mut rows = self.tasks.iter().map(|task| task.rows.iter().map(StoredStep::from_reply).collect());
+        let (steps, cleanup) = (rows.next().unwrap_or_default(), rows.next().unwrap_or_default());
+        Some(Ok(Outcome { steps, cleanup, ..take(&mut self.outcome) }))
+    }
+
+    /// The one that runs.
+    fn task(&mut self) -> &mut StoredTask {
+        self.tasks.last_mut().expect("there is always the first task")
+    }
+
+    fn now_ms(&self) -> i64 {
+        unix_ms(SystemTime::now() + self.outcome.elapsed)
+    }
+
+    fn jump_to(&mut self, time_ms: i64) {
+        self.outcome.elapsed += Duration::from_millis((time_ms - self.now_ms()).try_into().unwrap_or_default());
+    }
+
+    fn on_problem(&mut self, problem: String) -> Response {
+        self.problem = Some(problem);
+        Response::End
+    }
+
+    // --- Commands ---------------------------------------------------------------------------------------------------
+
+    fn respond(&mut self, command: &str, target: &str, headers: &Headers, fields: &Value) -> Response {
+        let name = target.rsplit('.').next().unwrap_or_default();
+        let child = name.parse().ok().and_then(|index: usize| self.children.get(index));
+        Response::Reply(match (command, child) {
+            ("TASK.GET", Some((_, reply))) => reply.clone(),
+            ("TASK.STREAM", Some(_)) => json!({"ended": true}),
+            ("TASK.GET", None) if fields.get("max_wait_ms").is_some() => return Response::Silence,
+            ("TASK.GET", None) => json!({"snapshot": self.task().snapshot, "steps": self.task().rows.len()}),
+            ("TASK.STEPS", None) => {
+                json!({"steps": self.tasks[usize::from(name != TASK_NAMES[0])].rows, "now_ms": self.now_ms()})
+            }
+            ("TASK.SIGNALS", None) => return self.signals(integer(&fields["after"])),
+            ("TASK.UPDATE", None) => return self.update(fields, headers.contains_key(OBJECT)),
+            ("TASK.SUBMIT", None) => return self.submit(&text(&fields["key"]), &fields["sends"][0]),
+            ("TASK.EMIT", None) => {
+                self.parts.extend((integer(&fields["number"])..).zip(list(&fields["parts"]).iter().cloned()));
+                self.parts.retain(|(number, _)| *number >= integer(&fields["first"]));
+                json!({})
+            }
+            ("MSG.FETCH", _) if self.is_delivered => return Response::Silence,
+            ("MSG.FETCH", _) => self.deliver(),
+            ("MSG.ACK", _) => return self.acknowledge(fields),
+            ("AGENT.RESOLVE", _) => {
+                let (name, address) = (text(&fields["name"]), address_key(&text(&fields["name"])));
+                self.names.insert(address.clone(), name);
+                json!({"mail_address": address})
+            }
+            ("OBJECT.GET", _) => {
+                json!({"data": self.objects.get(&(text(&fields["id"]), integer(&fields["part"]))).map(|part| BASE64.encode(part))})
+            }
+            _ => return self.on_problem(format!("a simulation has no command {command}")),
+        })
+    }
+
+    fn deliver(&mut self) -> Value {
+        (self.is_delivered, self.outcome.runs) = (true, self.outcome.runs + 1);
+        self.parts.clear();
+        let (name, task) = (TASK_NAMES[self.tasks.len() - 1], self.task());
+        task.attempt += 1;
+        let (payload, mut headers) = task.next_message.clone();
+        headers.insert("mq9-attempt".into(), task.attempt.to_string());
+        headers.extend((name != TASK_NAMES[0]).then(|| (CLEANUP_OF.into(), TASK_NAMES[0].into())));
+        let message = json!({"msg_id": 1, "payload": BASE64.encode(payload), "headers": headers, "task": name, "fence": "1", "deliveries": 1});
+        json!({"messages": [message]})
+    }
+
+    fn acknowledge(&mut self, fields: &Value) -> Response {
+        match fields["outcome"].as_str() {
+            Some("working") => Response::Reply(json!({})),
+            Some("release") => {
+                self.outcome.elapsed += duration_s(&fields["delay"]);
+                self.jump_to(duration_s(&fields["at"]).as_millis() as i64);
+                Response::End
+            }
+            Some(_) => self.end("failed", &text(&fields["reason"])),
+            None => self.end("completed", ""),
+        }
+    }
+
+    fn put_part(&mut self, headers: &Headers, part: &[u8]) -> Response {
+        self.objects.insert((headers[OBJECT].clone(), integer(&headers["mq9-part"].as_str().into())), part.into());
+        Response::Reply(json!({}))
+    }
+
+    fn signals(&self, after: i64) -> Response {
+        let newer = (1..).zip(&self.script.signals).filter(|(number, _)| *number > after);
+        let signals =
+            Vec::from_iter(newer.map(|(number, (name, value))| json!({"number": number, "name": name, "value": value})));
+        let reply = json!({"signals": signals, "now_ms": self.now_ms()});
+        if signals.is_empty() { Response::Late(reply) } else { Response::Reply(reply) }
+    }
+
+    fn submit(&mut self, key: &str, item: &Value) -> Response {
+        let id = (text(&item["to"]), key.to_owned());
+        let known = self.children.iter().position(|(each, _)| *each == id);
+        let index = known.unwrap_or(self.children.len());
+        if known.is_none() {
+            let (address, payload) = self.message_in(item);
+            let reply = match self.script.subtasks.next(&address_key(&address)) {
+                Some(Ok(result)) => json!({"state": "completed", "result": result}),
+                Some(Err(reason)) => json!({"state": "failed", "reason": reason}),
+                None => return self.on_problem(format!("it has no `subtask` for {address:?}")),
+            };
+            self.children.push((id, reply));
+            self.outcome.subtasks.push((address, payload));
+        }
+        Response::Reply(json!({"task": index.to_string(), "node": index.to_string(), "duplicate": known.is_some()}))
+    }
+
+    /// The address and the value of an element of `sends`.
+    fn message_in(&self, item: &Value) -> (String, Json) {
+        let (address, payload) = (text(&item["to"]), text(&item["payload"]));
+        let data = if item["encoding"] == "base64" { BASE64.decode(payload).unwrap_or_default() } else { payload.into() };
+        let value = Decoded::new(&data, &[(TYPE.into(), text(&item["headers"][TYPE]))].into()).into_json();
+        (self.names.get(&address).cloned().unwrap_or(address), Json::plain(value))
+    }
+
+    fn update(&mut self, fields: &Value, has_object: bool) -> Response {
+        let (now_ms, rows) = (self.now_ms(), list(&fields["steps"]));
+        let sent = Vec::from_iter(list(&fields["sends"]).iter().map(|item| self.message_in(item)));
+        self.outcome.sent.extend(sent);
+        let task = self.task();
+        for mut row in rows.iter().cloned() {
+            row["due_ms"] =
+                row["delay_ms"].as_i64().map_or_else(|| integer(&row["at_ms"]), |delay_ms| now_ms + delay_ms).into();
+            (row["number"], row["time_ms"]) = ((task.rows.len() + 1).into(), now_ms.into());
+            (row["attempt"], row["object"]) = (task.attempt.into(), has_object.into());
+            task.rows.push(row);
+        }
+        if let Some(snapshot) = fields.get("snapshot") {
+            task.snapshot = snapshot.clone();
+        }
+        if rows.iter().any(|row| self.is_canceled_at(&text(&row["name"]))) {
+            return self.end("canceled", "");
+        }
+        match fields["state"].as_str() {
+            Some("input-required") => self.ask(fields),
+            Some(state) => {
+                if self.tasks.len() == 1 {
+                    self.outcome.result = Json::plain(fields["result"].clone());
+                }
+                self.end(state, &text(&fields["reason"]))
+            }
+            None if fields.get("wait").is_some() => self.wait(&fields["wait"]),
+            None if self.script.has_crashes && rows.iter().any(|row| row["kind"] == STEP) => Response::End,
+            None => Response::Reply(json!({"last_step": self.task().rows.len(), "now_ms": now_ms})),
+        }
+    }
+
+    // --- The end of a run -------------------------------------------------------------------------------------------
+
+    fn is_canceled_at(&mut self, name: &str) -> bool {
+        self.script.cancel_at.take_if(|at| at == name && self.tasks.len() == 1).is_some()
+    }
+
+    fn ask(&mut self, fields: &Value) -> Response {
+        let (question, rules) = (&fields["event"], Rules(fields["ask"].clone()));
+        let wording = question.as_str().map_or_else(|| question.to_string(), Into::into);
+        let name = name_of_question(&fields["snapshot"]).unwrap_or(&wording);
+        self.outcome.questions.push(Json::plain(question.clone()));
+        if self.is_canceled_at(name) {
+            return self.end("canceled", "");
+        }
+        match self.script.answers.next(name).or_else(|| self.script.answers.next(&wording)) {
+            Some(Some(answer)) if rules.permit(&Decoded::Json(answer.clone())) => self.continue_with_answer(&answer, false),
+            Some(Some(answer)) => self.on_problem(format!("the question {name:?} does not permit the answer {answer}")),
+            Some(None) => self.wait_in_vain(name, &rules.0, &fields["wait"]),
+            None => self.on_problem(format!("it has no `answer` for {name:?}")),
+        }
+    }
+
+    /// The question ends at its deadline, unless a sleep beside it ends earlier.
+    fn wait_in_vain(&mut self, name: &str, rules: &Value, wait: &Value) -> Response {
+        let deadline_ms = rules["timeout_ms"].as_i64().map(|timeout_ms| self.now_ms() + timeout_ms);
+        if wait["until_ms"].as_i64().is_some_and(|until_ms| deadline_ms.is_none_or(|deadline_ms| until_ms < deadline_ms)) {
+            return self.wait(wait);
+        }
+        let Some(deadline_ms) = deadline_ms else { return self.on_problem(format!("the question {name:?} has no timeout")) };
+        self.jump_to(deadline_ms);
+        match rules.get("default") {
+            Some(default) => self.continue_with_answer(default, true),
+            None => self.end("failed", "nobody has answered the question in time"),
+        }
+    }
+
+    fn continue_with_answer(&mut self, answer: &Value, is_default: bool) -> Response {
+        let mut headers = Headers::from([(TYPE.into(), JSON.into())]);
+        headers.extend(is_default.then(|| ("mq9-default".into(), "true".into())));
+        self.task().next_message = (answer.to_string().into(), headers);
+        Response::End
+    }
+
+    /// All children have ended, and all signals have arrived. So only a time can end a wait for a signal.
+    fn wait(&mut self, wait: &Value) -> Response {
+        match wait["until_ms"].as_i64() {
+            _ if wait.get("children").is_some() => {}
+            Some(until_ms) => self.jump_to(until_ms),
+            None => return self.on_problem(format!("it has no further `signal` of the right type for {}", wait["signals"])),
+        }
+        self.task().next_message = self.input.clone();
+        self.task().next_message.1.insert(CONTINUED.into(), "true".into());
+        Response::End
+    }
+
+    fn end(&mut self, state: &str, reason: &str) -> Response {
+        self.task().has_ended = true;
+        if self.tasks.len() == 1 {
+            (self.outcome.state, self.outcome.reason) = (state.into(), reason.into());
+            self.outcome.output = self.parts.drain(..).map(|(_, part)| Json::plain(part)).collect();
+            if state != "completed" && self.task().rows.iter().any(|row| row["kind"] == CLEANUP) {
+                self.tasks.push(StoredTask { next_message: self.input.clone(), ..StoredTask::default() });
+            }
+        }
+        Response::End
+    }
+}
+
+/// The two tokens of the command, and those behind it.
+fn split_subject(subject: &str) -> (&str, &str) {
+    let rest = subject.trim_start_matches("$mq9.AI.");
+    rest.match_indices('.').nth(1).map_or((rest, ""), |(end, _)| (&rest[..end], &rest[end + 1..]))
+}
