@@ -86,6 +86,8 @@ pub(crate) struct History {
     pub floor: i64,
     /// The run has not reached the point where the previous one has ended.
     pub is_replaying: bool,
+    /// The function has read the snapshot, so it can skip the calls whose rows are saved.
+    pub may_skip: bool,
     secret: String,     // hides the names and inputs of a sealed task
     known_count: usize, // of the rows from earlier runs
     newest_used: i64,
@@ -157,7 +159,7 @@ impl History {
 
     fn free_rows(&self, kind: &str, call: &Call) -> impl Iterator<Item = usize> {
         let indexes = self.by_key.get(&(kind.into(), call.name.clone(), call.key.clone()));
-        let is_free = |row: &Row| !row.is_used && (self.uses_saved || !row.is_saved);
+        let is_free = |row: &Row| !row.is_used && (!row.is_saved || self.uses_saved || !self.may_skip);
         indexes.into_iter().flatten().copied().filter(move |index| is_free(&self.rows[*index]))
     }
 

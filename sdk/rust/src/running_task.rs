@@ -59,14 +59,19 @@ impl RunningTask {
         &self.scope.run.link
     }
 
-    /// What an earlier run has saved.
+    /// What an earlier run has saved. Only a function that reads it can skip the steps and questions before it.
     pub fn snapshot<T: DeserializeOwned>(&self) -> Result<Option<T>, Error> {
-        Json::of_task(self.scope.run.state().snapshot.value.clone(), self.link().head().is_some()).decode()
+        let value = {
+            let mut state = self.scope.run.state();
+            state.history.may_skip = true;
+            state.snapshot.value.clone()
+        };
+        Json::of_task(value, self.link().head().is_some()).decode()
     }
 
     /// Store the state of the work, which JSON can represent. After a crash, the next run gets it as `snapshot`.
     ///
-    /// It replaces the steps and answers before it, so the function must continue from the snapshot.
+    /// For a run that has read it, it replaces the steps and answers before it. So the function must continue from there.
     pub async fn save<T: Serialize + ?Sized>(&self, snapshot: &T) -> Result<(), Error> {
         let value = self.link().own_call(Json::named(snapshot, "snapshot"))?.0;
         self.link().own_call(self.scope().run.save(value).await)

@@ -21,7 +21,9 @@ use crate::wire::{list, text};
 use crate::{Client, Error, Json, RunningTask, Step, Task, current_task};
 
 pub(super) fn start_worker(request: &Request, client: &Client, address: &str) -> Result<Value, Error> {
-    let runs = Runs { worker: request.id.clone(), count: Arc::new(AtomicUsize::new(1)) };
+    let mut request = request.clone();
+    let reads_snapshot = request.options.remove("reads_snapshot") != Some(Value::Bool(false));
+    let runs = Runs { worker: request.id.clone(), reads_snapshot, count: Arc::new(AtomicUsize::new(1)) };
     let worker = with_options!(request, client.work(address, move |task| runs.clone().run(task))).start();
     request.keep(Object::Worker(Arc::new(worker)));
     Ok(json!({"$record": {}}))
@@ -31,13 +33,14 @@ pub(super) fn start_worker(request: &Request, client: &Client, address: &str) ->
 #[derive(Clone)]
 struct Runs {
     worker: String,
+    reads_snapshot: bool,
     count: Arc<AtomicUsize>,
 }
 
 impl Runs {
     async fn run(self, task: RunningTask) -> Result<Sent, Failure> {
         let value = message_value(&task.message.loaded().await?)?;
-        let snapshot: Option<Json> = task.snapshot()?;
+        let snapshot: Option<Json> = if self.reads_snapshot { task.snapshot()? } else { None };
         let record = json!({"value": value, "snapshot": snapshot, "task": task.id, "message": message_record(&task.message)});
         self.announce("run", &self.worker, record).act().await.map(Sent)
     }
