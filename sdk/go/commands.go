@@ -33,6 +33,7 @@ type commands struct {
 	names      names
 	// sendingFiles has a reader for each call that sends a file, so that Drain can wait for all requests of these calls.
 	sendingFiles sync.RWMutex
+	standIn      *standIn      // replaces the connection in a simulation
 	partTurns    chan struct{} // has an item for each request for a part of an object
 }
 
@@ -43,8 +44,20 @@ func (c *commands) attempts(ctx context.Context, wait time.Duration) (*attempts,
 	return newAttempts(ctx, c.timeout+wait), nil
 }
 
+// payloadMax returns the setting max_payload of the broker.
+func (c *commands) payloadMax() int {
+	if c.standIn != nil {
+		return standInPayloadMax
+	}
+	return c.connection.payloadMax()
+}
+
 // send sends a request and decodes the reply.
 func (c *commands) send(a *attempts, subject string, payload []byte, headers map[string]string, into any) error {
+	if c.standIn != nil {
+		defer a.cancel()
+		return c.standIn.request(a.ctx, subject, payload, headers, into)
+	}
 	_, err := run(a, func() (struct{}, error) {
 		msg, _, err := c.connection.request(a, subject, payload, headers)
 		if err != nil {
@@ -338,6 +351,7 @@ type sentReply struct {
 	MailAddress string `json:"mail_address"`
 	Quarantined bool   `json:"quarantined"`
 	DelayID     string `json:"delay_id"`
+	Node        string `json:"node"` // of a subtask
 	sealedID    string // the id in the head
 	sentTo      string // the address, also if the program has used a name
 }

@@ -34,7 +34,8 @@ type ConsumeOptions struct {
 	NumMsgs int
 	// MaxWait says how long one FETCH waits for messages: 5 s.
 	MaxWait time.Duration
-	// Concurrency says how many calls of a function run at the same time: 1.
+	// Concurrency says how many calls of a function run at the same time. By default 1, and a parent whose subtasks are
+	// blocked does not count.
 	Concurrency int
 	// SealedOnly: messages that are not sealed become dead letters, like those that the client cannot open. If the client has no
 	// key, the consumer ends with an error that has the code NO_KEY.

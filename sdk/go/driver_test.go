@@ -116,7 +116,7 @@ func answer(ctx context.Context, each request, target any) error {
 	mu.Lock()
 	objects[each.ID] = value
 	mu.Unlock()
-	isData := slices.Contains([]string{"Result", "Results", "Command", "Ask", "Value", "Call", "Input"}, goName(each.Call)) || target == nil && each.Call != "connect"
+	isData := slices.Contains([]string{"Result", "Results", "Command", "Ask", "Value", "Call", "Input", "WaitFor", "Wait", "Relay"}, goName(each.Call)) || target == nil && each.Call != "connect"
 	if !isData {
 		value = toJSON(reflect.ValueOf(value))
 	}
@@ -129,7 +129,7 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 	if each.Call == "connect" {
 		return connect(each)
 	}
-	if hasTimeout && each.Call != "ask" {
+	if hasTimeout && each.Call != "ask" && each.Call != "wait_for" {
 		wait, _ := each.Options["max_wait_s"].(float64) // a deadline of Go includes the time for which the call waits
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Duration((timeout+wait)*1e9))
@@ -213,10 +213,14 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		var input any
 		err := target.(*Task).Input(ctx, &input)
 		return plain(input), err
-	case "call":
-		var result any
-		err := target.(*RunningTask).Call(ctx, each.Args[0].(string), revived(each.Args[1]), &result, optionsOf[SendOptions](each))
-		return plain(result), err
+	case "signal":
+		if len(each.Args) == 1 {
+			each.Args = append(each.Args, true)
+		}
+	case "retry":
+		if step, hasStep := each.Options["from_step"].(string); hasStep {
+			return nil, target.(*Task).RetryFrom(ctx, step)
+		}
 	case "file":
 		return target.(*RunningTask).Message.File(), nil
 	case "read_file":
@@ -233,19 +237,15 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		if each.Options["delay_s"] == 0.0 {
 			each.Options["delay_s"] = Now
 		}
-	case "ask":
-		var result any
-		if preset, isSet := each.Options["default"]; isSet && preset == nil {
-			each.Options["default"] = json.RawMessage("null")
-		}
-		err := target.(*RunningTask).AskWith(ctx, each.Args[0], &result, optionsOf[AskOptions](each))
-		return plain(result), err
 	case "command":
 		var tokens []string
 		for _, token := range each.Args[1:] {
 			tokens = append(tokens, token.(string))
 		}
 		return target.(*Client).Command(ctx, each.Args[0].(string), each.Options["fields"].(map[string]any), tokens...)
+	}
+	if task, isRunning := target.(*RunningTask); isRunning {
+		return callTask(ctx, each, task)
 	}
 	return invoke(ctx, each, target)
 }
@@ -590,83 +590,6 @@ func plain(value any) any {
 		}
 	}
 	return value
-}
-
-// failureOf returns the error with which a run ends.
-func failureOf(text string, options map[string]any) error {
-	if at := options["at"]; at != nil {
-		return &RetryAt{toTime(at), text}
-	}
-	if delay, isLater := options["delay_s"].(float64); isLater {
-		return &RetryLater{orDefault(time.Duration(delay*1e9), Now), text}
-	}
-	if options["abrupt"] == true {
-		panic(text)
-	}
-	if state, isFinal := options["state"].(string); isFinal {
-		return &TaskFailed{text, state}
-	}
-	return errors.New("Error: " + text)
-}
-
-// scripted returns a function for a worker: the suite says what each run does.
-func scripted(worker string) WorkFunc {
-	number := 0
-	return func(ctx context.Context, task *RunningTask) (any, error) {
-		requests := make(chan request, 10)
-		mu.Lock()
-		number++
-		run := fmt.Sprintf("%s.%d", worker, number)
-		objects[run] = requests
-		mu.Unlock()
-		value := task.Message.Value()
-		message := toJSON(reflect.ValueOf(task.Message))
-		record := map[string]any{"value": plain(value), "snapshot": task.Snapshot, "task": task.ID, "message": message}
-		emit(map[string]any{"event": "run", "on": worker, "id": run, "ok": map[string]any{"$record": record}})
-		var lastErr error
-		stopped, lingers := ctx.Done(), false
-		for {
-			select {
-			case <-stopped:
-				emit(map[string]any{"event": "stopped", "on": run})
-				if stopped = nil; !lingers {
-					return nil, ctx.Err()
-				}
-			case each := <-requests:
-				if each.Call == "finish" || each.Call == "fail" || each.Call == "rethrow" {
-					emit(map[string]any{"id": each.ID, "ok": nil})
-				}
-				if each.Call == "finish" {
-					return revived(each.Args[0]), nil
-				}
-				if each.Call == "fail" {
-					return nil, failureOf(each.Args[0].(string), each.Options)
-				}
-				if each.Call == "rethrow" {
-					return nil, lastErr
-				}
-				if each.Call == "linger" {
-					lingers = true
-					emit(map[string]any{"id": each.ID, "ok": nil})
-					continue
-				}
-				if each.Call == "block" {
-					time.Sleep(time.Duration(each.Args[0].(float64) * 1e9))
-					emit(map[string]any{"id": each.ID, "ok": nil})
-					continue
-				}
-				err := answer(ctx, each, task)
-				if errors.Is(err, errSuspended) {
-					emit(map[string]any{"id": each.ID, "ok": nil})
-					return nil, err
-				}
-				if err != nil {
-					lastErr = err
-					emit(map[string]any{"id": each.ID, "error": describe(err)})
-				}
-			}
-		}
-	}
 }
 
 // replay replays events on the state machine of a consumer, and returns what it answers to each.

@@ -102,6 +102,10 @@ func (e *TaskFailed) Error() string {
 	return e.Reason
 }
 
+func taskFailed(format string, values ...any) *TaskFailed {
+	return &TaskFailed{Reason: fmt.Sprintf(format, values...), State: "failed"}
+}
+
 // RetryLater is an error that the function of a worker returns if it cannot work now, for example because another service is
 // not available.
 //

@@ -179,7 +179,7 @@ func (t *RunningTask) storeResult(ctx context.Context, result, sends any) error 
 	if err != nil {
 		return err
 	}
-	if client := t.consumer.client; len(data) <= client.connection.payloadMax() {
+	if len(data) <= t.client.payloadMax() {
 		err := t.updateWith(ctx, fields{"state": "completed", "result": data, "sends": sends}, headers)
 		if withCode(err, "PAYLOAD_TOO_LARGE") == nil {
 			return err
@@ -202,7 +202,7 @@ func (t *RunningTask) encodeResult(ctx context.Context, result any) (json.RawMes
 	if err != nil {
 		return nil, nil, err
 	}
-	stored, err := parcel.store(ctx, t.seal != nil, t.uploader(ctx, t.consumer.mailAddress, t.seal != nil))
+	stored, err := parcel.store(ctx, t.seal != nil, t.uploader(ctx, t.mailAddress, t.seal != nil))
 	data, _ = stored.value.(json.RawMessage)
 	return data, stored.headers, err
 }
@@ -218,7 +218,7 @@ func (t *RunningTask) storeObject(ctx context.Context, content io.Reader, kind s
 
 // uploader stores objects in a mailbox, and repeats its requests as long as the run has its lease.
 func (t *RunningTask) uploader(ctx context.Context, address string, isSealed bool) uploadFunc {
-	client := t.consumer.client
+	client := t.client
 	put := func(ctx context.Context, data []byte, headers map[string]string) error {
 		return t.repeat(ctx, func(*lease) error { return client.putPart(ctx, address, data, headers) })
 	}
@@ -228,7 +228,7 @@ func (t *RunningTask) uploader(ctx context.Context, address string, isSealed boo
 }
 
 func (t *RunningTask) upload(ctx context.Context, content io.Reader, kind string, isSealed bool) (*reference, error) {
-	object, err := t.uploader(ctx, t.consumer.mailAddress, isSealed)(content)
+	object, err := t.uploader(ctx, t.mailAddress, isSealed)(content)
 	if err == nil {
 		object.Type = kind
 	}
@@ -330,7 +330,7 @@ func (m *Message) content() ([]byte, error) {
 //
 // Text and Value cannot return an error. So the task keeps it, and the result of this run does not count.
 func (t *RunningTask) loadOnUse(message *Message) {
-	if message.client = t.consumer.client; !message.IsReference() {
+	if message.client = t.client; !message.IsReference() {
 		return
 	}
 	message.load = sync.OnceValues(func() ([]byte, error) {
@@ -397,8 +397,12 @@ func (t *Task) loadResult(ctx context.Context) (func(into any) error, error) {
 	if err != nil {
 		return nil, err
 	}
-	content := sync.OnceValues(func() ([]byte, error) {
-		return load(object.Size, "OpenResult or SaveResult", func() (io.ReadCloser, error) { return t.client.openObject(ctx, object) })
+	content := sync.OnceValues(func() (data []byte, err error) {
+		err = t.child.asWork(func() (err error) {
+			data, err = load(object.Size, "OpenResult or SaveResult", func() (io.ReadCloser, error) { return t.client.openObject(ctx, object) })
+			return err
+		})
+		return data, err
 	})
 	return func(into any) (err error) {
 		var data []byte

@@ -25,7 +25,7 @@ const (
 //	Kind       Value
 //	part       what the function has emitted
 //	summary    the joined text of older parts; Omitted counts those that are not in it
-//	restart    nil: a new attempt has begun, and the earlier parts are void
+//	restart    nil: the earlier parts are void, for example of a failed attempt
 //	question   nil: see the field Question
 //	result     the result of the task; this is the last item
 type Part struct {
@@ -98,34 +98,56 @@ type StreamOptions struct {
 // StreamWith is like Stream, with options.
 func (t *Task) StreamWith(ctx context.Context, options StreamOptions) iter.Seq2[*Part, error] {
 	return func(yield func(*Part, error) bool) {
-		after := options.After
-		for address, isLast := t.address, false; !isLast; {
-			reply, err := follow(ctx, t.client, address, func() (*wireStream, error) {
-				reply, body := &wireStream{}, fields{"after": optional(after), "max_wait_ms": taskWait.Milliseconds()}
-				body["questions"], body["cursors"] = optional(options.Questions), optional(!options.Questions)
-				return reply, t.client.call(ctx, taskWait, "", body, reply, "TASK.STREAM", address, t.task)
-			})
-			if err != nil {
-				yield(nil, err)
-				return
-			}
-			for _, item := range reply.Parts {
-				if part, err := t.openPart(item); (part != nil || err != nil) && !yield(part, err) || err != nil {
-					return
-				}
-			}
-			after, isLast = reply.Next, reply.Ended && reply.MovedTo == ""
-			if reply.MovedTo != "" { // another agent has the task
-				address, t.address = reply.MovedTo, reply.MovedTo
-			}
+		options := options // each loop begins at the same cursor
+		var err error
+		// The run of a parent does not end meanwhile, because its task would not continue for a part.
+		if t.child == nil || !t.child.run.isCollecting {
+			err = t.child.asWork(func() error { return t.yieldParts(ctx, &options, yield) })
+		}
+		if errors.Is(err, errLoopLeft) {
+			return
+		}
+		if err != nil {
+			yield(nil, err)
+			return
 		}
 		decode, err := t.loadResult(ctx)
 		if err != nil {
 			yield(nil, err)
 			return
 		}
-		yield(newPart(wirePart{Kind: "result", Cursor: after}, decode))
+		yield(newPart(wirePart{Kind: "result", Cursor: options.After}, decode))
 	}
+}
+
+var errLoopLeft = errors.New("the program has left the loop")
+
+// yieldParts returns when the task has ended. It keeps the cursor in the options.
+func (t *Task) yieldParts(ctx context.Context, options *StreamOptions, yield func(*Part, error) bool) error {
+	for address, isLast := t.address, false; !isLast; {
+		reply, err := follow(ctx, t.client, address, func() (*wireStream, error) {
+			reply, body := &wireStream{}, fields{"after": optional(options.After), "max_wait_ms": taskWait.Milliseconds()}
+			body["questions"], body["cursors"] = optional(options.Questions), optional(!options.Questions)
+			return reply, t.client.call(ctx, taskWait, "", body, reply, "TASK.STREAM", address, t.task)
+		})
+		if err != nil {
+			return err
+		}
+		for _, item := range reply.Parts {
+			part, err := t.openPart(item)
+			if err != nil {
+				return err
+			}
+			if part != nil && !yield(part, nil) {
+				return errLoopLeft
+			}
+		}
+		options.After, isLast = reply.Next, reply.Ended && reply.MovedTo == ""
+		if reply.MovedTo != "" { // another agent has the task
+			address, t.address = reply.MovedTo, reply.MovedTo
+		}
+	}
+	return nil
 }
 
 // openPart accepts of a sealed task only values that its agent has sealed: the broker could invent all others. It returns nil for
@@ -137,6 +159,7 @@ func (t *Task) openPart(item wirePart) (*Part, error) {
 		if question == nil {
 			return nil, err
 		}
+		t.knowsOwnQuestion = ownGeneration(question.ID) != 0
 		return &Part{Kind: item.Kind, Cursor: item.Cursor, Question: question}, nil
 	case t.seal == nil:
 	case item.Kind == "summary":
@@ -155,35 +178,6 @@ func (t *Task) openPart(item wirePart) (*Part, error) {
 
 // --- For the function -----------------------------------------------------------------------------------------------
 
-// Emit adds a part to the live output that Task.Stream returns, for example some words of a model.
-//
-// It never waits, and any goroutine can call it. The value is anything that JSON can represent, up to 64 KiB; a text must
-// contain whole characters. The broker does not store parts on its disk, so the result must be complete without them.
-func (t *RunningTask) Emit(value any) error {
-	if t.hasEnded.Load() {
-		return invalidRequest("Emit was called after the function had ended")
-	}
-	if t.isStopped() {
-		return context.Cause(t.ctx)
-	}
-	part, err := encodeJSON(value, "part")
-	if err != nil || t.ID == "" {
-		return err
-	}
-	if t.seal != nil {
-		sealed, err := t.consumer.client.keys.sealValue(t.seal.agent, newHead("part", t.seal.address, envelopeID(""), t.seal.id), part)
-		if err != nil {
-			return err
-		}
-		part, _ = json.Marshal(sealed) // it has only texts
-	}
-	if len(part) > partBytesMax {
-		return tooLarge("the part has %d bytes, and the limit is %d", len(part), partBytesMax)
-	}
-	t.output.add(part)
-	return nil
-}
-
 // partSender sends the parts of one attempt in their order, until the context of the run ends. One request is in flight, and the
 // parts that collect meanwhile share the next one.
 //
@@ -193,13 +187,15 @@ type partSender struct {
 	task    *RunningTask
 	warning sync.Once
 
-	mu          sync.Mutex
-	unsent      []json.RawMessage
-	unsentBytes int
-	taken       int           // the number of parts that are sent or dropped
-	sent        chan struct{} // while a goroutine sends; it is closed when no part is left
-	isFlushing  bool
-	isClosed    bool
+	mu              sync.Mutex
+	unsent          []json.RawMessage
+	unsentBytes     int
+	taken           int           // the number of parts that are sent or dropped
+	sent            chan struct{} // while a goroutine sends; it is closed when no part is left
+	first           int           // the parts before this number are void
+	isRestartUnsent bool
+	isFlushing      bool
+	isClosed        bool
 }
 
 func (s *partSender) add(part json.RawMessage) {
@@ -213,11 +209,30 @@ func (s *partSender) add(part json.RawMessage) {
 		s.takeOldest()
 		s.warn("the function emits them faster than the broker takes them")
 	}
+	s.start()
+}
+
+// restart makes all earlier parts void.
+func (s *partSender) restart() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.isClosed {
+		return
+	}
+	for len(s.unsent) > 0 {
+		s.takeOldest()
+	}
+	s.first, s.isRestartUnsent = s.taken+1, true
+	s.start()
+}
+
+// start: the caller holds the lock.
+func (s *partSender) start() {
 	if s.sent == nil {
 		s.sent = make(chan struct{})
 		go func() {
-			for number, parts := s.nextBatch(); len(parts) > 0; number, parts = s.nextBatch() {
-				s.send(number, parts)
+			for body := s.nextBatch(); body != nil; body = s.nextBatch() {
+				s.send(body)
 			}
 		}()
 	}
@@ -251,20 +266,22 @@ func (s *partSender) setFlushing(isFlushing bool) <-chan struct{} {
 	return s.sent
 }
 
-// nextBatch returns the parts of the next request, and the number of the first one.
-func (s *partSender) nextBatch() (number int, parts []json.RawMessage) {
+// nextBatch returns the fields of the next request, or nil.
+func (s *partSender) nextBatch() fields {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.unsent) == 0 {
+	if len(s.unsent) == 0 && !s.isRestartUnsent {
 		close(s.sent)
 		s.sent = nil
+		return nil
 	}
-	number = s.taken + 1
+	s.isRestartUnsent = false
+	number, parts := s.taken+1, []json.RawMessage{}
 	for size := 0; len(s.unsent) > 0 && len(parts) < requestPartsMax && size+len(s.unsent[0]) <= requestBytesMax; {
 		size += len(s.unsent[0])
 		parts = append(parts, s.takeOldest())
 	}
-	return number, parts
+	return fields{"number": number, "parts": parts, "first": optional(s.first)}
 }
 
 // takeOldest: the caller holds the lock.
@@ -276,11 +293,11 @@ func (s *partSender) takeOldest() json.RawMessage {
 }
 
 // send sends one request. It repeats it while the function runs and no broker is available: the broker ignores known numbers.
-func (s *partSender) send(number int, parts []json.RawMessage) {
+func (s *partSender) send(body fields) {
 	task := s.task
 	for lease := task.lease(); lease != nil && !task.isStopped(); lease = task.lease() {
-		body := fields{"fence": lease.fence, "number": number, "parts": parts}
-		err := task.consumer.client.call(task.ctx, 0, "", body, &struct{}{}, "TASK.EMIT", lease.mailAddress, task.name())
+		body["fence"] = lease.fence
+		err := task.client.call(task.ctx, 0, "", body, &struct{}{}, "TASK.EMIT", lease.mailAddress, task.name())
 		if err == nil {
 			return
 		}
@@ -301,11 +318,11 @@ func (s *partSender) send(number int, parts []json.RawMessage) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.isClosed, s.unsent = true, nil
+	s.isClosed, s.unsent, s.isRestartUnsent = true, nil, false
 }
 
 func (s *partSender) warn(reason any) {
 	s.warning.Do(func() {
-		s.task.consumer.client.logger.Warn("mq9: parts of the live output of a task are dropped", "reason", reason)
+		s.task.client.logger.Warn("mq9: parts of the live output of a task are dropped", "reason", reason)
 	})
 }

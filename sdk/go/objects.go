@@ -108,7 +108,7 @@ func (c *commands) inTurn(ctx context.Context, request func() error) error {
 type putFunc func(ctx context.Context, data []byte, headers map[string]string) error
 
 // inlineBytesMax is the size up to which a file is an ordinary message. The other half is for headers and encodings.
-func (c *commands) inlineBytesMax() int { return max(1, c.connection.payloadMax()/2) }
+func (c *commands) inlineBytesMax() int { return max(1, c.payloadMax()/2) }
 
 // putPart sends an OBJECT.PUT.
 func (c *commands) putPart(ctx context.Context, address string, data []byte, headers map[string]string) error {

@@ -44,12 +44,12 @@ func (o AskOptions) field(isSealed bool) (any, error) {
 	return json.RawMessage(data), nil
 }
 
-// accepts checks an answer in a record. The broker checks it too, unless the task is sealed or the broker is older.
-func (o AskOptions) accepts(entry []json.RawMessage) bool {
-	if len(entry) > 2 {
-		return string(entry[2]) == isDefault || o.Type == "" && len(o.Choices) == 0
+// accepts checks a stored answer. The broker checks it too, unless the task is sealed or the broker is older.
+func (o AskOptions) accepts(stored rowValue) bool {
+	if stored.IsDefault || stored.IsBytes {
+		return stored.IsDefault || o.Type == "" && len(o.Choices) == 0
 	}
-	answer, _ := decodeJSON(entry[1]) // it is a part of valid JSON
+	answer, _ := decodeJSON(stored.Result) // it is a part of valid JSON
 	isChosen := slices.ContainsFunc(o.Choices, func(choice any) bool {
 		data, _ := json.Marshal(choice) // after an error, the next line has one too
 		value, err := decodeJSON(data)

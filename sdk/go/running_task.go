@@ -1,12 +1,19 @@
 package mq9
 
+// What a function can call while it processes a message, and what its worker calls before and after it.
+//
+// After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input. Each call
+// then returns what it has returned before. The other files each have one job:
+//
+//	history.go, step_store.go      the rows of earlier runs
+//	steps.go, sleeps.go, task_signals.go, asking.go, subtasks.go, sends.go, cleanup.go      one kind of call each
+//	waits.go                       when a run ends
+//	snapshots.go, task_link.go     the snapshot, and the requests
+
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
-	"io"
 	"reflect"
 	"slices"
 	"strings"
@@ -15,24 +22,18 @@ import (
 	"time"
 )
 
-const (
-	record    = "$mq9"      // the key that distinguishes a record from the snapshot of a function
-	isBase64  = `"base64"`  // marks an answer that is bytes in a record
-	isDefault = `"default"` // marks an answer that the broker has given at the deadline
-	roomLimit = time.Hour   // how long a finished function waits for a broker that cannot store its result
+const finishTime = time.Minute // after an error in one branch, the steps of the others have this time to end and to be stored
 
-	referenceBytes = 1024 // a smaller snapshot gains nothing as an object
-)
+// finalCodes are those of invalid calls: the next attempt would get them too.
+var finalCodes = []string{"INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE"}
 
-// errSuspended ends the run of a function that has asked a question.
-var errSuspended = errors.New("mq9: the function runs again when the answer arrives")
-
-// RunningTask is what a function can do while it processes a message: save its state, report progress, emit output, ask, and
-// pass work on.
+// RunningTask is what a function can do while it processes a message: wait, ask, pass work on, save its state, report progress
+// and emit output. Any goroutine can use it. The function Step needs only the context.
 //
-// If the message belongs to no task, no caller can see Progress and Emit or answer Ask, and Save has no effect.
+// If the message belongs to no task, it has no caller and cannot wait, and Step and Save store nothing.
 //
-// A sealed task has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot for this agent.
+// A sealed task has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot and rows for this
+// agent.
 type RunningTask struct {
 	// ID is the id of the task, or "".
 	ID string
@@ -41,150 +42,181 @@ type RunningTask struct {
 	// Snapshot is what an earlier run has saved, as JSON, or nil.
 	Snapshot json.RawMessage
 
-	consumer    *Consumer
+	*taskState
+	step *stepScope // if the function of a step has got this value
+}
+
+// taskWorker is what a run needs of its worker.
+type taskWorker struct {
+	client      *commands
+	mailAddress string
+	linger      time.Duration
+	lease       func() *lease // returns nil if the lease of the current message has ended
+	giveUpPlace func()        // provides another worker, for example for a subtask in the same mailbox
+	yieldsPlace bool          // a parent gives up its place when its subtasks are blocked
+}
+
+// taskState is what the function and its steps share.
+type taskState struct {
+	taskWorker
+	root        *RunningTask
 	current     *Message // the message that the broker has delivered: the first one, or an answer
+	cleanupOf   string   // the name of the first task, if this is its clean-up
 	cancel      context.CancelCauseFunc
-	ctx         context.Context // of the run
-	seal        *taskSeal       // nil for a plain task
-	limitEnd    time.Time       // of the time limit of the attempt; zero without one
-	output      partSender
+	ctx         context.Context         // of the attempt
+	endFunction context.CancelCauseFunc // see functionContext
+	seal        *taskSeal               // nil for a plain task
+	limitEnd    time.Time               // of the time limit of the attempt; zero without one
+	output      runOutput
+	stored      storedSnapshot
 	isLoaded    bool
-	isSuspended bool
-	isReplaced  bool                  // see replaceLoop
-	subtaskKeys sync.Map              // see freeKey
-	loadFailure atomic.Pointer[error] // see loadOnUse
-	hasEnded    atomic.Bool           // the function
-	questions   [][]json.RawMessage   // the question, its answer if there is one, and isBase64 or isDefault
-	answered    map[int]bool          // the questions that this run has asked again
-	mu          sync.Mutex
-	sends       []SendItem
+	isReplaced  bool                    // see replaceLoop
+	run         atomic.Pointer[taskRun] // most functions need none
+	loadFailure atomic.Pointer[error]   // see loadOnUse
+	hasEnded    atomic.Bool             // the function
+
+	mu           sync.Mutex // also protects Snapshot of root
+	sends        []*pendingSend
+	cleanups     []*stepPlan
+	invalidCalls []*Error
 }
 
-// taskRecord is what Ask stores as the snapshot of the task, for the next run, also in another language.
-type taskRecord struct {
-	Message   wireMessage         `json:"message"`
-	Questions [][]json.RawMessage `json:"questions"`
-	Snapshot  json.RawMessage     `json:"snapshot"`
-}
-
-func newRunningTask(consumer *Consumer, message *Message, ctx context.Context, cancel context.CancelCauseFunc) *RunningTask {
-	task := &RunningTask{
-		ID: message.Task, Message: message, consumer: consumer, current: message, ctx: ctx, cancel: cancel, answered: map[int]bool{},
+func newRunningTask(worker taskWorker, message *Message) *RunningTask {
+	task := &RunningTask{ID: message.Task, Message: message, taskState: &taskState{taskWorker: worker, current: message}}
+	task.root, task.output.sender.task = task, task
+	task.ctx, task.cancel = context.WithCancelCause(context.Background())
+	if name, isCleanup := header(message.Headers, cleanupHeader); isCleanup && task.ID != "" {
+		task.cleanupOf, task.ID = name, task.address()+"/"+name // the function must make the same calls as for the first task
 	}
-	task.output.task = task
 	task.loadOnUse(message)
 	return task
 }
 
+type taskKey struct{}
+
+// CurrentTask returns the running task of the function or the step from which a context comes, for example in a tool. It returns
+// nil for other contexts.
+func CurrentTask(ctx context.Context) *RunningTask {
+	task, _ := ctx.Value(taskKey{}).(*RunningTask)
+	return task
+}
+
 // Save stores the state of the work, which JSON can represent. After a crash, the next run gets it as Snapshot.
+//
+// It replaces the steps and answers before it, so the function must continue from the snapshot.
 func (t *RunningTask) Save(ctx context.Context, snapshot any) error {
 	data, err := json.Marshal(snapshot) // only this program reads it, so it may contain bytes
 	if err != nil {
-		return invalidRequest("JSON cannot represent %s: %v", failingPart(reflect.ValueOf(snapshot), "snapshot", 0), err)
+		return t.noted(invalidRequest("JSON cannot represent %s: %v", failingPart(reflect.ValueOf(snapshot), "snapshot", 0), err))
 	}
-	t.Snapshot = nullable(data)
 	if t.ID == "" {
+		t.Snapshot = nullable(data)
 		return nil
 	}
-	if len(t.questions) > 0 {
-		return t.update(ctx, fields{"snapshot": t.record(t.questions), "sends": t.takeSends()})
+	t.mu.Lock()
+	t.Snapshot, t.root.Snapshot = nullable(data), nullable(data)
+	t.mu.Unlock()
+	run := t.openRun()
+	return t.noted(run.waits.work(func() error { return t.save(ctx, run, data) }))
+}
+
+func (t *RunningTask) save(ctx context.Context, run *taskRun, value json.RawMessage) error {
+	if err := run.flush(); err != nil {
+		return err
 	}
-	return t.update(ctx, fields{"snapshot": json.RawMessage(data), "sends": t.takeSends()})
+	body, change := fields{"sends": t.takeSends()}, snapshotChange{isSaving: true}
+	if t.Message != t.current {
+		change.first = t.Message
+	}
+	run.history.locked(func() {
+		change.floor = run.history.floorForSnapshot()
+		body["snapshot"] = t.stored.next(value, change)
+	})
+	if run.isCollecting {
+		run.history.locked(func() { run.history.onSaved(change.floor) })
+		return nil
+	}
+	if err := t.update(ctx, body); err != nil {
+		return err
+	}
+	run.history.locked(func() {
+		t.stored.onSaved(change.floor)
+		run.history.onSaved(change.floor)
+	})
+	return nil
 }
 
 // Progress tells everyone who watches the task how far it is. The value is anything that JSON can represent.
 func (t *RunningTask) Progress(ctx context.Context, value any) error {
 	event, err := encodeJSON(value, "progress")
 	if err != nil || t.ID == "" {
-		return err
+		return t.noted(err)
 	}
-	return t.update(ctx, fields{"event": event})
+	update := func() error { return t.noted(t.update(ctx, fields{"event": event})) }
+	switch run := t.run.Load(); {
+	case run == nil:
+		return update()
+	case run.isRepeating():
+		return nil
+	default:
+		return run.waits.work(update)
+	}
 }
 
-// Ask asks the caller, and stores the answer in `answer`, a pointer.
-//
-// The first call returns an error, which the function must return: the run ends here. When the answer has arrived, the
-// function starts again, and this call succeeds. To continue and not repeat its work, the function calls Save before it
-// asks. The question must be the same in each run. An answer of another type than the variable ends the task.
-func (t *RunningTask) Ask(ctx context.Context, question, answer any) error {
-	return t.AskWith(ctx, question, answer, AskOptions{})
+// --- For the calls of the function ----------------------------------------------------------------------------------
+
+func (t *RunningTask) openRun() *taskRun {
+	if t.run.Load() == nil {
+		t.run.CompareAndSwap(nil, newTaskRun(t.root, newStepStore(t.root, t.name()), newHistory(nil, 0, t.Message.SealedID)))
+	}
+	return t.run.Load()
 }
 
-// AskWith is like Ask, with choices or a type, and a deadline.
-func (t *RunningTask) AskWith(ctx context.Context, question, answer any, options AskOptions) error {
+// checkRunning returns an error if the caller must not continue.
+func (t *RunningTask) checkRunning(ctx context.Context, call string) error {
+	switch {
+	case t.isSuspended() || errors.Is(context.Cause(ctx), ErrSuspended):
+		return ErrSuspended
+	case t.hasEnded.Load():
+		return invalidRequest("%s was called after the function had ended; the function must wait for everything that it starts", call)
+	}
+	return ctx.Err()
+}
+
+// beginWait returns an error if the function cannot wait here.
+func (t *RunningTask) beginWait(ctx context.Context, call string) (*taskRun, error) {
 	if t.ID == "" {
-		return &TaskFailed{Reason: "nobody can answer, because the message was not sent with Submit", State: "failed"}
+		return nil, taskFailed("%s needs a task, but the message was not sent with Submit", call)
 	}
-	text, err := encodeJSON(question, "question")
-	if err != nil {
-		return err
+	if step, err := t.stepOf(ctx, call); step != nil || err != nil {
+		return nil, taskFailed("%s cannot be inside a step, because the step would begin again: call it between two steps", call)
 	}
-	ask, err := options.field(t.seal != nil)
-	if err != nil {
-		return err
-	}
-	for index, entry := range t.questions {
-		if len(entry) > 1 && sameJSON(entry[0], text) && !t.answered[index] {
-			if t.answered[index] = true; options.accepts(entry) {
-				return storeAnswer(entry, answer)
-			}
-		}
-	}
-	questions := append(slices.Clone(t.questions), []json.RawMessage{text})
-	t.output.flush(ctx)
-	body := fields{"state": "input-required", "event": text, "ask": ask, "snapshot": t.record(questions), "sends": t.takeSends()}
-	if err := t.update(ctx, body); err != nil {
-		return err
-	}
-	t.isSuspended = true
-	return errSuspended
+	return t.openRun(), t.checkRunning(ctx, call)
 }
 
-// storeAnswer stores the answer of a question in the variable of the program. Another run would get the same answer, so an
-// answer of the wrong type ends the task.
-func storeAnswer(entry []json.RawMessage, into any) error {
-	var data []byte
-	var text string
-	if len(entry) > 2 && string(entry[2]) == isBase64 && json.Unmarshal(entry[1], &data) == nil {
-		switch into := into.(type) {
-		case *any:
-			*into = data
-			return nil
-		case *[]byte:
-			*into = data
-			return nil
-		case *string:
-			*into = string(data)
-			return nil
-		}
+// beginNamedWait does the same for a call that makes the run durable.
+func (t *RunningTask) beginNamedWait(ctx context.Context, call, name string) (*taskRun, error) {
+	if err := checkName(name, call); err != nil {
+		return nil, t.noted(err)
 	}
-	err := decodeInto(entry[1], into)
-	if err != nil && json.Unmarshal(entry[1], &text) == nil && json.Unmarshal([]byte(text), into) == nil {
-		return nil // a person has typed `true` or `5`
-	}
-	if err != nil {
-		return &TaskFailed{Reason: fmt.Sprintf("the answer to %s has the wrong type: %v", entry[0], err), State: "failed"}
-	}
-	return nil
-}
-
-// Send sends a message together with the result, or with the next Save. The broker stores both or nothing. So the
-// message arrives exactly once, even if this program crashes.
-func (t *RunningTask) Send(mailAddress string, payload any, options SendOptions) error {
-	client := t.consumer.client
-	for _, text := range []string{mailAddress, options.Session} {
-		if client.names.isUnknown(text) {
-			if err := t.repeat(t.ctx, func(*lease) error { _, err := client.lookUp(t.ctx, text); return err }); err != nil {
-				return err
-			}
-		}
-	}
-	options.Session = client.names.known(options.Session)
-	item, err := sendItem(client.names.known(mailAddress), payload, options, client.keys)
+	run, err := t.beginWait(ctx, call)
 	if err == nil {
+		run.waits.becomeDurable()
+	}
+	return run, err
+}
+
+// noted returns the error of a call of the running task, and remembers one that no attempt can repair.
+func (t *RunningTask) noted(err error) error {
+	failure := (*Error)(nil)
+	if err == nil || t.taskState == nil || !errors.As(err, &failure) { // the test of a program can make a task without a state
+		return err
+	}
+	isTreeFull := failure.Code == "LIMIT_EXCEEDED" && strings.Contains(failure.Text, "subtasks")
+	if isTreeFull || slices.Contains(finalCodes, failure.Code) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		t.sends = append(t.sends, item)
+		t.invalidCalls = append(t.invalidCalls, failure)
 	}
 	return err
 }
@@ -195,117 +227,93 @@ func (t *RunningTask) stop(reason error) { t.cancel(reason) }
 
 func (t *RunningTask) isStopped() bool { return t.ctx.Err() != nil }
 
-// lease returns nil if the lease of the current message has ended.
-func (t *RunningTask) lease() *lease { return t.consumer.leaseOf(t.current) }
-
-// name returns the id without the address.
-func (t *RunningTask) name() string { return t.ID[strings.LastIndex(t.ID, "/")+1:] }
-
-// load gets what an earlier run has saved. The error has the code NOT_SEALED if the message and the snapshot do not belong
-// together.
-func (t *RunningTask) load(ctx context.Context) error {
-	if t.ID != "" && t.current.Attempt != 1 {
-		stored, err := t.storedSnapshot(ctx)
-		if err != nil {
-			return err
-		}
-		t.Snapshot = nullable(stored)
-	}
-	if t.current.head != nil {
-		if err := t.openSnapshot(t.current.head); err != nil {
-			return err
-		}
-	} else if _, isSealed := sealedText(t.Snapshot); isSealed {
-		return notSealed("a message of a sealed task is plain")
-	}
-	t.isLoaded = true
-	if saved := recordIn(t.Snapshot); saved != nil {
-		return t.restore(saved)
-	}
-	return nil
+// isSuspended reports whether the broker has the task back, because it asks or waits.
+func (t *RunningTask) isSuspended() bool {
+	run := t.run.Load()
+	return run != nil && run.waits.isSuspended.Load()
 }
 
-func (t *RunningTask) storedSnapshot(ctx context.Context) (json.RawMessage, error) {
-	var reply struct {
-		Snapshot json.RawMessage `json:"snapshot"`
-		IsObject bool            `json:"snapshot_object"`
+// withFinalFailure adds a *TaskFailed to the error of a function if another run would repeat the work, and get it again.
+func (t *RunningTask) withFinalFailure(err error) error {
+	if err == nil {
+		return nil
 	}
-	if err := t.command(ctx, 0, nil, fields{"limit": 0, "objects": true}, &reply, "TASK.GET"); err != nil || !reply.IsObject {
-		return reply.Snapshot, err
+	if violation := withCode(err, "POLICY_VIOLATION"); violation != nil && !isRetryLater(err) {
+		return errors.Join(err, &TaskFailed{Reason: violation.Error()})
 	}
-	object, err := parseReference(reply.Snapshot)
-	if err != nil {
-		return nil, err
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, invalid := range t.invalidCalls {
+		if errors.Is(err, invalid) {
+			return errors.Join(err, &TaskFailed{Reason: invalid.Error()})
+		}
 	}
-	var content []byte
-	err = t.repeat(ctx, func(*lease) (err error) {
-		content, err = load(object.Size, "OBJECT.GET", func() (io.ReadCloser, error) { return t.consumer.client.openObject(ctx, object) })
+	return err
+}
+
+// load gets what earlier runs have stored. The error has the code NOT_SEALED if the message and the snapshot do not belong together.
+func (t *RunningTask) load(ctx context.Context) (err error) {
+	stored := &t.stored
+	if err := t.loadSnapshot(ctx); err != nil || stored.stepCount == 0 && !stored.isRecord {
 		return err
+	}
+	var rows []*row
+	store := newStepStore(t, t.name())
+	if stored.stepCount > 0 {
+		if rows, err = store.load(ctx); err != nil {
+			return err
+		}
+	}
+	// The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again.
+	stored.answered = slices.DeleteFunc(stored.answered, func(question *askedQuestion) bool {
+		return slices.ContainsFunc(rows, func(each *row) bool { return each.Kind == kindAnswer && each.Ref == question.row.Ref })
 	})
-	return content, err
-}
-
-// openSnapshot also sets the seal of the task. A first message needs its own snapshot or none; an answer needs its question.
-func (t *RunningTask) openSnapshot(head *sealedHead) error {
-	keys, isAnswer := t.consumer.client.keys, head.Kind == "answer"
-	t.seal = &taskSeal{head.To, head.ID, t.current.Sender}
-	if t.Snapshot == nil && !isAnswer {
-		return nil
+	isDurable := len(rows) > 0
+	for _, question := range stored.answered {
+		rows = append(rows, question.row)
 	}
-	expected := taskSeal{head.To, head.ID, keys.own[0].name}
-	if isAnswer {
-		expected.id = ""
-	}
-	snapshot, err := keys.openValue(t.Snapshot, "snapshot", expected)
-	if err != nil {
-		return err
-	}
-	saved := recordIn(snapshot.body)
-	isWaiting := saved != nil && len(saved.Questions[len(saved.Questions)-1]) == 1
-	if snapshot.head.Caller != t.current.Sender || (saved != nil) != isAnswer || isWaiting && head.Re != snapshot.head.ID {
-		return notSealed("the message and the snapshot do not belong together")
-	}
-	t.Snapshot, t.seal.id = nullable(snapshot.body), snapshot.head.Re
+	run := newTaskRun(t, store, newHistory(rows, stored.floor, t.Message.SealedID))
+	run.waits.isDurable.Store(isDurable)
+	t.run.Store(run)
 	return nil
 }
 
-// recordIn returns the record in a snapshot, which has at least one question, or nil.
-func recordIn(snapshot json.RawMessage) *taskRecord {
-	var saved map[string]*taskRecord
-	if json.Unmarshal(snapshot, &saved) != nil || saved[record] == nil || len(saved[record].Questions) == 0 {
-		return nil
-	}
-	return saved[record]
+// functionContext returns a context that also ends with a durable run.
+func (t *RunningTask) functionContext() (ctx context.Context) {
+	ctx, t.endFunction = context.WithCancelCause(context.WithValue(t.ctx, taskKey{}, t))
+	return ctx
 }
 
-// restore continues after a question. The delivered message is its answer, unless the record has one.
-func (t *RunningTask) restore(saved *taskRecord) error {
-	first, err := saved.Message.message()
-	if err != nil {
-		return err
+// execute runs the function, or the clean-up of its task.
+func (t *RunningTask) execute(function WorkFunc) (result any, err error) {
+	defer func() { t.finish(err) }()
+	if t.cleanupOf != "" {
+		return nil, t.cleanUp(function)
 	}
-	t.loadOnUse(first)
-	if t.seal != nil {
-		first.Sender, first.SealedID = t.seal.agent, t.seal.id
+	return function(t.functionContext(), t)
+}
+
+// finish: the function has ended with this error, or with nil.
+func (t *RunningTask) finish(err error) {
+	run := t.run.Load()
+	if run == nil {
+		t.hasEnded.Store(true)
+		return
 	}
-	t.Message, t.questions, t.Snapshot = first, saved.Questions, nullable(saved.Snapshot)
-	if latest := len(t.questions) - 1; len(t.questions[latest]) == 1 {
-		value := t.current.Value()
-		if err := t.loadError(); err != nil {
-			return err
-		}
-		answer, err := json.Marshal(value) // bytes become base64
-		if err != nil {
-			return err
-		}
-		t.questions[latest] = append(t.questions[latest], answer)
-		if _, isBytes := value.([]byte); isBytes {
-			t.questions[latest] = append(t.questions[latest], json.RawMessage(isBase64))
-		} else if _, isLate := header(t.current.Headers, "mq9-default"); isLate && t.seal == nil {
-			t.questions[latest] = append(t.questions[latest], json.RawMessage(isDefault))
-		}
+	t.mu.Lock()
+	needsSteps := len(t.cleanups) > 0 || !errors.As(err, new(*TaskFailed))
+	t.mu.Unlock()
+	timeout := time.Duration(0)
+	if err != nil && needsSteps && run.isDurable() {
+		timeout = finishTime
 	}
-	return nil
+	run.waits.finish(timeout)
+	run.storing.Lock() // the broker accepts no row after the result
+	t.hasEnded.Store(true)
+	run.storing.Unlock()
+	if answers := run.history.unused(kindAnswer); err == nil && run.isDurable() && !t.isSuspended() && len(answers) > 0 {
+		t.client.logger.Warn("mq9: a task ends without using all of its answers: its questions have changed", "unused", len(answers))
+	}
 }
 
 // complete reports the result. It returns false if the message still needs an ordinary acknowledgement.
@@ -366,140 +374,5 @@ func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed, traceback s
 func (t *RunningTask) waitForEnd() {
 	body := fields{"after": generationMax, "limit": 0, "max_wait_ms": taskWait.Milliseconds(), "objects": true}
 	for t.ID != "" && t.command(t.ctx, taskWait, nil, body, &struct{}{}, "TASK.GET") == nil {
-	}
-}
-
-// --- Requests -------------------------------------------------------------------------------------------------------
-
-func (t *RunningTask) record(questions [][]json.RawMessage) any {
-	return map[string]taskRecord{record: {t.Message.item(), questions, t.Snapshot}}
-}
-
-func (t *RunningTask) takeSends() any {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	sends := t.sends
-	t.sends = nil
-	return optionalList(sends)
-}
-
-func (t *RunningTask) update(ctx context.Context, body fields) error {
-	return t.updateWith(ctx, body, map[string]string{})
-}
-
-// updateWith sends a TASK.UPDATE with these headers, to which it adds an idempotency id.
-func (t *RunningTask) updateWith(ctx context.Context, body fields, headers map[string]string) error {
-	if err := t.loadError(); err != nil {
-		return err
-	}
-	if t.seal != nil {
-		if err := t.sealValues(body, headers); err != nil {
-			return err
-		}
-	}
-	err := t.sendUpdate(ctx, body, headers)
-	if withCode(err, "PAYLOAD_TOO_LARGE") == nil {
-		return err
-	}
-	return t.updateByReference(ctx, body, err)
-}
-
-// updateByReference repeats an update that was too large, with its snapshot as an object.
-func (t *RunningTask) updateByReference(ctx context.Context, body fields, tooLarge error) error {
-	snapshot, err := encodeJSON(body["snapshot"], "snapshot")
-	if err != nil || len(snapshot) <= referenceBytes {
-		return tooLarge
-	}
-	object, err := t.upload(ctx, bytes.NewReader(snapshot), "json", false) // its value is sealed already
-	if err != nil {
-		return err
-	}
-	body["snapshot"] = object.value()
-	if err = t.sendUpdate(ctx, body, object.headers()); withCode(err, "INVALID_REQUEST") != nil {
-		return tooLarge // an older broker accepts an object only for a result
-	}
-	return err
-}
-
-func (t *RunningTask) sendUpdate(ctx context.Context, body fields, headers map[string]string) error {
-	headers["mq9-msg-id"] = t.consumer.client.ids.next()
-	return t.command(ctx, 0, headers, body, &struct{}{}, "TASK.UPDATE")
-}
-
-// sealValues replaces the values of one TASK.UPDATE. They have the same id: so an answer that names its question also names the
-// record.
-func (t *RunningTask) sealValues(body fields, headers map[string]string) error {
-	keys, id := t.consumer.client.keys, envelopeID("")
-	for _, name := range []string{"event", "result", "snapshot"} {
-		if body[name] == nil {
-			continue
-		}
-		recipient, head := t.seal.agent, newHead(name, t.seal.address, id, t.seal.id)
-		if name == "snapshot" {
-			recipient, head.Caller = keys.own[0].name, t.seal.agent
-		} else if name == "result" && body["state"] != "completed" {
-			head.Kind = "reason"
-		}
-		if name == "result" {
-			head.Object, head.Files = headers[objectHeader] != "", headers[filesHeader] != ""
-		}
-		value, err := encodeJSON(body[name], name)
-		if err != nil {
-			return err
-		}
-		if body[name], err = keys.sealValue(recipient, head, value); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (t *RunningTask) acknowledge(ctx context.Context, options AckOptions) error {
-	return t.repeat(ctx, func(lease *lease) error {
-		options.Fence = lease.fence
-		return t.consumer.client.Ack(ctx, lease.mailAddress, lease.groupName, []int64{t.current.MsgID}, options)
-	})
-}
-
-// command sends a command about the task, with the fencing token of its current message.
-func (t *RunningTask) command(
-	ctx context.Context, wait time.Duration, headers map[string]string, body fields, into any, name string,
-) error {
-	return t.repeat(ctx, func(lease *lease) error {
-		body["fence"] = lease.fence
-		if name == "TASK.UPDATE" {
-			body["ack_wait_ms"] = lease.length.Milliseconds()
-		}
-		return t.consumer.client.callWith(ctx, wait, headers, body, into, name, lease.mailAddress, t.name())
-	})
-}
-
-// repeat sends a request, and repeats it until the broker has replied or the lease has ended. After the end of the function,
-// it also waits for a broker whose disk or mailbox is full, for up to roomLimit.
-func (t *RunningTask) repeat(ctx context.Context, request func(*lease) error) error {
-	start := time.Now()
-	for pauses := newBackoff(); ; {
-		lease := t.lease()
-		if lease == nil {
-			if reason := context.Cause(t.ctx); reason != nil {
-				return reason
-			}
-			return &Error{Kind: ErrDeliveryLost, Code: "DELIVERY_LOST", Text: "the lease of this message has ended"}
-		}
-		err := request(lease)
-		if errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrTaskEnded) {
-			t.stop(err)
-		}
-		failure := (*Error)(nil)
-		hasNoRoom := t.hasEnded.Load() && time.Since(start) < roomLimit && errors.As(err, &failure) && !errors.Is(err, ErrRequest)
-		isTemporary := errors.Is(err, ErrUnavailable) || hasNoRoom
-		if !isTemporary || errors.Is(err, errClosed) || ctx.Err() != nil {
-			return err
-		}
-		select {
-		case <-time.After(pauses.next()):
-		case <-ctx.Done():
-			return ctx.Err()
-		}
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"iter"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -123,16 +124,19 @@ type Task struct {
 	ID string
 	// Index is the position of the task in its group, if a TaskGroup has returned the task. Otherwise it is -1.
 	Index int
-	// Question is what the task asks, as in TaskEvent.Value, if TaskGroup.Questions has returned it.
+	// Question is what the task or one of its subtasks asks, as in TaskEvent.Value, if TaskGroup.Questions has returned it.
 	Question any
 
-	client       *commands
-	firstAddress string
-	address      string // changes when the broker moves the task to another agent
-	task         string
-	seal         *taskSeal // nil for a plain task
-	lastEvent    int64
-	question     string // the value of this event, as the broker has it
+	client           *commands
+	firstAddress     string
+	address          string // changes when the broker moves the task to another agent
+	task             string
+	seal             *taskSeal // nil for a plain task
+	lastEvent        int64
+	question         string   // the value of this event, as the broker has it
+	knowsOwnQuestion bool     // then Answer is never for a subtask
+	subtaskQuestion  string   // its id, if TaskGroup.Questions has returned the task
+	child            *subtask // if a running task has submitted it
 }
 
 func newTask(client *commands, id string) (*Task, error) {
@@ -262,6 +266,31 @@ func (t *Task) Result(ctx context.Context, into any) error {
 }
 
 func (t *Task) waitForResult(ctx context.Context) (*TaskStatus, error) {
+	if t.child != nil {
+		return t.child.completed(ctx, t)
+	}
+	return t.followToResult(ctx)
+}
+
+// resultNow is like followToResult, but returns nil for an open task.
+func (t *Task) resultNow(ctx context.Context) (*TaskStatus, error) {
+	reply, err := follow(ctx, t.client, t.address, func() (*wireTask, error) { return t.get(ctx, 0, fields{"limit": 0}) })
+	if err != nil || !hasEnded(reply.State) {
+		return nil, err
+	}
+	return t.outcome(reply)
+}
+
+// outcome returns the status of a completed task, and a *TaskFailed for another one that has ended.
+func (t *Task) outcome(reply *wireTask) (*TaskStatus, error) {
+	status, err := t.status(reply)
+	if err == nil && status.State != "completed" {
+		return nil, &TaskFailed{status.Reason, status.State}
+	}
+	return status, err
+}
+
+func (t *Task) followToResult(ctx context.Context) (*TaskStatus, error) {
 	for isQuestionLogged := false; ; {
 		wait, isLast := taskWait, false
 		if deadline, ok := ctx.Deadline(); ok {
@@ -277,18 +306,12 @@ func (t *Task) waitForResult(ctx context.Context) (*TaskStatus, error) {
 		if err != nil {
 			return nil, err
 		}
-		status, err := t.status(reply)
-		if err != nil {
-			return nil, err
-		}
 		switch {
-		case status.State == "completed":
-			return status, nil
-		case status.HasEnded:
-			return nil, &TaskFailed{status.Reason, status.State}
+		case hasEnded(reply.State):
+			return t.outcome(reply)
 		case isLast:
 			return nil, t.timeout(ctx)
-		case status.State == "input-required" && !isQuestionLogged:
+		case reply.State == "input-required" && !isQuestionLogged:
 			t.client.logger.Warn("mq9: a task waits for an answer: use Events and Answer, or `mq9 task answer`", "mailbox", t.address)
 			isQuestionLogged = true
 		}
@@ -345,6 +368,7 @@ func (t *Task) events(ctx context.Context, after int64, wait time.Duration) iter
 					return
 				}
 				t.lastEvent, t.question = after, string(each.Event)
+				t.knowsOwnQuestion = t.knowsOwnQuestion || isAsking(each.State)
 				if !yield(&TaskEvent{after, each.State, time.UnixMilli(each.TimeMs), value, each.Reason}, nil) {
 					return
 				}
@@ -372,22 +396,33 @@ func (t *Task) readQuestion(ctx context.Context, generation int64) (bool, error)
 	if err != nil || reply.Generation != generation || len(reply.Events) == 0 {
 		return false, err
 	}
-	t.lastEvent, t.question = generation, string(reply.Events[0].Event)
+	t.lastEvent, t.question, t.knowsOwnQuestion = generation, string(reply.Events[0].Event), true
 	t.Question, err = t.eventValue(reply.Events[0])
 	return err == nil, err
 }
 
-// Answer answers the question of the worker: the latest one, or that of the last event from Events.
+// setQuestion sets Question to that of a subtask. False: only its parent can answer it.
+func (t *Task) setQuestion(data json.RawMessage) (bool, error) {
+	question, err := t.openQuestion(data)
+	if question != nil {
+		t.Question, t.subtaskQuestion = question.Value, question.ID
+	}
+	return question != nil, err
+}
+
+// Answer answers the question of the worker: the latest one, or that of the last event from Events. If only a subtask asks, it
+// answers this question. If several do, use AnswerQuestion.
 //
 // It returns false if the task does not wait for this answer any more, for example because somebody else has answered.
 func (t *Task) Answer(ctx context.Context, payload any) (bool, error) {
-	return t.answer(ctx, t.lastEvent, payload)
+	return t.AnswerQuestion(ctx, "", payload)
 }
 
 // AnswerQuestion is like Answer, for the Question with this ID, which can belong to a subtask.
 func (t *Task) AnswerQuestion(ctx context.Context, questionID string, payload any) (bool, error) {
+	questionID = orDefault(questionID, t.subtaskQuestion)
 	if generation := ownGeneration(questionID); generation != 0 || questionID == "" {
-		return t.answer(ctx, orDefault(generation, t.lastEvent), payload)
+		return t.answer(ctx, generation, payload)
 	}
 	if t.seal != nil {
 		return false, invalidRequest("the caller of a sealed task can answer only the questions of this task")
@@ -399,14 +434,17 @@ func (t *Task) AnswerQuestion(ctx context.Context, questionID string, payload an
 	return isAccepted(t.command(ctx, t.client.ids.next(), fields{"id": questionID, "answer": answer}, &struct{}{}, "TASK.ANSWER"))
 }
 
-// answer answers the question in the event with this generation; with 0, the latest one.
+// answer answers the question in the event with this generation; with 0, as Answer says.
 func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool, error) {
 	status, err := t.get(ctx, 0, fields{"limit": 0})
 	if err != nil {
 		return false, err
 	}
-	isAsking := status.State == "input-required" || status.State == "auth-required"
-	if !isAsking || (generation != 0 && generation != status.Generation) {
+	if generation == 0 && status.State == "working" && !t.knowsOwnQuestion {
+		return t.answerOnlySubtask(ctx, payload)
+	}
+	generation = orDefault(generation, t.lastEvent)
+	if !isAsking(status.State) || (generation != 0 && generation != status.Generation) {
 		return false, nil
 	}
 	question, err := t.currentQuestion(ctx, status.Generation)
@@ -428,6 +466,23 @@ func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool,
 	_, err = t.client.post(ctx, t.address, payload, options, extra)
 	return isAccepted(err)
 }
+
+func (t *Task) answerOnlySubtask(ctx context.Context, payload any) (bool, error) {
+	nodes, err := t.Tree(ctx)
+	if withCode(err, "UNKNOWN_COMMAND") != nil || withCode(err, "INVALID_REQUEST") != nil {
+		return false, nil // the broker has no subtasks
+	}
+	nodes = slices.DeleteFunc(nodes, func(node TaskNode) bool { return node.Node == "" || node.Question == nil })
+	switch len(nodes) {
+	case 0:
+		return false, err
+	case 1:
+		return t.AnswerQuestion(ctx, nodes[0].Question.ID, payload)
+	}
+	return false, invalidRequest("%d subtasks ask: use AnswerQuestion, with a question from StreamWith or Tree", len(nodes))
+}
+
+func isAsking(state string) bool { return state == "input-required" || state == "auth-required" }
 
 func isAccepted(err error) (bool, error) {
 	if errors.Is(err, ErrTaskChanged) || errors.Is(err, ErrTaskEnded) {
@@ -454,9 +509,26 @@ func (t *Task) Cancel(ctx context.Context, reason string) error {
 }
 
 // Retry runs a task again under its ID, if it has ended without a result. The error is ErrTaskChanged if it is open, and
-// ErrTaskEnded if it is completed.
-func (t *Task) Retry(ctx context.Context) error {
-	err := t.command(ctx, t.client.ids.next(), nil, &struct{}{}, "TASK.RETRY")
+// ErrTaskEnded if it is completed. The task keeps its steps.
+func (t *Task) Retry(ctx context.Context) error { return t.retry(ctx, nil) }
+
+// RetryFrom is like Retry, but the task forgets the first step with this name and all later ones; with "", all.
+func (t *Task) RetryFrom(ctx context.Context, step string) error {
+	if step != "" {
+		step = t.storedName(step)
+	}
+	return t.retry(ctx, fields{"from_step": step})
+}
+
+func (t *Task) storedName(name string) string {
+	if t.seal == nil {
+		return name
+	}
+	return storedName(t.seal.id, name)
+}
+
+func (t *Task) retry(ctx context.Context, body fields) error {
+	err := t.command(ctx, t.client.ids.next(), body, &struct{}{}, "TASK.RETRY")
 	if err == nil {
 		t.lastEvent = 0
 	}

@@ -1,8 +1,9 @@
 package mq9
 
-// What a caller can read about a task to see why it has failed or waits: its input, its attempts and its subtasks.
+// What a caller can read about a task to see why it has failed or waits: its input, its attempts, its steps and its subtasks.
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"time"
@@ -25,6 +26,47 @@ type wireAttempt struct {
 	Worker, Outcome, Reason, Traceback string
 	StartedMs                          int64 `json:"started_ms"`
 	EndedMs                            int64 `json:"ended_ms"`
+}
+
+// StoredStep is something that a function has stored. Of a sealed task, Name is a hash, and there is no result.
+type StoredStep struct {
+	Number int64
+	// Kind is "step", "failure" (of one try), "sleep", "wait" (for a signal), "signal", "answer", "subtask", "result" (of a
+	// subtask), "send" or "cleanup".
+	Kind     string
+	Name     string
+	Time     time.Time
+	Attempt  int
+	Duration time.Duration
+	Due      time.Time
+	Error    string
+	// Result: only clients that may receive from the mailbox get it. A large one is a reference.
+	Result any
+}
+
+type wireStep struct {
+	row
+	Attempt    int
+	TimeMs     int64 `json:"time_ms"`
+	DurationMs int64 `json:"duration_ms"`
+}
+
+func (w *wireStep) step() StoredStep {
+	step := StoredStep{
+		Number: w.Number, Kind: w.Kind, Name: w.Name, Time: momentMs(w.TimeMs), Attempt: w.Attempt,
+		Duration: time.Duration(w.DurationMs) * time.Millisecond, Due: momentMs(w.DueMs), Error: w.Error,
+	}
+	if _, isSealed := sealedText(w.Value); isSealed {
+		return step
+	}
+	var value rowValue
+	decoder := json.NewDecoder(bytes.NewReader(w.Value))
+	decoder.DisallowUnknownFields()
+	if decoder.Decode(&value) != nil { // a worker without an mq9 client can store a value of any form
+		value = rowValue{Result: w.Value}
+	}
+	_ = value.decode(&step.Result) // it is a part of valid JSON
+	return step
 }
 
 // TaskNode is one item of Task.Tree.
@@ -93,6 +135,26 @@ func (t *Task) Attempts(ctx context.Context) (attempts []Attempt, err error) {
 		attempts = append(attempts, Attempt{w.Attempt, w.Worker, momentMs(w.StartedMs), momentMs(w.EndedMs), w.Outcome, w.Reason, w.Traceback})
 	}
 	return attempts, nil
+}
+
+// Steps returns what the function has stored: steps, failed tries, sleeps, signals ... after is 0, or the Number of a known one.
+func (t *Task) Steps(ctx context.Context, after int64) (steps []StoredStep, err error) {
+	t.client.openWithKey(ctx, t.address) // only the owner gets results
+	for {
+		var reply struct {
+			Steps []wireStep
+			Next  int64
+		}
+		if err := t.command(ctx, "", fields{"after": after, "values": true}, &reply, "TASK.STEPS"); err != nil {
+			return nil, err
+		}
+		for _, each := range reply.Steps {
+			steps = append(steps, each.step())
+		}
+		if after = reply.Next; after == 0 {
+			return steps, nil
+		}
+	}
 }
 
 // Tree returns this task, and then all of its subtasks at any depth, the oldest first.

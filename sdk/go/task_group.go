@@ -9,6 +9,7 @@ package mq9
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"iter"
@@ -51,9 +52,10 @@ type wireTaskGroup struct {
 }
 
 type wireMember struct {
-	Index      int    `json:"index"`
-	Task       string `json:"task"`
-	Generation int64  `json:"generation"` // of a question
+	Index      int             `json:"index"`
+	Task       string          `json:"task"`
+	Generation int64           `json:"generation"` // of a question
+	Question   json.RawMessage `json:"question"`   // of a subtask
 }
 
 // TaskGroup returns the task group with this id, for example one that another process has submitted.
@@ -93,7 +95,7 @@ func (g *TaskGroup) AsCompleted(ctx context.Context) iter.Seq2[*Task, error] {
 }
 
 // Questions returns each task that waits for an answer, once for each question, until the group has ended. Its Question is what it
-// asks, and its Answer answers this question. The loop ends after an error.
+// or one of its subtasks asks, and its Answer answers this question. The loop ends after an error.
 func (g *TaskGroup) Questions(ctx context.Context) iter.Seq2[*Task, error] {
 	return g.questions(ctx, taskWait)
 }
@@ -107,7 +109,7 @@ func (g *TaskGroup) OpenQuestions(ctx context.Context) iter.Seq2[*Task, error] {
 func (g *TaskGroup) questions(ctx context.Context, laterWait time.Duration) iter.Seq2[*Task, error] {
 	return func(yield func(*Task, error) bool) {
 		for after, wait := int64(0), time.Duration(0); ; wait = laterWait {
-			page, err := g.page(ctx, wait, fields{"after": groupTasksMax, "questions_after": after}) // no end of a task ends the wait
+			page, err := g.page(ctx, wait, fields{"after": groupTasksMax, "questions_after": after, "subtasks": true}) // no end of a task ends the wait
 			if err == nil && page.Questions == nil {
 				err = invalidRequest("the broker lists no questions, and must be upgraded")
 			}
@@ -117,7 +119,7 @@ func (g *TaskGroup) questions(ctx context.Context, laterWait time.Duration) iter
 			}
 			for _, item := range page.Questions {
 				task := g.task(item.Task, item.Index)
-				if isOpen, err := task.readQuestion(ctx, item.Generation); err != nil {
+				if isOpen, err := task.takeQuestion(ctx, item); err != nil {
 					yield(nil, err)
 					return
 				} else if isOpen && !yield(task, nil) {
@@ -130,6 +132,14 @@ func (g *TaskGroup) questions(ctx context.Context, laterWait time.Duration) iter
 			after = page.NextQuestion
 		}
 	}
+}
+
+// takeQuestion sets Question. False: the caller cannot answer it.
+func (t *Task) takeQuestion(ctx context.Context, item wireMember) (bool, error) {
+	if item.Question != nil {
+		return t.setQuestion(item.Question)
+	}
+	return t.readQuestion(ctx, item.Generation)
 }
 
 // Results waits until all tasks have ended, and stores their results in the order of the payloads in `into`: a pointer to a

@@ -236,6 +236,14 @@ func nullable(data json.RawMessage) json.RawMessage {
 	return data
 }
 
+// orNull is the inverse of nullable.
+func orNull(data json.RawMessage) json.RawMessage {
+	if len(data) == 0 {
+		return json.RawMessage("null")
+	}
+	return data
+}
+
 // sameJSON compares two JSON texts, which can have different spaces and orders of fields.
 func sameJSON(one, other []byte) bool {
 	var values [2]any

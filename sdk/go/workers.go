@@ -22,14 +22,17 @@ var errPanic = errors.New("panic")
 //	returns a result                 completed, with this result           acknowledged
 //	returns a *TaskFailed            failed or rejected                    moved to the dead-letter mailbox
 //	gets POLICY_VIOLATION            failed                                moved to the dead-letter mailbox
+//	returns an invalid call of task  failed                                moved to the dead-letter mailbox
 //	returns a *RetryLater            tried again later; no attempt         tried again later; no attempt
 //	returns a *RetryAt               the same, at this time                the same, at this time
 //	returns another error, panics    tried again later                     tried again later
-//	returns the error of Ask         waits, without a worker               -
+//	gets ErrSuspended                waits, without a worker               -
 //	runs until its time limit        the broker counts a failed attempt    the broker counts a failed attempt
 //
-// The context is canceled when the function must stop: the task was canceled, the attempt has reached its time limit, another
-// worker has the message, or the program ends. context.Cause returns the reason.
+// The context is canceled when the function must stop: the task was canceled or waits in the broker, the attempt has reached its
+// time limit, another worker has the message, or the program ends. context.Cause returns the reason.
+//
+// These errors also count if they are wrapped or joined.
 //
 // The text of an error or a panic can contain a part of the message. So for a sealed message, the broker and the log get only
 // its type.
@@ -78,7 +81,7 @@ func (w *workers) addLoop() {
 	}()
 }
 
-// replaceLoop starts a loop instead of that of a run. With a subtask for its own mailbox, the run could wait for itself.
+// replaceLoop starts a loop instead of that of a run. Another task needs its place, such as its child.
 func (w *workers) replaceLoop(task *RunningTask) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -116,9 +119,16 @@ func (w *workers) stopFunction(msgID int64, reason error) {
 }
 
 func (w *workers) process(message *Message) (isReplaced bool) {
-	ctx, cancel := context.WithCancelCause(context.Background())
-	defer cancel(nil)
-	task := newRunningTask(w.consumer, message, ctx, cancel)
+	consumer := w.consumer
+	var task *RunningTask
+	task = newRunningTask(taskWorker{
+		client: consumer.client, mailAddress: consumer.mailAddress, linger: lingerTime,
+		lease:       func() *lease { return consumer.leaseOf(message) },
+		giveUpPlace: func() { w.replaceLoop(task) },
+		yieldsPlace: consumer.options.Concurrency == 0, // only a number of the program is a limit
+	}, message)
+	ctx := task.ctx
+	defer task.stop(nil)
 	w.mu.Lock()
 	w.running[task] = struct{}{}
 	w.mu.Unlock()
@@ -183,7 +193,6 @@ func (w *workers) runFunction(ctx context.Context, task *RunningTask) (any, erro
 	result, err := any(nil), errors.New("the function has called runtime.Goexit")
 	go func() {
 		defer close(ended)
-		defer task.hasEnded.Store(true)
 		defer func() {
 			reason := recover()
 			if reason != nil && task.seal != nil {
@@ -194,7 +203,7 @@ func (w *workers) runFunction(ctx context.Context, task *RunningTask) (any, erro
 				w.consumer.client.logger.Error("mq9: the function has panicked", "reason", reason, "stack", string(debug.Stack()))
 			}
 		}()
-		result, err = w.function(ctx, task)
+		result, err = task.execute(w.function)
 	}()
 	if !w.waitForFunction(task, ended) {
 		return nil, context.Cause(ctx)
@@ -272,18 +281,16 @@ func releaseOptions(task *RunningTask, err error) (AckOptions, bool) {
 func (w *workers) report(ctx context.Context, task *RunningTask, message *Message, result any, err error) {
 	logger := w.consumer.client.logger
 	isReported := true
-	if err == nil && !task.isSuspended && !w.consumer.options.ManualAck && task.lease() != nil {
+	if err == nil && !task.isSuspended() && !w.consumer.options.ManualAck && task.lease() != nil {
 		isReported, err = task.complete(ctx, result)
-	} else if err == nil && !task.isSuspended {
+	} else if err == nil && !task.isSuspended() {
 		isReported = false // the function acknowledges its messages itself
 	}
 	failed := (*TaskFailed)(nil)
 	release, isLater := releaseOptions(task, err)
-	if violation := withCode(err, "POLICY_VIOLATION"); violation != nil && !isLater {
-		err = errors.Join(err, &TaskFailed{Reason: violation.Error()}) // another run would repeat the work, and get it again
-	}
+	err = task.withFinalFailure(err)
 	switch {
-	case task.isSuspended:
+	case task.isSuspended():
 		err = nil
 	case !task.isLoaded && withCode(err, "NOT_SEALED") != nil:
 		w.consumer.refuse(ctx, message, "NOT_SEALED: "+err.Error())

@@ -1,0 +1,120 @@
+package mq9
+
+// The messages that a function sends with Send. Each leaves in the commit of something else, so it arrives exactly once.
+//
+//	the function has called Send    the message leaves with
+//	inside a step                   the row of this step
+//	elsewhere                       the result, the next snapshot, or the next question
+//	elsewhere, in a durable run     the same, or the next wait. It gets a row, because the next run calls Send again
+
+import (
+	"context"
+	"encoding/base64"
+)
+
+// pendingSend is an element of `sends`, with what names it in a row.
+type pendingSend struct {
+	item     SendItem
+	to       string // as the program has written it
+	isSealed bool
+	row      *row // from unsent
+}
+
+// Send sends a message together with the running step, or else with the result, the next wait or the next Save. The broker stores
+// both or nothing. So the message arrives exactly once, even if this program crashes.
+func (t *RunningTask) Send(mailAddress string, payload any, options SendOptions) error {
+	step, err := t.stepOf(context.Background(), "Send")
+	if err != nil {
+		return err
+	}
+	client := t.client
+	for _, text := range []string{mailAddress, options.Session} {
+		if client.names.isUnknown(text) {
+			if err := t.repeat(t.ctx, func(*lease) error { _, err := client.lookUp(t.ctx, text); return err }); err != nil {
+				return err
+			}
+		}
+	}
+	options.Session = client.names.known(options.Session)
+	item, err := sendItem(client.names.known(mailAddress), payload, options, client.keys)
+	if err != nil {
+		return t.noted(err)
+	}
+	send := &pendingSend{item: item, to: mailAddress, isSealed: options.SealFor != ""}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch {
+	case step == nil:
+		t.sends = append(t.sends, send)
+	case step.hasEnded:
+		return invalidRequest("Send was called after its step had ended")
+	default:
+		step.sends = append(step.sends, send)
+	}
+	return nil
+}
+
+// takeSends returns the field `sends` for a request after which no run calls Send for these messages again.
+func (t *RunningTask) takeSends() any {
+	t.mu.Lock()
+	sends := t.sends
+	t.sends = nil
+	t.mu.Unlock()
+	if run := t.run.Load(); run != nil && run.isDurable() {
+		sends = run.unsent(sends)
+	}
+	return sendItems(sends)
+}
+
+// sendItems returns a []SendItem, or nil.
+func sendItems(sends []*pendingSend) any {
+	var items []SendItem
+	for _, send := range sends {
+		items = append(items, send.item)
+	}
+	return optionalList(items)
+}
+
+// input returns what counts for the key of its row. A hash would let the broker guess a sealed payload.
+func (s *pendingSend) input() []byte {
+	if s.isSealed {
+		return nil
+	}
+	if s.item.Encoding == "" {
+		return []byte(s.item.Payload)
+	}
+	data, _ := base64.StdEncoding.DecodeString(s.item.Payload) // sendItem has encoded it
+	return data
+}
+
+// unsent returns the messages that no earlier run has sent, each with its new row. Equal payloads find their rows first.
+func (r *taskRun) unsent(sends []*pendingSend) (fresh []*pendingSend) {
+	calls := make([]callID, len(sends))
+	for index, send := range sends {
+		if send.row == nil {
+			calls[index] = r.history.callWithPlace(kindSend, publicAddress(send.to), send.input())
+			send.row = r.history.takeEqual(kindSend, calls[index])
+		}
+	}
+	for index, send := range sends {
+		if send.row == nil {
+			send.row = orDefault(r.history.take(kindSend, calls[index]), calls[index].newRow(kindSend, rowValue{}))
+		}
+		if send.row.own != nil {
+			fresh = append(fresh, send)
+		}
+	}
+	return fresh
+}
+
+// sendRows returns the field `steps` for the result of unsent.
+func (r *taskRun) sendRows(sends []*pendingSend) (items []rowItem, err error) {
+	for _, send := range sends {
+		item, err := r.store.item(send.row)
+		if err != nil {
+			return nil, err
+		}
+		items = append(items, item)
+	}
+	return items, nil
+}

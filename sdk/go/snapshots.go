@@ -1,0 +1,254 @@
+package mq9
+
+// The snapshot of a task as the broker stores it: that of the function, or a record that contains it.
+//
+// A durable run moves the answers of a record into rows. Clients of earlier releases know neither its marks nor its steps.
+
+import (
+	"context"
+	"encoding/json"
+	"slices"
+)
+
+const (
+	recordField     = "$mq9"          // the key that distinguishes a record from the snapshot of a function
+	isBase64        = `"base64"`      // marks an answer that is bytes in a record
+	isDefault       = `"default"`     // marks an answer that the broker has given at the deadline
+	continuedHeader = "mq9-continued" // of the first message, if the task has waited
+)
+
+type taskRecord struct {
+	// Message is the first message, if the next run gets an answer in its place.
+	Message *wireMessage `json:"message,omitempty"`
+	// Questions: each has its text, its answer if there is one, and perhaps isBase64 or isDefault.
+	Questions [][]json.RawMessage `json:"questions"`
+	Snapshot  json.RawMessage     `json:"snapshot"`
+	Marks     []questionMarks     `json:"marks,omitempty"`
+	// Steps: the snapshot replaces the rows up to this number.
+	Steps int64 `json:"steps,omitempty"`
+}
+
+// questionMarks are what a record knows of a question beside its text. Only a question with a name has a callID.
+type questionMarks struct {
+	callID
+	Ref     int64 `json:"ref,omitempty"`      // that of its row; by default its position in the record, from 1
+	UntilMs int64 `json:"until_ms,omitempty"` // its deadline
+	IsSaved bool  `json:"saved,omitempty"`
+}
+
+// askedQuestion is a question of the task. Its row has a value if it has an answer.
+type askedQuestion struct {
+	text    json.RawMessage
+	row     *row
+	untilMs int64
+	ask     any // the field of the TASK.UPDATE, if this run asks it
+}
+
+// entry returns its element of Questions.
+func (q *askedQuestion) entry() []json.RawMessage {
+	switch value := q.row.own; {
+	case value == nil:
+		return []json.RawMessage{q.text}
+	case value.IsBytes:
+		return []json.RawMessage{q.text, value.Result, json.RawMessage(isBase64)}
+	case value.IsDefault:
+		return []json.RawMessage{q.text, value.Result, json.RawMessage(isDefault)}
+	}
+	return []json.RawMessage{q.text, q.row.own.Result}
+}
+
+func (q *askedQuestion) marks(position int, isSaving bool) questionMarks {
+	marks := questionMarks{UntilMs: q.untilMs, IsSaved: q.row.isSaved || isSaving && q.row.isUsed}
+	if q.row.Place != 0 {
+		marks.callID = q.row.callID
+	}
+	if q.row.Ref != int64(position) {
+		marks.Ref = q.row.Ref
+	}
+	return marks
+}
+
+// storedSnapshot is what the broker has for a task, beside the value of the function. The lock of the history protects it.
+type storedSnapshot struct {
+	floor       int64
+	answered    []*askedQuestion
+	interrupted *askedQuestion // another wait has ended before the answer has come
+	isRecord    bool           // at the start of the run
+	stepCount   int
+}
+
+// snapshotChange says why a run stores a snapshot.
+type snapshotChange struct {
+	first    *Message
+	asked    *askedQuestion
+	isSaving bool
+	floor    int64 // if the function saves
+}
+
+// next returns the next snapshot for the broker.
+func (s *storedSnapshot) next(value json.RawMessage, change snapshotChange) any {
+	// An answer is not needed if it has a row in the broker, or the function has skipped its question.
+	kept := slices.DeleteFunc(slices.Clone(s.answered), func(q *askedQuestion) bool {
+		return q.row.Number != 0 || q.row.isSaved && !q.row.isUsed
+	})
+	if change.asked != nil {
+		kept = append(kept, change.asked)
+	}
+	saved := taskRecord{Questions: [][]json.RawMessage{}, Snapshot: value, Steps: max(s.floor, change.floor)}
+	if len(kept) == 0 && saved.Steps == 0 && change.first == nil {
+		return orNull(value)
+	}
+	for index, question := range kept {
+		saved.Questions = append(saved.Questions, question.entry())
+		saved.Marks = append(saved.Marks, question.marks(index+1, change.isSaving))
+	}
+	if !slices.ContainsFunc(saved.Marks, func(marks questionMarks) bool { return marks != questionMarks{} }) {
+		saved.Marks = nil
+	}
+	if change.first != nil {
+		saved.Message = Ptr(change.first.item())
+	}
+	return map[string]taskRecord{recordField: saved}
+}
+
+// onSaved: the broker has the result of next for this floor.
+func (s *storedSnapshot) onSaved(floor int64) {
+	s.floor = floor
+	for _, question := range s.answered {
+		question.row.isSaved = question.row.isSaved || question.row.isUsed
+	}
+}
+
+// loadSnapshot also sets the seal and the first message. The error has the code NOT_SEALED if the message and the snapshot do not
+// belong together.
+func (t *RunningTask) loadSnapshot(ctx context.Context) error {
+	if t.ID != "" && t.current.Attempt != 1 {
+		if err := t.readSnapshot(ctx); err != nil {
+			return err
+		}
+	}
+	_, isContinued := header(t.current.Headers, continuedHeader)
+	if isContinued {
+		deleteHeaders(t.current.Headers, continuedHeader)
+	}
+	if t.current.head != nil {
+		if err := t.openSnapshot(t.current.head, isContinued); err != nil {
+			return err
+		}
+	} else if _, isSealed := sealedText(t.Snapshot); isSealed {
+		return notSealed("a message of a sealed task is plain")
+	}
+	t.isLoaded = true
+	if saved := recordIn(t.Snapshot); saved != nil {
+		return t.restore(saved, isContinued)
+	}
+	return nil
+}
+
+func (t *RunningTask) readSnapshot(ctx context.Context) (err error) {
+	var reply struct {
+		Snapshot json.RawMessage `json:"snapshot"`
+		IsObject bool            `json:"snapshot_object"`
+		Steps    int             `json:"steps"`
+	}
+	if err = t.command(ctx, 0, nil, fields{"limit": 0, "objects": true}, &reply, "TASK.GET"); err == nil && reply.IsObject {
+		reply.Snapshot, err = t.downloadJSON(ctx, reply.Snapshot)
+	}
+	t.Snapshot, t.stored.stepCount = nullable(reply.Snapshot), reply.Steps
+	return err
+}
+
+// openSnapshot: a first message needs its own snapshot or none; an answer needs its question.
+func (t *RunningTask) openSnapshot(head *sealedHead, isContinued bool) error {
+	keys, isAnswer := t.client.keys, head.Kind == "answer"
+	t.seal = &taskSeal{head.To, head.ID, t.current.Sender}
+	if t.Snapshot == nil && !isAnswer {
+		return nil
+	}
+	expected := taskSeal{head.To, head.ID, keys.own[0].name}
+	if isAnswer {
+		expected.id = ""
+	}
+	snapshot, err := keys.openValue(t.Snapshot, "snapshot", expected)
+	if err != nil {
+		return err
+	}
+	saved := recordIn(snapshot.body)
+	expectsAnswer := saved != nil && saved.Message != nil && !isContinued
+	isWaiting := expectsAnswer && saved.isAsking()
+	if snapshot.head.Caller != t.current.Sender || expectsAnswer != isAnswer || isWaiting && head.Re != snapshot.head.ID {
+		return notSealed("the message and the snapshot do not belong together")
+	}
+	t.Snapshot, t.seal.id = nullable(snapshot.body), snapshot.head.Re
+	return nil
+}
+
+// recordIn returns the record in a snapshot, or nil.
+func recordIn(snapshot json.RawMessage) *taskRecord {
+	var saved map[string]*taskRecord
+	if snapshot == nil || json.Unmarshal(snapshot, &saved) != nil || saved[recordField] == nil {
+		return nil
+	}
+	if questions := saved[recordField].Questions; questions == nil || slices.ContainsFunc(questions, isEmptyEntry) {
+		return nil
+	}
+	return saved[recordField]
+}
+
+func isEmptyEntry(entry []json.RawMessage) bool { return len(entry) == 0 }
+
+// isAsking reports whether the last question has no answer.
+func (r *taskRecord) isAsking() bool {
+	return len(r.Questions) > 0 && len(r.Questions[len(r.Questions)-1]) == 1
+}
+
+// questions returns those of a record. secret is that of the history.
+func (r *taskRecord) questions(secret string) (all []*askedQuestion) {
+	for index, entry := range r.Questions {
+		var marks questionMarks
+		if index < len(r.Marks) {
+			marks = r.Marks[index]
+		}
+		if marks.Name == "" {
+			marks.callID = unnamedQuestion(secret, entry[0])
+		}
+		answer := &row{Kind: kindAnswer, callID: marks.callID, Ref: orDefault(marks.Ref, int64(index+1)), isSaved: marks.IsSaved}
+		if len(entry) > 1 {
+			answer.own = &rowValue{Result: entry[1]}
+		}
+		if len(entry) > 2 {
+			answer.own.IsBytes, answer.own.IsDefault = string(entry[2]) == isBase64, string(entry[2]) == isDefault
+		}
+		all = append(all, &askedQuestion{text: entry[0], row: answer, untilMs: marks.UntilMs})
+	}
+	return all
+}
+
+// restore continues from a record. If it asks, the delivered message is the answer, unless another wait has ended.
+func (t *RunningTask) restore(saved *taskRecord, isContinued bool) error {
+	if saved.Message != nil && !isContinued {
+		first, err := saved.Message.message()
+		if err != nil {
+			return err
+		}
+		t.loadOnUse(first)
+		if t.Message = first; t.seal != nil {
+			first.Sender, first.SealedID = t.seal.agent, t.seal.id
+		}
+	}
+	stored := &t.stored
+	t.Snapshot, stored.floor, stored.isRecord = nullable(saved.Snapshot), saved.Steps, true
+	if stored.answered = saved.questions(t.Message.SealedID); !saved.isAsking() {
+		return nil
+	}
+	latest := len(stored.answered) - 1
+	if isContinued {
+		stored.answered, stored.interrupted = stored.answered[:latest], stored.answered[latest]
+		return nil
+	}
+	value, err := valueWith(t.current.Value(), "answer")
+	_, isLate := header(t.current.Headers, "mq9-default")
+	value.IsDefault = isLate && t.seal == nil
+	stored.answered[latest].row.own, stored.answered[latest].untilMs = &value, 0
+	return orDefault(t.loadError(), err)
+}

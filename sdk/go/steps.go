@@ -1,0 +1,301 @@
+package mq9
+
+// Runs one step: it returns the stored result, or calls the function of the step and stores its result.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+const lastTry = 1 // Ref of a failure
+
+// StepFunc is the function of a step. It must use the context and the task that it gets: they know the step.
+//
+//	the function                        the step
+//	returns a result                    stores and returns it, as JSON makes it
+//	returns a *TaskFailed               stores and returns this error, also in later runs
+//	returns a *RetryLater or *RetryAt   returns this error
+//	returns another error               with Attempts: tries again after a pause, and at last returns a *TaskFailed.
+//	                                    Without: returns this error, and the next run tries again
+type StepFunc[T any] func(ctx context.Context, task *RunningTask) (T, error)
+
+// StepOptions are the options of StepWith and RunningTask.OnAbort.
+type StepOptions struct {
+	// Input is what the step works on. Goroutines have no order, so their steps need different names or inputs.
+	Input any
+	// Attempts is the number of tries, also those of earlier runs.
+	Attempts int
+	// RetryDelay contains the pause before the second try, the third, and so on. The last one applies to all later tries.
+	RetryDelay []time.Duration
+	// Timeout cancels the context of each try after this time.
+	Timeout time.Duration
+}
+
+// Step calls a function, and stores its result for all later runs of the task: draft, err := mq9.Step(ctx, "draft", write)
+//
+// The context must come from that of a WorkFunc. The result is anything that JSON can represent, or a []byte.
+func Step[T any](ctx context.Context, name string, function StepFunc[T]) (T, error) {
+	return StepWith(ctx, name, function, StepOptions{})
+}
+
+// StepWith is like Step, with options.
+func StepWith[T any](ctx context.Context, name string, function StepFunc[T], options StepOptions) (result T, err error) {
+	task := CurrentTask(ctx)
+	if task == nil {
+		return result, invalidRequest("Step needs the context that the function of a worker gets")
+	}
+	plan, err := planStep("Step", name, options)
+	if err != nil {
+		return result, task.noted(err)
+	}
+	plan.function = func(ctx context.Context, task *RunningTask) (any, error) { return function(ctx, task) }
+	value, err := task.runStep(ctx, plan)
+	if err != nil {
+		return result, err
+	}
+	if err := value.decode(&result); err != nil {
+		return result, taskFailed("the result of the step %s does not have its declared type: %v", name, err)
+	}
+	return result, nil
+}
+
+// StepKey names the running step for other systems, as their idempotency key: the same text in each try and each run. It is empty
+// outside a step.
+func StepKey(ctx context.Context) string {
+	if task := CurrentTask(ctx); task != nil && task.step != nil {
+		return task.step.key
+	}
+	return ""
+}
+
+// stepPlan is one call of Step, as the program has written it.
+type stepPlan struct {
+	StepOptions
+	name     string
+	input    []byte
+	function StepFunc[any]
+}
+
+func planStep(call, name string, options StepOptions) (plan *stepPlan, err error) {
+	plan = &stepPlan{StepOptions: options, name: name}
+	if options.Input != nil {
+		plan.input, err = inputJSON(options.Input, "Input")
+	}
+	isNegative := options.Attempts < 0 || options.Timeout < 0
+	switch {
+	case isNegative || slices.ContainsFunc(options.RetryDelay, func(delay time.Duration) bool { return delay < Now }):
+		err = invalidRequest("Attempts, RetryDelay and Timeout of a step cannot be negative")
+	case len(options.RetryDelay) > 0 && options.Attempts == 0:
+		err = invalidRequest("RetryDelay of a step needs Attempts")
+	case len(options.RetryDelay) == 0:
+		plan.RetryDelay = stepRetryDelay
+	}
+	return plan, orDefault(checkName(name, call), err)
+}
+
+// stepRetryDelay has the pauses of the attempts of an agent.
+var stepRetryDelay = []time.Duration{time.Second, 2 * time.Second, 5 * time.Second, 10 * time.Second, 30 * time.Second, time.Minute}
+
+// delay returns the pause after so many failed tries.
+func (p *stepPlan) delay(failures int) time.Duration {
+	return max(0, p.RetryDelay[min(failures, len(p.RetryDelay))-1])
+}
+
+// finalFailure returns what the caller gets if the step has no further try, or nil.
+func (p *stepPlan) finalFailure(err error, number int) *TaskFailed {
+	if failed := (*TaskFailed)(nil); errors.As(err, &failed) {
+		return failed
+	}
+	if p.Attempts == 0 || number < p.Attempts {
+		return nil
+	}
+	return taskFailed("the step %s has failed in try %d: %v", p.name, number, err)
+}
+
+// stepScope is the try of a step in which code runs.
+type stepScope struct {
+	key         string
+	subtaskKeys sync.Map // see freeKey
+	source      partSource
+	// The lock of the task protects these:
+	sends    []*pendingSend
+	hasEnded bool
+}
+
+// runningStep is one call of a step in one run.
+type runningStep struct {
+	*stepPlan
+	task *RunningTask
+	run  *taskRun
+	call callID
+}
+
+func (t *RunningTask) runStep(ctx context.Context, plan *stepPlan) (rowValue, error) {
+	if err := t.checkRunning(ctx, "Step"); err != nil {
+		return rowValue{}, err
+	}
+	outer, err := t.stepOf(ctx, "Step")
+	if err != nil {
+		return rowValue{}, err
+	}
+	run := t.openRun()
+	step := &runningStep{stepPlan: plan, task: t, run: run}
+	if t.ID == "" || outer != nil {
+		return step.tryWithoutRows(ctx, outer)
+	}
+	run.waits.becomeDurable()
+	step.call = run.history.call(kindStep, plan.name, plan.input)
+	stored, err := run.find(ctx, kindStep, step.call)
+	if err != nil {
+		return rowValue{}, err
+	}
+	failures := run.history.takeAll(kindFailure, step.call, stored)
+	if stored == nil {
+		return step.tryUntilStored(ctx, slices.DeleteFunc(failures, func(each *row) bool { return each.Number <= run.store.retriedAt }))
+	}
+	value, err := run.value(ctx, stored)
+	for _, part := range value.Parts {
+		err = orDefault(err, t.emit(part))
+	}
+	return value, err
+}
+
+func (s *runningStep) tryUntilStored(ctx context.Context, failures []*row) (rowValue, error) {
+	last := &row{}
+	if len(failures) > 0 {
+		last = failures[len(failures)-1]
+	}
+	if last.Ref == lastTry {
+		value, err := s.run.value(ctx, last)
+		return rowValue{}, orDefault(err, value.failure())
+	}
+	for number := len(failures) + 1; last.Kind != kindStep; number++ {
+		if err := s.run.sleepUntil(ctx, s.call.Name, last.DueMs); err != nil {
+			return rowValue{}, err
+		}
+		if err := s.run.beginNewWork(ctx); err != nil {
+			return rowValue{}, err
+		}
+		err := s.run.waits.work(func() (err error) {
+			last, err = s.try(ctx, number)
+			return err
+		})
+		if err != nil {
+			return rowValue{}, err
+		}
+	}
+	return *last.own, nil
+}
+
+// try calls the function once, and stores its row. It returns the error of the function unless there is a further try.
+func (s *runningStep) try(ctx context.Context, number int) (*row, error) {
+	scope, started := &stepScope{key: s.run.stableKey(s.call)}, time.Now()
+	value, err := s.callFunction(ctx, scope)
+	s.task.mu.Lock()
+	scope.hasEnded = true
+	s.task.mu.Unlock()
+	extras := rowExtras{DurationMs: time.Since(started).Milliseconds()}
+	if err != nil {
+		s.task.output.withdraw(&scope.source)
+		if isRetryLater(err) || ctx.Err() != nil {
+			return nil, err
+		}
+		return s.onFailure(err, number, extras)
+	}
+	value.Parts, extras.sends = s.task.output.partsOf(&scope.source), scope.sends
+	added := s.call.newRow(kindStep, value)
+	return added, s.run.record(added, extras)
+}
+
+func (s *runningStep) onFailure(failure error, number int, extras rowExtras) (*row, error) {
+	added := s.call.newRow(kindFailure, rowValue{})
+	added.Error = shortReason(publicText(s.task, failure))
+	final := s.finalFailure(failure, number)
+	if final == nil && s.Attempts > 0 {
+		s.task.client.logger.Warn("mq9: a try of a step has failed", "step", added.Name, "try", number, "error", added.Error)
+		extras.DelayMs = Ptr(s.delay(number).Milliseconds())
+		return added, s.run.record(added, extras)
+	}
+	if final != nil { // later runs know only this error, so the first one gets no more
+		added.Ref, *added.own, failure = lastTry, failureValue(final), final
+	}
+	return nil, orDefault(s.run.record(added, extras), failure)
+}
+
+// tryWithoutRows is for a step inside another step, and for a message that belongs to no task.
+func (s *runningStep) tryWithoutRows(ctx context.Context, outer *stepScope) (rowValue, error) {
+	for number := 1; ; number++ {
+		value, err := s.callFunction(ctx, outer)
+		if err == nil || isRetryLater(err) || s.Attempts == 0 || ctx.Err() != nil {
+			return value, err
+		}
+		if final := s.finalFailure(err, number); final != nil {
+			return value, final
+		}
+		if err := pauseFor(ctx, s.delay(number)); err != nil {
+			return value, err
+		}
+	}
+}
+
+// callFunction: scope is nil for a message that belongs to no task.
+func (s *runningStep) callFunction(ctx context.Context, scope *stepScope) (rowValue, error) {
+	task := s.task
+	if scope != nil {
+		task = task.inStep(scope)
+		s.run.runningTries.Add(1)
+		defer s.run.runningTries.Add(-1)
+	}
+	limited := context.WithValue(ctx, taskKey{}, task)
+	if s.Timeout > 0 {
+		var cancel context.CancelFunc
+		limited, cancel = context.WithTimeout(limited, s.Timeout)
+		defer cancel()
+	}
+	result, err := s.function(limited, task)
+	if err != nil && limited.Err() != nil && ctx.Err() == nil {
+		err = fmt.Errorf("the step %s took longer than %g s: %w", s.name, s.Timeout.Seconds(), err)
+	}
+	if err != nil {
+		return rowValue{}, err
+	}
+	value, err := valueWith(result, "result")
+	if err != nil { // another try would repeat the work, and return the same kind of value
+		return value, taskFailed("the step %s has ended, but cannot be stored: %v", s.name, err)
+	}
+	return value, nil
+}
+
+// inStep returns the task for the function of a step.
+func (t *RunningTask) inStep(scope *stepScope) *RunningTask {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return &RunningTask{ID: t.ID, Message: t.Message, Snapshot: t.root.Snapshot, taskState: t.taskState, step: scope}
+}
+
+// stepOf returns the step in which the caller runs, or nil.
+//
+// The function of a step can also reach the task and the context of the outer function. Its messages and parts would then not be
+// stored with the step, so this is an error.
+func (t *RunningTask) stepOf(ctx context.Context, call string) (*stepScope, error) {
+	if t.step != nil {
+		return t.step, nil
+	}
+	if inner := CurrentTask(ctx); inner != nil && inner.taskState == t.taskState && inner.step != nil {
+		return inner.step, nil
+	}
+	if run := t.run.Load(); run != nil && run.runningTries.Load() > 0 && strings.Contains(places(), "(*runningStep).callFunction") {
+		return nil, t.noted(invalidRequest("inside a step, %s needs the context and the task that the function of the step gets", call))
+	}
+	return nil, nil
+}
+
+func isRetryLater(err error) bool {
+	later, at := (*RetryLater)(nil), (*RetryAt)(nil)
+	return errors.As(err, &later) || errors.As(err, &at)
+}

@@ -1,0 +1,280 @@
+package mq9
+
+// The signals of a task: a caller sends them, and each goes to one call of WaitFor. A row says which signal a call has got.
+
+import (
+	"context"
+	"encoding/json"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+)
+
+const noSignal = 0
+
+// --- For the caller -------------------------------------------------------------------------------------------------
+
+// SignalOptions are the options of Task.Signal.
+type SignalOptions struct {
+	// MsgID: signals with the same id count once.
+	MsgID string
+}
+
+// signalBody is the request of a signal, and the content of a sealed one.
+type signalBody struct {
+	Name  string          `json:"name"`
+	Value json.RawMessage `json:"value"`
+}
+
+// Signal sends a named value, which the function gets from WaitFor, also if it calls this later. It returns false if the task has
+// ended.
+func (t *Task) Signal(ctx context.Context, name string, value any, options SignalOptions) (bool, error) {
+	data, err := encodeJSON(value, "value")
+	if err = orDefault(checkName(name, "Signal"), err); err != nil {
+		return false, err
+	}
+	body := fields{"name": t.storedName(name), "value": data}
+	if t.seal != nil {
+		content, _ := json.Marshal(signalBody{t.storedName(name), data}) // its value is JSON
+		head := newHead("signal", t.seal.address, envelopeID(""), t.seal.id)
+		if body["value"], err = t.client.keys.sealValue(t.seal.agent, head, content); err != nil {
+			return false, err
+		}
+	}
+	return isAccepted(t.command(ctx, orDefault(options.MsgID, t.client.ids.next()), body, &struct{}{}, "TASK.SIGNAL"))
+}
+
+// --- For the function -----------------------------------------------------------------------------------------------
+
+// WaitOptions are the options of RunningTask.WaitFor.
+type WaitOptions struct {
+	// Timeout is the time after which the call returns false. With Now, it only looks. By default, there is no limit.
+	Timeout time.Duration
+}
+
+// WaitFor stores the value of the next signal with this name in `into`, a pointer, or nil to ignore the value. It skips signals of
+// another type than the variable.
+//
+// The task waits without a worker: the error is ErrSuspended, and in the next run this call succeeds.
+func (t *RunningTask) WaitFor(ctx context.Context, name string, into any, options WaitOptions) (hasArrived bool, err error) {
+	if target := reflect.ValueOf(into); into != nil && (target.Kind() != reflect.Pointer || target.IsNil()) {
+		return false, t.noted(invalidRequest("WaitFor needs a pointer to a variable, not a %T", into))
+	}
+	run, err := t.beginNamedWait(ctx, "WaitFor", name)
+	if err != nil {
+		return false, err
+	}
+	wait := signalWait{run: run, call: run.history.call(kindSignal, name, nil), into: into, timeout: options.Timeout}
+	number, err := wait.number(ctx)
+	if err != nil || number == noSignal {
+		return false, err
+	}
+	if run.signals.valueOf(number) == nil {
+		if err := run.readSignals(ctx); err != nil {
+			return false, err
+		}
+	}
+	value := run.signals.valueOf(number)
+	if value == nil || into != nil && decodeInto(value, into) != nil {
+		return false, taskFailed("the signal %s of an earlier run is missing, or has another type than the variable", name)
+	}
+	return true, nil
+}
+
+// signalWait is one call of WaitFor.
+type signalWait struct {
+	run     *taskRun
+	call    callID
+	into    any
+	timeout time.Duration
+}
+
+// number returns that of the signal for this call.
+func (w signalWait) number(ctx context.Context) (int64, error) {
+	run := w.run
+	stored, err := run.find(ctx, kindSignal, w.call)
+	if err != nil {
+		return noSignal, err
+	}
+	var begun *row
+	for _, each := range run.history.takeAll(kindWait, w.call, stored) {
+		begun = each
+	}
+	if stored != nil {
+		_, err := run.value(ctx, stored) // checks the seal
+		return stored.Ref, err
+	}
+	if err := run.beginNewWork(ctx); err != nil {
+		return noSignal, err
+	}
+	added := w.call.newRow(kindSignal, rowValue{})
+	if added.Ref, err = w.take(ctx, begun); err != nil {
+		return noSignal, err
+	}
+	return added.Ref, run.record(added, rowExtras{})
+}
+
+// take waits for a new signal. begun is the row with the deadline, or nil if no run has begun this wait.
+func (w signalWait) take(ctx context.Context, begun *row) (int64, error) {
+	run := w.run
+	err := run.readSignals(ctx)
+	for err == nil {
+		dueMs := int64(0)
+		if begun != nil {
+			dueMs = begun.DueMs
+		}
+		number, last := run.signals.take(w.call.Name, dueMs, w.fits)
+		isOver := begun == nil && w.timeout < 0 || dueMs != 0 && dueMs <= run.store.nowMs()
+		switch {
+		case number != noSignal || isOver:
+			return number, nil
+		case begun == nil:
+			var extras rowExtras
+			if begun = w.call.newRow(kindWait, rowValue{}); w.timeout > 0 {
+				extras.DelayMs = Ptr(wholeMs(w.timeout).Milliseconds())
+			}
+			err = run.record(begun, extras)
+		default:
+			wait := &branchWait{untilMs: dueMs, signal: w.call.Name}
+			wait.signalsAfter.Store(last)
+			err = run.waits.wait(ctx, wait, func(ctx context.Context) error { return run.waitForSignal(ctx, wait) })
+		}
+	}
+	return noSignal, err
+}
+
+func (w signalWait) fits(signal *taskSignal) bool {
+	if w.into == nil || decodeInto(signal.Value, reflect.New(reflect.TypeOf(w.into).Elem()).Interface()) == nil {
+		return true
+	}
+	w.run.task.client.logger.Warn("mq9: a signal does not have the type that WaitFor needs", "number", signal.Number)
+	return false
+}
+
+// waitForSignal returns when there is a new signal with this name, or the deadline has passed. Another branch may have read it.
+func (r *taskRun) waitForSignal(ctx context.Context, wait *branchWait) error {
+	for !r.signals.hasNews(wait) {
+		remainingMs := taskWait.Milliseconds()
+		if wait.untilMs != 0 {
+			remainingMs = min(remainingMs, wait.untilMs-r.store.nowMs())
+		}
+		hasMore, err := r.readSignalPage(ctx, wait.signalsAfter.Load(), max(0, remainingMs))
+		if err != nil || remainingMs <= 0 && !hasMore {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *taskRun) readSignals(ctx context.Context) error {
+	return r.waits.work(func() (err error) {
+		for hasMore := true; hasMore && err == nil; {
+			hasMore, err = r.readSignalPage(ctx, r.signals.newest(), 0)
+		}
+		return err
+	})
+}
+
+func (r *taskRun) readSignalPage(ctx context.Context, after, waitMs int64) (hasMore bool, err error) {
+	var reply struct {
+		Signals []*taskSignal
+		More    bool
+		NowMs   int64 `json:"now_ms"`
+	}
+	if err := r.task.read(ctx, "TASK.SIGNALS", r.store.name, fields{"after": after, "max_wait_ms": waitMs}, &reply); err != nil {
+		return false, err
+	}
+	r.store.onReply(reply.NowMs)
+	r.signals.add(r.task, reply.Signals)
+	return reply.More, nil
+}
+
+type taskSignal struct {
+	signalBody
+	Number int64 `json:"number"`
+	TimeMs int64 `json:"time_ms"`
+}
+
+// runSignals are the signals that one run knows.
+type runSignals struct {
+	mu        sync.Mutex
+	last      int64 // the number of the newest one
+	values    map[int64]json.RawMessage
+	untaken   map[string][]*taskSignal // by name
+	taken     map[int64]bool           // by earlier runs
+	envelopes map[string]bool
+}
+
+func (s *runSignals) newest() int64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.last
+}
+
+func (s *runSignals) valueOf(number int64) json.RawMessage {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.values[number]
+}
+
+// take returns the numbers of the oldest signal that has arrived in time and fits, and of the newest one of any name.
+func (s *runSignals) take(name string, dueMs int64, fits func(*taskSignal) bool) (number, last int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for position, signal := range s.untaken[name] {
+		if dueMs != 0 && signal.TimeMs > dueMs {
+			break
+		}
+		if fits(signal) {
+			s.untaken[name] = slices.Delete(s.untaken[name], position, position+1)
+			return signal.Number, s.last
+		}
+	}
+	return noSignal, s.last
+}
+
+// hasNews reports whether there is a signal that this wait has not seen. If not, the wait has seen all.
+func (s *runSignals) hasNews(wait *branchWait) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if untaken := s.untaken[wait.signal]; len(untaken) > 0 && untaken[len(untaken)-1].Number > wait.signalsAfter.Load() {
+		return true
+	}
+	wait.signalsAfter.Store(s.last)
+	return false
+}
+
+func (s *runSignals) add(task *RunningTask, signals []*taskSignal) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.values == nil {
+		s.values, s.untaken, s.envelopes = map[int64]json.RawMessage{}, map[string][]*taskSignal{}, map[string]bool{}
+	}
+	for _, signal := range signals {
+		if signal.Number <= s.last {
+			continue
+		}
+		if s.last = signal.Number; task.seal != nil && !s.open(task, signal) {
+			continue
+		}
+		if s.values[signal.Number] = orNull(signal.Value); !s.taken[signal.Number] {
+			s.untaken[signal.Name] = append(s.untaken[signal.Name], signal)
+		}
+	}
+}
+
+// open replaces the value by its content. False: the caller has not sealed it under this name, or the broker repeats it.
+func (s *runSignals) open(task *RunningTask, signal *taskSignal) bool {
+	content, err := task.client.keys.openValue(signal.Value, "signal", *task.seal)
+	if err != nil {
+		task.client.logger.Warn("mq9: a signal of a sealed task is ignored", "number", signal.Number, "error", err)
+		return false
+	}
+	var body signalBody
+	if json.Unmarshal(content.body, &body) != nil || body.Name != signal.Name || s.envelopes[content.head.ID] {
+		return false
+	}
+	s.envelopes[content.head.ID], signal.Value = true, body.Value
+	return true
+}
