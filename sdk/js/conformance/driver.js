@@ -154,15 +154,17 @@ function failureOf(text, { state, delay_s: delayS, at, abrupt }) {
 }
 
 /** A function for a worker: the suite says what each run does, and each of its branches and steps. */
-function scriptedFunction(worker) {
+function scriptedFunction(worker, { readsSnapshot = true }) {
   let number = 0;
   const announce = (event, on, record) => {
     const actor = new Actor(`${worker}.${++number}`, { worker, announce });
     emit({ event, on, id: actor.id, ok: { $record: record } });
     return actor.act();
   };
-  return (value, { snapshot = null, id, message }) =>
-    announce("run", worker, { value: plain(value), snapshot, task: id, message: toJson(message) });
+  return (value, task) => {
+    const snapshot = readsSnapshot ? (task.snapshot ?? null) : null;
+    return announce("run", worker, { value: plain(value), snapshot, task: task.id, message: toJson(task.message) });
+  };
 }
 
 /** Executes the requests for a run, a branch or a try of a step. */
@@ -284,7 +286,7 @@ async function answer({ id, on, call, args, options: given }, target) {
     } else if (call === "leave") {
       await loops.get(on).return();
     } else if (call === "work") {
-      value = target.work(...args, scriptedFunction(id), options);
+      value = target.work(...args, scriptedFunction(id, options), options);
     } else if (args[1] instanceof FileResult && `${call}File` in target) {
       value = await target[`${call}File`](args[0], args[1].source, options);
     } else if (call === "read" || call === "read_result") {

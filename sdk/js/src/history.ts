@@ -56,11 +56,15 @@ export class History {
   readonly #byPlace = new Map<string, Row[]>();
   #usesSaved: boolean;
 
-  /** The snapshot replaces the rows up to the number `floor`. `secret` hides the names and inputs of a sealed task. */
+  /**
+   * The snapshot replaces the rows up to the number `floor`. `secret` hides the names and inputs of a sealed task.
+   * `maySkip` says whether the function has read the snapshot.
+   */
   constructor(
     readonly rows: Row[],
     public floor: number,
     readonly secret: string,
+    private readonly maySkip = () => false,
   ) {
     this.isReplaying = rows.length > 0;
     this.#last = rows.at(-1);
@@ -115,7 +119,7 @@ export class History {
   }
 
   #isFree(row: Row): boolean {
-    return !row.isUsed && (this.#usesSaved || !row.isSaved);
+    return !row.isUsed && (!row.isSaved || this.#usesSaved || !this.maySkip());
   }
 
   #use(row?: Row): Row | undefined {

@@ -53,9 +53,6 @@ export class RunningTask {
   readonly id: string;
   /** The first message of the task. */
   message: Message;
-  /** What an earlier run has saved. */
-  // biome-ignore lint/suspicious/noExplicitAny: the program knows what it has saved
-  snapshot: any;
   /** @internal */
   isLoaded = false;
   /** When the time limit of the attempt ends, by `nowS`. @internal */
@@ -65,6 +62,8 @@ export class RunningTask {
   readonly #cleanupOf?: string;
   readonly #cleanups: StepPlan[] = [];
   readonly #calls = new Set<Promise<unknown>>(); // that still run, without steps
+  #snapshot: unknown;
+  #hasReadSnapshot = false;
   #stored = new Snapshot();
   #sends: Send[] = [];
   #leave?: (result: undefined) => void; // the worker continues without the function
@@ -223,15 +222,26 @@ export class RunningTask {
 
   // --- For the function: progress and output --------------------------------------------------------------------
 
+  /** What an earlier run has saved. Only a function that reads it can skip the steps and questions before it. */
+  // biome-ignore lint/suspicious/noExplicitAny: the program knows what it has saved
+  get snapshot(): any {
+    this.#hasReadSnapshot = true;
+    return this.#snapshot;
+  }
+
+  set snapshot(value: unknown) {
+    this.#snapshot = value;
+  }
+
   /**
    * Store the state of the work, which JSON can represent. After a crash, the next run gets it as `task.snapshot`.
    *
-   * It replaces the steps and answers before it, so the function must continue from the snapshot.
+   * For a run that has read it, it replaces the steps and answers before it. So the function must continue from there.
    */
   save(snapshot: unknown): Promise<void> {
     return this.#call("save", async (run) => {
       const copy = jsonCopy(snapshot, "snapshot");
-      this.snapshot = snapshot;
+      this.#snapshot = snapshot;
       if (!this.id) return;
       const sends = this.#takeSends();
       await run.waits.enter();
@@ -337,7 +347,7 @@ export class RunningTask {
     if (mayHaveSnapshot) this.#stored = await loadSnapshot(link);
     const { value, stepCount, isRecord } = this.#stored;
     this.message = link.first;
-    this.snapshot = value;
+    this.#snapshot = value;
     this.isLoaded = true;
     if (!stepCount && !isRecord) return;
     const store = new StepStore(link, link.name);
@@ -495,7 +505,8 @@ export class RunningTask {
     const stored = this.#stored;
     const known = new Set(rows.filter((row) => row.kind === "answer").map((row) => row.ref));
     stored.answered = stored.answered.filter(({ row }) => !known.has(row.ref));
-    const history = new History(rows.concat(stored.answered.map(({ row }) => row)), stored.floor, this.message.sealedId);
+    const all = rows.concat(stored.answered.map(({ row }) => row));
+    const history = new History(all, stored.floor, this.message.sealedId, () => this.#hasReadSnapshot);
     const waits = new Waits({
       lingerMs: link.client.lingerMs,
       isInAHurry: () => this.#hasBacklog(),
@@ -549,8 +560,8 @@ export class RunningTask {
       if (sends.length) fields.steps = await Promise.all(sends.map(({ row }) => run.store.item(row as Row)));
     }
     // The next run repeats what a durable one has done to the saved object. Other runs store their changes with a question.
-    const isAsSaved = run.isDurable && this.snapshot === stored.value;
-    const value = isAsSaved ? stored.copy : jsonCopy(this.snapshot, "snapshot");
+    const isAsSaved = run.isDurable && this.#snapshot === stored.value;
+    const value = isAsSaved ? stored.copy : jsonCopy(this.#snapshot, "snapshot");
     if (asked) {
       Object.assign(fields, { state: "input-required", event: asked.question, ask: asked.fields });
       fields.snapshot = stored.stored(value, { first: this.message, asked });
