@@ -124,6 +124,7 @@ EXCEPTIONS: Final[dict[str, dict[str, str]]] = {
     "rust": {
         "P5": "async-nats repeats all requests after an error of the server, also the one that has caused it",
     },
+    "go": {"S29": "`Snapshot` is a field, so the client cannot see whether the function has read it, and assumes that it has"},
     "js": {
         "P7": "JavaScript has one thread; the result of a function that blocks counts if no other worker has got the message. "
         "The agent is offline after two minutes"
