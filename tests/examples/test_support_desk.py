@@ -152,7 +152,7 @@ def test_console_shows_five_causes_within_two_clicks(desk: Desk) -> None:
     desk.run_schedule()
 
     desk.explains("failed in triage", "the billing system is down", "…", "Why it has failed", "↳ specialist", "Download bill.pdf")
-    desk.explains("failed in specialist", "the billing system is down", "…", "Attempt 2", "specialist.js:6")
+    desk.explains("failed in specialist", "the billing system is down", "…", "Attempt 2", "specialist.js:12")
     desk.explains("triage: another task uses the same key", "is in use", "See that task", "specialist asks", "a refund")
     desk.explains("specialist: no worker", "no worker", "…", "Why it waits", "a question")
     desk.explains("digest: its webhook fails", "cannot connect", "See the mailbox", f"{desk.url}/wake", "0 2 * * *")

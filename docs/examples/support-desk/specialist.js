@@ -2,11 +2,15 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "mq9";
 
+async function write(attachment, task) {
+  const draft = `We have read all ${(await attachment.read()).length} bytes.`;
+  for (const word of draft.split(" ")) task.emit(await sleep(50, `${word} `));
+  return draft;
+}
+
 async function answer({ subject, attachment }, task) {
   if (subject.includes("crash")) throw new Error("the billing system is down");
-  const draft = task.snapshot ?? `We have read all ${(await attachment.read()).length} bytes.`;
-  for (const word of task.snapshot ? [] : draft.split(" ")) task.emit(await sleep(50, `${word} `));
-  await task.save(draft); // the function starts again after the answer
+  const draft = await task.step("draft", () => write(attachment, task));
   const options = { type: "boolean", timeoutMs: 3_600_000, default: false };
   return { draft, refunded: subject.includes("refund") && (await task.ask(`Approve "${subject}"?`, options)) };
 }
