@@ -21,7 +21,7 @@ final class Cleanup implements Waits.Ending {
 
     Cleanup(RunningTask task, String name, WorkFunction function) {
         StepStore store = new StepStore(task.link, name);
-        History history = new History(store.load(), 0, task.link.first.sealedId);
+        History history = new History(store.load(), 0, task.link.first.sealedId, () -> false);
         collecting = new Run(task, new FunctionCall(() -> function.run(task)), store, history, this);
     }
 

@@ -10,6 +10,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.TreeMap;
+import java.util.function.BooleanSupplier;
 import mq9.Row.Call;
 
 /**
@@ -26,6 +27,7 @@ final class History {
     private record Index(String kind, String name, Object keyOrPlace) {}
 
     private final String secret;
+    private final BooleanSupplier maySkip;
     private final List<Row> rows;
     private final Row last; // of the previous run, or null
     private final Map<Index, Long> counts = new HashMap<>();
@@ -34,8 +36,13 @@ final class History {
     private volatile long floor;
     private volatile boolean isReplaying;
 
-    /** The snapshot replaces the rows up to the number {@code floor}. {@code secret} hides names and inputs of a sealed task. */
-    History(List<Row> rows, long floor, String secret) {
+    /**
+     * @param floor the snapshot replaces the rows up to this number
+     * @param secret hides the names and inputs of a sealed task
+     * @param maySkip whether the function has read the snapshot
+     */
+    History(List<Row> rows, long floor, String secret, BooleanSupplier maySkip) {
+        this.maySkip = maySkip;
         this.rows = new ArrayList<>(rows);
         this.floor = floor;
         this.secret = secret;
@@ -130,7 +137,7 @@ final class History {
     }
 
     private boolean isFree(Row row) {
-        return !row.isUsed && (usesSaved || !row.isSaved);
+        return !row.isUsed && (!row.isSaved || usesSaved || !maySkip.getAsBoolean());
     }
 
     private Row use(Row row) {

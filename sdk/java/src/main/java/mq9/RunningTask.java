@@ -91,12 +91,12 @@ public final class RunningTask {
 
     /** What an earlier run has saved, or null. */
     public <T> T snapshot(Class<T> type) {
-        return Json.as(snapshot.value, type, link.isSealed());
+        return Json.as(snapshot.read(), type, link.isSealed());
     }
 
     /** The same for a type with parameters. */
     public <T> T snapshot(JsonType<T> type) {
-        return Json.as(snapshot.value, type.type, link.isSealed());
+        return Json.as(snapshot.read(), type.type, link.isSealed());
     }
 
     // --- Steps and waits --------------------------------------------------------------------------------------------
@@ -348,7 +348,7 @@ public final class RunningTask {
 
     /**
      * Stores the state of the work, which JSON can represent. After a crash, the next run gets it. Null removes the earlier
-     * state. It replaces the steps and answers before it, so the function must continue from the snapshot.
+     * state. For a run that has read it, it replaces the steps and answers before it. So the function must continue from there.
      */
     public void save(Object state) {
         perform("save", () -> {

@@ -160,7 +160,10 @@ final class SimulatedBroker extends Connection {
             Event.sleep(Wire.duration(body.number("max_wait_ms") / 1000.0));
         }
         byte[] reply = reply(command, tokens.get(tokens.size() - 1), body);
-        if (body.has("steps") && !body.has("wait") && !body.has("state")) {
+        // After a failed try, a crash would let the step begin again for ever.
+        boolean hasRow =
+                body.list("steps").stream().anyMatch(row -> !row.text("kind").equals(Row.FAILURE));
+        if (hasRow && !body.has("wait") && !body.has("state")) {
             onRow.run();
         }
         return reply;

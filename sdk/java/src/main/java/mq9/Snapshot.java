@@ -73,9 +73,16 @@ final class Snapshot {
     private Asked interrupted; // another wait has ended before the answer has come
     private volatile JsonElement json = JsonNull.INSTANCE; // the value before the function could change it
     private volatile long floor;
+    private volatile boolean isRead;
 
     Snapshot(TaskLink link) {
         this.link = link;
+    }
+
+    /** The value for the function. Only after this call, it can skip the steps and questions before the snapshot. */
+    Object read() {
+        isRead = true;
+        return value;
     }
 
     /** The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again. */
@@ -87,7 +94,7 @@ final class Snapshot {
         answered.removeIf(each -> known.contains(each.row.ref));
         List<Row> all = new ArrayList<>(rows);
         answered.forEach(each -> all.add(each.row));
-        return new History(all, floor, link.first.sealedId);
+        return new History(all, floor, link.first.sealedId, () -> isRead);
     }
 
     long nextRef() {

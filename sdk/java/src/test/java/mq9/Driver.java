@@ -217,7 +217,7 @@ final class Driver {
                 }
                 return null;
             case "work":
-                WorkFunction function = new Runs(request.id);
+                WorkFunction function = new Runs(request.id, !Boolean.FALSE.equals(options.remove("reads_snapshot")));
                 return target instanceof Agent agent
                         ? agent.work(function, options(new ConsumeOptions(), options))
                         : ((Client) target)

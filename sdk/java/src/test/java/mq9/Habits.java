@@ -47,13 +47,13 @@ final class Habits {
 
     private Habits() {}
 
-    private static void check(boolean isTrue, Object found) {
+    static void check(boolean isTrue, Object found) {
         if (!isTrue) {
             throw new AssertionError(String.valueOf(found));
         }
     }
 
-    private static void checkEqual(Object expected, Object found) {
+    static void checkEqual(Object expected, Object found) {
         check(expected.equals(found), "expected " + expected + ", found " + found);
     }
 
@@ -70,6 +70,7 @@ final class Habits {
             characters();
             numbers();
             headerBlock();
+            Simulations.run();
             types(client);
             times(client);
             failures(client);

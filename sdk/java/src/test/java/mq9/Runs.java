@@ -30,9 +30,11 @@ final class Runs implements WorkFunction {
     }
 
     private final String worker;
+    private final boolean readsSnapshot;
     private final AtomicInteger numbers = new AtomicInteger();
 
-    Runs(String worker) {
+    Runs(String worker, boolean readsSnapshot) {
+        this.readsSnapshot = readsSnapshot;
         this.worker = worker;
     }
 
@@ -40,7 +42,7 @@ final class Runs implements WorkFunction {
     public Object run(RunningTask task) throws Exception {
         Map<String, Object> record = new LinkedHashMap<>();
         record.put("value", encoded(task.input(Object.class), ""));
-        record.put("snapshot", task.snapshot(Object.class));
+        record.put("snapshot", readsSnapshot ? task.snapshot(Object.class) : null);
         record.put("task", task.id());
         record.put("message", encoded(task.message(), ""));
         return announceAndAct("run", worker, record);
