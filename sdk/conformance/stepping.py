@@ -13,7 +13,6 @@ from mq9.testing.server import MemoryServer
 from sdk.conformance.driver import DEADLINE_S, Driver
 
 DAY_S = 86_400
-_POLL_S = 0.02
 
 
 def model() -> str:
@@ -59,7 +58,6 @@ async def until(task: Any, **expected: Any) -> None:
             status = await task.status()
             if all(getattr(status, name) == value for name, value in expected.items()):
                 return
-            await asyncio.sleep(_POLL_S)
 
 
 async def next_question(parts: Any) -> Any:

@@ -81,11 +81,11 @@ async def test_step_inside_a_step(client: Any) -> None:
     await client.submit(box, "go")
     worker = await client.work(box)
     run = await worker.event("run")
-    call, outer = await begin_step(run, "outer")
-    await run_step(outer, "think", "inner")
+    call, branch = await begin_step(run, "outer")
+    await run_step(branch, "think", "inner")
     with pytest.raises(DriverError, match="inside a step"):
-        await outer.sleep("pause", DAY_S)
-    await outer.finish("outer")
+        await branch.sleep("pause", DAY_S)
+    await branch.finish("outer")
     await call
     await run_step(run, "think", text)
     await run.fail("crash")

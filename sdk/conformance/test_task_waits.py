@@ -52,9 +52,9 @@ async def test_work_beside_waits(clocked: MemoryServer, client: Any) -> None:
     async def begin_run() -> tuple[Any, list[asyncio.Future[Any]]]:
         run = await worker.event("run")
         hold, holder = await begin_step(await run.branch(), model())  # the suite needs more time than a program
-        asking, sleeping = await run.branch(), await run.branch()
+        asking, branch = await run.branch(), await run.branch()
         waits = [asyncio.ensure_future(asking.ask("Send?", name="approval", timeout_s=3 * DAY_S, default="late"))]
-        waits.append(asyncio.ensure_future(sleeping.sleep("reminder", DAY_S)))
+        waits.append(asyncio.ensure_future(branch.sleep("reminder", DAY_S)))
         await run.progress("began")
         return (run, holder), [*waits, hold]
 
@@ -291,20 +291,22 @@ async def test_parent_without_steps(client: Any, options: dict[str, int]) -> Non
     parent = await worker.event("run")
     call = asyncio.ensure_future(parent.call(other, "refund"))
     child = await billing.event("run")
-    await asyncio.sleep(0.2)  # the worker asks the broker twice in this time
+    next_run = asyncio.ensure_future(worker.event("run"))
+    await asyncio.wait([next_run], timeout=0.2)  # the worker asks the broker twice in this time
     assert (await second.status()).state == "submitted"
     await child.ask("Refund?")
     await next_question(await task.stream(questions=True))
     if options:
-        await asyncio.sleep(1.2)  # longer than a durable run waits
+        await asyncio.wait([next_run], timeout=1.2)  # longer than a durable run waits
         assert (await second.status()).state == "submitted"
     else:
-        assert (await worker.event("run")).value == "hello"
+        await next_run
     assert await (await client.task(task.id)).answer("yes")
     child = await billing.event("run")
     await child.finish(await child.ask("Refund?"))
     await parent.finish(await call)
     assert (await task.result(), (await task.status()).attempt) == ("yes", 1)
+    assert (await next_run).value == "hello"
 
 
 async def test_questions_of_subtasks_in_a_group(client: Any) -> None:

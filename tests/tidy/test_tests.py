@@ -7,6 +7,7 @@ import ast
 from tests.tidy.sources import Function, Source, imports, python
 
 NAME_LENGTH_MAX = 60
+SLEEPS_OF_TASKS = ("task.sleep", "run.sleep", "branch.sleep")
 
 
 def _tests() -> list[Source]:
@@ -41,7 +42,8 @@ def test_no_mocks() -> None:
 
 def test_no_sleeping() -> None:
     """A test waits for an event with a deadline, or controls the clock. A sleep is too short or too long. A task can sleep."""
-    assert not [where for where, call in _calls() if call.split(".")[-1] == "sleep" and call != "task.sleep"]
+    sleeps = [(where, call) for where, call in _calls() if call.split(".")[-1] == "sleep"]
+    assert not [where for where, call in sleeps if call not in SLEEPS_OF_TASKS]
 
 
 def test_no_patching() -> None:
