@@ -48,7 +48,7 @@ import javax.net.ssl.SSLContext;
  * <p>All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the
  * connection breaks, every waiting request fails at once, and jnats reconnects.
  */
-final class Connection implements ConnectionListener, ErrorListener {
+sealed class Connection implements ConnectionListener, ErrorListener permits SimulatedBroker {
     private static final System.Logger LOGGER = System.getLogger("mq9");
 
     private static final Set<String> SCHEMES = Set.of("nats", "tls", "ws", "wss");
@@ -58,7 +58,7 @@ final class Connection implements ConnectionListener, ErrorListener {
     private static final long END_PAUSE_MS = 250;
     /** The subjects of the requests that can wait, with their address. */
     private static final Pattern WAITS = Pattern.compile(
-            "\\$mq9\\.AI\\.(?:MSG\\.FETCH\\.(.+)|(?:TASK\\.GET|TASK\\.STREAM|TASKGROUP\\.GET)\\.(.+)\\.[^.]+)");
+            "\\$mq9\\.AI\\.(?:MSG\\.FETCH\\.(.+)|(?:TASK\\.GET|TASK\\.STREAM|TASK\\.SIGNALS|TASKGROUP\\.GET)\\.(.+)\\.[^.]+)");
 
     private static final long LATE_S = 10; // in a cluster, a message of a window can follow the last reply
     private static final int SUBJECT_BYTES_MAX = 1024; // four times the longest address
@@ -118,6 +118,15 @@ final class Connection implements ConnectionListener, ErrorListener {
         dispatcher.subscribe(inbox + "*");
         connected.set();
         executor.execute(this::watch);
+    }
+
+    /** For a subclass that answers the requests itself. */
+    Connection(String where) {
+        this.where = where;
+        inbox = "";
+        silence = Duration.ZERO;
+        executor = EXECUTOR;
+        nats = null;
     }
 
     private io.nats.client.Connection connect(List<String> urls, ConnectOptions options) {
