@@ -1,5 +1,6 @@
 using System.Text.Json;
 using System.Text.Json.Nodes;
+using Mq9.Runs;
 
 namespace Mq9;
 
@@ -15,7 +16,7 @@ public enum PartKind
     /// <summary>The joined text of older parts.</summary>
     Summary,
 
-    /// <summary>A new attempt has begun, and the earlier parts are void.</summary>
+    /// <summary>The earlier parts are void, for example after a failed attempt.</summary>
     Restart,
 
     /// <summary>The result of the task. This is the last item.</summary>
@@ -64,16 +65,18 @@ internal sealed record PartsReply(WirePart[]? Parts, string? Next, bool Ended, s
 /// Parts are a preview of the result, and must not cost the work. So if the broker rejects parts, or is not available at the end
 /// of the attempt, the client drops them and logs a warning.
 /// </remarks>
-internal sealed class PartSender(RunningTask task)
+internal sealed class PartSender(TaskLink link)
 {
     private const int PartBytesMax = 64 * 1024; // as JSON; the limit of the broker
     private const int RequestPartsMax = 1000; // the limit of the broker
     private const int RequestBytesMax = 128 * 1024; // of the parts of one request; well below the maximum payload
-    private const int UnsentBytesMax = 1024 * 1024; // with more, the client drops the oldest parts
+    public const int UnsentBytesMax = 1024 * 1024; // with more, the client drops the oldest parts
 
-    private readonly Queue<(JsonNode Json, int Bytes)> _unsent = []; // its lock also protects the next three fields
+    private readonly Queue<(JsonNode Json, int Bytes)> _unsent = []; // its lock also protects the next five fields
     private int _unsentBytes;
     private long _number = 1; // of the first unsent part
+    private long _first; // the parts before this number are void
+    private bool _isRestartUnsent;
     private Task? _sending; // null if no request is in flight, and no part is unsent
     private volatile bool _isFlushing;
     private volatile bool _isClosed;
@@ -103,6 +106,20 @@ internal sealed class PartSender(RunningTask task)
         }
     }
 
+    /// <summary>Makes all earlier parts void. Any thread can call this.</summary>
+    public void Restart()
+    {
+        lock (_unsent)
+        {
+            while (_unsent.Count > 0)
+            {
+                TakeOldest();
+            }
+            (_first, _isRestartUnsent) = (_number, true);
+            _sending ??= Task.Run(SendAllAsync);
+        }
+    }
+
     /// <summary>Waits until the broker has all parts, or has not answered within the deadline of a call.</summary>
     /// <remarks>With a time limit, half of the remaining time is reserved for the result.</remarks>
     public async Task FlushAsync(CancellationToken cancellation)
@@ -113,7 +130,7 @@ internal sealed class PartSender(RunningTask task)
             sending = _sending ?? Task.CompletedTask;
         }
         _isFlushing = true;
-        var time = task.LimitEnd is { } end
+        var time = link.LimitEnd is { } end
             ? Clock.Bounded(Clock.Max(TimeSpan.Zero, end - Clock.Now) / 2)
             : Timeout.InfiniteTimeSpan;
         await sending.WaitAsync(time, cancellation).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
@@ -139,7 +156,7 @@ internal sealed class PartSender(RunningTask task)
     {
         lock (_unsent)
         {
-            if (_unsent.Count == 0)
+            if (_unsent.Count == 0 && !_isRestartUnsent)
             {
                 _sending = null;
                 return null;
@@ -150,7 +167,8 @@ internal sealed class PartSender(RunningTask task)
             {
                 parts.Add(TakeOldest());
             }
-            return new() { ["number"] = number, ["parts"] = Wire.List(parts) };
+            _isRestartUnsent = false;
+            return new() { ["number"] = number, ["first"] = Wire.Optional(_first), ["parts"] = Wire.List(parts) ?? [] };
         }
     }
 
@@ -165,12 +183,12 @@ internal sealed class PartSender(RunningTask task)
     /// <summary>Repeats the request while the function runs and no broker is available. Known numbers are ignored.</summary>
     private async Task SendAsync(JsonObject body)
     {
-        while (!_isClosed && task.Consumer.LeaseOf(task.Delivered) is { } lease)
+        while (!_isClosed && link.Place.LeaseOf(link.Current) is { } lease)
         {
             body["fence"] = lease.Fence;
             try
             {
-                await task.Consumer.Client.CallAsync(new("TASK.EMIT", body, lease.MailAddress, task.Name), task.Stopping)
+                await link.Client.CallAsync(new("TASK.EMIT", body, lease.MailAddress, link.Name), link.Stopping)
                     .ConfigureAwait(false);
                 return;
             }
@@ -185,7 +203,7 @@ internal sealed class PartSender(RunningTask task)
             }
             catch (UnavailableException failure)
             {
-                task.Consumer.Client.Log.Verbose($"cannot send live output to {lease.MailAddress}; retrying: {failure.Message}");
+                link.Client.Log.Verbose($"cannot send live output to {lease.MailAddress}; retrying: {failure.Message}");
             }
             catch (Mq9Exception failure) // the next parts may be accepted
             {
@@ -199,7 +217,7 @@ internal sealed class PartSender(RunningTask task)
     {
         if (!Interlocked.Exchange(ref _hasWarned, true))
         {
-            task.Consumer.Client.Log.Warning($"parts of the live output of a task are dropped: {reason}");
+            link.Client.Log.Warning($"parts of the live output of a task are dropped: {reason}");
         }
     }
 }

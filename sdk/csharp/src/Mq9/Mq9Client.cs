@@ -173,16 +173,9 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     }
 
     /// <summary>The same for a function without a result.</summary>
-    public Consumer Work(string mailAddress, Func<RunningTask, CancellationToken, Task> function, ConsumeOptions? options = null)
-    {
-        return Work(mailAddress, WithoutResultAsync, options);
-
-        async Task<object?> WithoutResultAsync(RunningTask task, CancellationToken stop)
-        {
-            await function(task, stop).ConfigureAwait(false);
-            return null;
-        }
-    }
+    public Consumer Work(
+        string mailAddress, Func<RunningTask, CancellationToken, Task> function, ConsumeOptions? options = null) =>
+        Work(mailAddress, (task, stop) => function(task, stop).WithoutResultAsync(), options);
 
     /// <summary>All messages of a mailbox in the order of their ids, and then new ones as they arrive.</summary>
     /// <remarks>This belongs to no group: it acknowledges nothing, and each reader gets all messages.</remarks>

@@ -4,6 +4,7 @@ using System.Text;
 using System.Text.Json;
 using System.Text.Json.Nodes;
 using Mq9.Objects;
+using Mq9.Runs;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -84,7 +85,7 @@ public sealed record Mq9TaskStatus(
     /// <summary>Whether the references inside the result are files.</summary>
     internal bool ResultFiles { get; init; }
 
-    /// <summary>Whether the task has ended. Only <see cref="Mq9Task.RetryAsync"/> changes it then.</summary>
+    /// <summary>Whether the task has ended. Only <see cref="Mq9Task.RetryAsync(CancellationToken)"/> changes it then.</summary>
     public bool HasEnded => State is TaskState.Completed or TaskState.Failed or TaskState.Rejected or TaskState.Canceled;
 }
 
@@ -111,6 +112,8 @@ public sealed partial class Mq9Task
     private readonly TaskSeal? _seal;
     private string _address; // changes when the broker moves the task to another agent
     private WireEvent? _lastEvent; // that the program has read
+    private string? _questionId; // if Question is that of a subtask
+    private bool _knowsOwnQuestion; // then an answer without an id is never for a subtask
 
     internal Mq9Task(Mq9Client client, string id)
     {
@@ -129,6 +132,11 @@ public sealed partial class Mq9Task
     /// <summary>What the task asks, if <see cref="TaskGroup.QuestionsAsync"/> has returned it.</summary>
     /// <seealso cref="Message.Value"/>
     public object? Question { get; private set; }
+
+    /// <summary>If a running task has submitted this one.</summary>
+    internal Subtask? AsChild { get; init; }
+
+    internal bool IsSealed => _seal is not null;
 
     /// <summary>The state of the task now.</summary>
     public async Task<Mq9TaskStatus> StatusAsync(CancellationToken cancellationToken = default)
@@ -196,6 +204,7 @@ public sealed partial class Mq9Task
                 if (after != reply.Generation || movedTo is null) // the last event before a move is only a reference
                 {
                     _lastEvent = each;
+                    _knowsOwnQuestion |= Words.ToState(each.State) is TaskState.InputRequired or TaskState.AuthRequired;
                     yield return EventOf(each);
                 }
             }
@@ -224,34 +233,19 @@ public sealed partial class Mq9Task
     public async IAsyncEnumerable<TaskPart> StreamAsync(
         string? after = null, bool questions = false, [EnumeratorCancellation] CancellationToken cancellationToken = default)
     {
-        var body = new JsonObject { ["max_wait_ms"] = Wire.Milliseconds(Wait), ["after"] = Wire.Optional(after) };
-        body[questions ? "questions" : "cursors"] = true;
-        for (var address = _address; ;)
+        var body = new JsonObject { ["after"] = Wire.Optional(after), [questions ? "questions" : "cursors"] = true };
+        await foreach (var part in PartsAsync(body, cancellationToken).ConfigureAwait(false))
         {
-            var command = new Command("TASK.STREAM", body, address, _name) { Wait = Wait };
-            var reply = await Backoff.OutlastAsync(
-                () => _client.CallAsync(command, WireJson.Default.PartsReply, cancellationToken), _client.Log,
-                $"follow a task of {address}", cancellationToken).ConfigureAwait(false);
-            foreach (var part in (reply.Parts ?? []).Select(PartOf).Where(each => each is not (PartKind.Question, null, _)))
-            {
-                yield return part;
-            }
-            body["after"] = reply.Next;
-            if (Wire.Optional(reply.MovedTo) is { } movedTo) // another agent has the task
-            {
-                address = _address = movedTo;
-            }
-            else if (reply.Ended)
-            {
-                break;
-            }
+            _knowsOwnQuestion = part.Question is { } asked ? asked.Id.StartsWith('.') : _knowsOwnQuestion;
+            yield return part;
         }
         var result = await ResultAsync(null, cancellationToken).ConfigureAwait(false);
         yield return new(PartKind.Result, result, 0) { Values = _client.Values, Cursor = $"{body["after"]}" };
     }
 
     /// <summary>
-    /// Answers the question of the worker: the latest one, or that of the last event that the program has read.
+    /// Answers the question of the worker: the latest one, or that of the last event that the program has read. If only a
+    /// subtask asks, this answers its question. If several do, the call needs the id of a question.
     /// </summary>
     /// <returns>
     /// False if the task does not wait for this answer any more, for example because somebody else has answered.
@@ -264,11 +258,16 @@ public sealed partial class Mq9Task
     public async Task<bool> AnswerAsync(object? payload, string? question, CancellationToken cancellationToken = default)
     {
         var status = (await CurrentAsync(cancellationToken).ConfigureAwait(false)).ToStatus(Id);
+        question = Wire.Optional(question) ?? _questionId;
+        if (question is null && status.State == TaskState.Working && !_knowsOwnQuestion)
+        {
+            question = await OnlyQuestionOfSubtaskAsync(cancellationToken).ConfigureAwait(false);
+        }
         try
         {
-            if (question is null or "" or ['.', ..])
+            if (question is null or ['.', ..])
             {
-                var isNamed = !string.IsNullOrEmpty(question);
+                var isNamed = question is not null;
                 return (!isNamed || question == $".{status.Generation}")
                     && await AnswerOwnAsync(payload, status, isNamed ? null : _lastEvent, cancellationToken)
                         .ConfigureAwait(false);
@@ -294,13 +293,18 @@ public sealed partial class Mq9Task
             "TASK.CANCEL", new() { ["reason"] = Wire.Reason(reason) }, _address, _name), cancellationToken).ConfigureAwait(false);
     }
 
-    /// <summary>Runs a failed, rejected or canceled task again, with its id and its input.</summary>
+    /// <summary>Runs a failed, rejected or canceled task again, with its id, its input and its steps.</summary>
     /// <exception cref="TaskChangedException">The task has not ended.</exception>
     /// <exception cref="TaskEndedException">The task is completed.</exception>
-    public async Task RetryAsync(CancellationToken cancellationToken = default)
+    [OverloadResolutionPriority(1)]
+    public Task RetryAsync(CancellationToken cancellationToken = default) => RetryAsync(null, cancellationToken);
+
+    /// <summary>The same, but the task forgets the first step with this name and all later ones; with "", all steps.</summary>
+    public async Task RetryAsync(string? fromStep, CancellationToken cancellationToken = default)
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
-        await ChangeAsync("TASK.RETRY", [], cancellationToken).ConfigureAwait(false);
+        var name = string.IsNullOrEmpty(fromStep) ? fromStep : History.StoredName(_seal?.Id, fromStep);
+        await ChangeAsync("TASK.RETRY", new() { ["from_step"] = name }, cancellationToken).ConfigureAwait(false);
         _lastEvent = null;
     }
 
@@ -339,7 +343,63 @@ public sealed partial class Mq9Task
         }
     }
 
-    private async Task<Mq9TaskStatus> WaitCompletedAsync(TimeSpan? timeout, CancellationToken cancellation)
+    /// <summary>Sets the question to that of a subtask. False: only its parent can answer it.</summary>
+    internal bool SetQuestion(WireQuestion item)
+    {
+        var asked = QuestionOf(item);
+        (Question, _questionId) = (asked?.Value, asked?.Id);
+        return asked is not null;
+    }
+
+    /// <summary>The live output without the result. This changes the cursor in the body of the request.</summary>
+    internal async IAsyncEnumerable<TaskPart> PartsAsync(JsonObject body, [EnumeratorCancellation] CancellationToken cancellation)
+    {
+        body["max_wait_ms"] = Wire.Milliseconds(Wait);
+        for (var (address, hasMore) = (_address, AsChild?.HasOutput ?? true); hasMore;)
+        {
+            var reply = await ReadPartsAsync(new("TASK.STREAM", body, address, _name) { Wait = Wait }, cancellation)
+                .ConfigureAwait(false);
+            foreach (var part in (reply.Parts ?? []).Select(PartOf).Where(each => each is not (PartKind.Question, null, _)))
+            {
+                yield return part;
+            }
+            body["after"] = reply.Next;
+            hasMore = !reply.Ended;
+            if (Wire.Optional(reply.MovedTo) is { } movedTo) // another agent has the task
+            {
+                (address, _address, hasMore) = (movedTo, movedTo, true);
+            }
+        }
+    }
+
+    private async Task<PartsReply> ReadPartsAsync(Command command, CancellationToken cancellation)
+    {
+        using var work = AsChild is null ? null : await AsChild.BeginReadingAsync().ConfigureAwait(false);
+        return await Backoff.OutlastAsync(
+            () => _client.CallAsync(command, WireJson.Default.PartsReply, cancellation), _client.Log,
+            $"follow a task of {command.Tokens[0]}", cancellation).ConfigureAwait(false);
+    }
+
+    private async Task<string?> OnlyQuestionOfSubtaskAsync(CancellationToken cancellation)
+    {
+        TaskNode[] asking;
+        try
+        {
+            asking = [.. (await TreeAsync(cancellation).ConfigureAwait(false)).Skip(1).Where(node => node.Question is not null)];
+        }
+        catch (RequestException failure) when (failure.Code is "UNKNOWN_COMMAND" or "INVALID_REQUEST")
+        {
+            return null; // the broker has no subtasks
+        }
+        return asking.Length <= 1 ? asking.FirstOrDefault()?.Question?.Id : throw Errors.InvalidRequest(
+            $"{asking.Length} subtasks ask, so the answer needs the id of a question from StreamAsync or TreeAsync");
+    }
+
+    private Task<Mq9TaskStatus> WaitCompletedAsync(TimeSpan? timeout, CancellationToken cancellation) =>
+        AsChild?.WaitCompletedAsync(this, timeout, cancellation) ?? FollowAsync(timeout, cancellation);
+
+    /// <summary>Waits until the task has ended. Throws a <see cref="TaskFailedException"/> if it has no result.</summary>
+    internal async Task<Mq9TaskStatus> FollowAsync(TimeSpan? timeout, CancellationToken cancellation)
     {
         var end = timeout is null ? TimeSpan.MaxValue : Clock.Now + Clock.Bounded(timeout.Value);
         var (pauses, isQuestionLogged) = (new Backoff(), false);
@@ -376,6 +436,7 @@ public sealed partial class Mq9Task
 
     private async Task<object?> LoadAsync(Reference reference, CancellationToken cancellation)
     {
+        using var work = AsChild is null ? null : await AsChild.BeginReadingAsync().ConfigureAwait(false);
         var content = await Download.LoadAsync(_client, reference, "OpenResultAsync or SaveResultAsync", cancellation)
             .ConfigureAwait(false);
         return reference.Type switch
@@ -472,7 +533,7 @@ public sealed partial class Mq9Task
         : asked.ToQuestion() with { Value = ValueOf(asked.Question, "event"), Choices = [], Type = "", Default = null };
 
     /// <summary>The state of the task as the broker has it. This also finds its current address.</summary>
-    private Task<TaskReply> CurrentAsync(CancellationToken cancellation) =>
+    internal Task<TaskReply> CurrentAsync(CancellationToken cancellation) =>
         GetAsync(new() { ["limit"] = 0 }, TimeSpan.Zero, cancellation);
 
     private Task<Reply> ChangeAsync(string command, JsonObject body, CancellationToken cancellation) =>

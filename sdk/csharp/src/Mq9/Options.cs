@@ -197,6 +197,9 @@ public sealed record SendOptions : AttemptOptions
     /// <summary>The broker stores two sends with the same id as one message. By default, each call has its own.</summary>
     public string? MsgId { get; init; }
 
+    /// <summary>Only for a subtask: a later run finds it by this name, also if the payload differs.</summary>
+    public string? Name { get; init; }
+
     /// <summary>The address of a mailbox that gets a copy, so that it contains a whole conversation.</summary>
     public string? Session { get; init; }
 
@@ -311,7 +314,10 @@ public sealed record ConsumeOptions : StartOptions
     public bool SealedOnly { get; init; }
 
     /// <summary>How many calls of a function run at the same time: 1.</summary>
-    public int Concurrency { get; init; } = 1;
+    /// <remarks>Unless the program sets it, a parent does not count while its subtasks are blocked, as by a question.</remarks>
+    public int Concurrency { get => ConcurrencyLimit ?? 1; init => ConcurrencyLimit = value; }
+
+    internal int? ConcurrencyLimit { get; private init; }
 
     /// <summary>The consumer ends when no message waits for its group, for example in a program that a webhook starts.</summary>
     public bool UntilEmpty { get; init; }

@@ -1,5 +1,6 @@
 using System.Text.Json;
 using System.Text.Json.Nodes;
+using Mq9.Runs;
 
 namespace Mq9;
 
@@ -7,6 +8,9 @@ namespace Mq9;
 public sealed record AskOptions
 {
     private readonly bool _hasDefault;
+
+    /// <summary>A later run finds the answer by this name, also if the wording of the question differs.</summary>
+    public string? Name { get; init; }
 
     /// <summary>The answer must be one of these values. The console shows them as buttons.</summary>
     public IReadOnlyList<object?>? Choices { get; init; }
@@ -50,13 +54,14 @@ public sealed record AskOptions
         return fields.WithoutNulls().Count > 0 ? fields : null;
     }
 
-    /// <summary>The worker checks an entry of its record too, because the broker cannot read a sealed answer.</summary>
-    internal bool Accepts(Values values, JsonElement[] entry)
+    /// <summary>The worker checks an answer too, because the broker cannot read a sealed answer.</summary>
+    internal bool Accepts(Values values, RowValue value)
     {
-        if (entry is not [_, var answer])
+        if (value.Default || value.Bytes)
         {
-            return entry[2].ValueEquals("default") || (Type is null && Choices is null);
+            return value.Default || (Type is null && Choices is null);
         }
+        var answer = value.Result;
         var hasType = Type is null || answer.ValueKind switch
         {
             JsonValueKind.True or JsonValueKind.False => Type == "boolean",

@@ -29,7 +29,6 @@ namespace Mq9;
 [JsonSerializable(typeof(DueReply))]
 [JsonSerializable(typeof(SchedulesReply))]
 [JsonSerializable(typeof(WebhookReply))]
-[JsonSerializable(typeof(TaskRecord))]
 [JsonSerializable(typeof(MessageContext))]
 [JsonSerializable(typeof(Head))]
 [JsonSerializable(typeof(Reference))]
@@ -244,8 +243,8 @@ internal sealed record WireEvent(
 
 internal sealed record TaskReply(
     string? Task, string? State, long Generation, int Attempt, long CreatedMs, long UpdatedMs, long? DeadlineMs, string? Reason,
-    string? Session, JsonElement? Result, JsonElement? Snapshot, string? MovedTo, WireEvent[]? Events, long? DueMs,
-    bool ResultObject, bool SnapshotObject, bool ResultFiles, WireWaiting? Waiting, WireMessage? Input, WireAttempt[]? Attempts)
+    string? Session, JsonElement? Result, string? MovedTo, WireEvent[]? Events, long? DueMs,
+    bool ResultObject, bool ResultFiles, WireWaiting? Waiting, WireMessage? Input, WireAttempt[]? Attempts)
     : Reply
 {
     public Mq9TaskStatus ToStatus(string id) => new(
@@ -264,9 +263,3 @@ internal sealed record TaskReply(
 }
 
 internal sealed record TasksReply(TaskReply[]? Tasks, string? Next) : Reply;
-
-/// <summary>What a question stores as the snapshot of its task, for the next run, also in another language.</summary>
-/// <param name="Message">The first message of the task.</param>
-/// <param name="Questions">Each question, its answer if any, and "base64" for bytes or "default" after a timeout.</param>
-/// <param name="Snapshot">That of the function.</param>
-internal sealed record TaskRecord(WireMessage Message, JsonElement[][] Questions, JsonElement? Snapshot);

@@ -43,6 +43,13 @@ internal static class Clock
     public static TimeSpan Bounded(TimeSpan timeout) =>
         timeout == Timeout.InfiniteTimeSpan ? TimerMax : Min(TimerMax, Max(TimeSpan.Zero, timeout));
 
+    /// <summary>A task for code that expects a result.</summary>
+    public static async Task<object?> WithoutResultAsync(this Task task)
+    {
+        await task.ConfigureAwait(false);
+        return null;
+    }
+
     /// <summary>Whether the task ends within this time, with or without an exception.</summary>
     public static async Task<bool> EndsWithinAsync(this Task task, TimeSpan timeout)
     {

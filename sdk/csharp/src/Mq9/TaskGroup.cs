@@ -12,7 +12,7 @@ namespace Mq9;
 /// <param name="Canceled">Whether somebody has canceled the group.</param>
 public sealed record TaskGroupStatus(int Count, int Sent, IReadOnlyDictionary<TaskState, int> States, bool Ended, bool Canceled);
 
-internal sealed record WireMember(int Index, string? Task, long Generation);
+internal sealed record WireMember(int Index, string? Task, long Generation, WireQuestion? Question);
 
 internal sealed record GroupReply(
     string? Group, bool Duplicate, int Count, int Sent, Dictionary<string, int>? States, bool Ended, bool Canceled,
@@ -63,7 +63,7 @@ public sealed class TaskGroup
     }
 
     /// <summary>Each task that waits for an answer, once for each question, until the group has ended.</summary>
-    /// <remarks><see cref="Mq9Task.Question"/> is what it asks, and <c>AnswerAsync</c> answers this.</remarks>
+    /// <remarks><see cref="Mq9Task.Question"/> is what it or a subtask asks, and <c>AnswerAsync</c> answers this.</remarks>
     /// <param name="follow">If this is false, the loop ends after the tasks that wait now.</param>
     /// <param name="cancellationToken">Ends the loop, and not the tasks.</param>
     public async IAsyncEnumerable<Mq9Task> QuestionsAsync(
@@ -72,13 +72,16 @@ public sealed class TaskGroup
         // No end of a task ends the wait. The first request does not wait, so that an older broker is an error at once.
         for (var (after, wait) = (0L, TimeSpan.Zero); ; wait = follow ? Mq9Task.Wait : TimeSpan.Zero)
         {
-            var position = new JsonObject { ["after"] = GroupSender.TasksMax, ["questions_after"] = after };
+            var position = new JsonObject { ["after"] = GroupSender.TasksMax, ["questions_after"] = after, ["subtasks"] = true };
             var page = await PageAsync(position, wait, cancellationToken).ConfigureAwait(false);
             var questions = page.Questions ?? throw Errors.InvalidRequest("the broker lists no questions, and must be upgraded");
             foreach (var member in questions)
             {
                 var task = TaskOf(member);
-                if (await task.ReadQuestionAsync(member.Generation, cancellationToken).ConfigureAwait(false))
+                var isOpen = member.Question is { } ofSubtask
+                    ? task.SetQuestion(ofSubtask)
+                    : await task.ReadQuestionAsync(member.Generation, cancellationToken).ConfigureAwait(false);
+                if (isOpen)
                 {
                     yield return task;
                 }

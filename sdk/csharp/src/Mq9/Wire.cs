@@ -199,6 +199,8 @@ internal static class Wire
 
     public static string? Optional(string? text) => string.IsNullOrEmpty(text) ? null : text;
 
+    public static long? Optional(long number) => number == 0 ? null : number;
+
     public static bool? Optional(bool isSet) => isSet ? true : null;
 
     /// <summary>Every duration above 0 is at least 1 ms, because 0 often means "never".</summary>

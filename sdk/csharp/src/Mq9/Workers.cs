@@ -1,17 +1,19 @@
+using Mq9.Objects;
+using Mq9.Runs;
+
 namespace Mq9;
 
 /// <summary>The function of the program. The token is canceled when it must stop.</summary>
 internal delegate Task<object?> WorkFunction(RunningTask task, CancellationToken stop);
 
 /// <summary>Runs the function of the program for the messages of one consumer, and reports how each run has ended.</summary>
-internal sealed class Workers(Consumer consumer, WorkFunction function)
+internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkplace
 {
     private const int ThreadsMax = 1000; // more functions than this do not block, or need more memory than their machine has
     private const int LeftMax = 16; // functions that still run after their time limit; with more, the worker waits for its own
 
     private static readonly TimeSpan CleanUp = TimeSpan.FromSeconds(1); // from the time limit until the worker continues
     private static readonly TimeSpan WatchAfter = TimeSpan.FromMilliseconds(500); // a cancellation would not stop a shorter run
-    private static readonly AsyncLocal<RunningTask?> Running = new();
     private static readonly Lock PoolGate = new();
 
     private readonly HashSet<RunningTask> _runs = [];
@@ -22,12 +24,30 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
     private bool _isStopped;
 
     /// <summary>The consumer whose function has called the client. Waiting for the end of its work would last for ever.</summary>
-    public static Consumer? Current => Running.Value is { HasEnded: false } task ? task.Consumer : null;
+    public static Consumer? Current => RunningTask.Current?.Link is { HasEnded: false, Place: Workers own } ? own.Consumer : null;
 
     /// <summary>What the attempts of a task call this program.</summary>
     public static string Name { get; } = $"{Environment.MachineName}:{Environment.ProcessId}";
 
+    public Mq9Client Client => consumer.Client;
+
+    public string MailAddress => consumer.MailAddress;
+
+    public bool YieldsPlace => consumer.Options.ConcurrencyLimit is null;
+
+    public TimeSpan Linger => Waits.Linger;
+
+    public int InlineBytesMax => Math.Min(StepStore.InlineBytesMax, Upload.InlineBytesMax(Client));
+
+    private Consumer Consumer => consumer;
+
     private Log Log => consumer.Client.Log;
+
+    public Lease? LeaseOf(Message message) => consumer.LeaseOf(message);
+
+    public void MakeRoom() => consumer.AddWorker();
+
+    public void OnSuspended(Message message) => consumer.OnReported(message, isDropped: false);
 
     /// <summary>Processes messages until the consumer has no more.</summary>
     public Task RunAsync()
@@ -49,7 +69,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
         lock (_runs)
         {
             _isStopped = true;
-            _runs.ToList().ForEach(task => task.Stop());
+            _runs.ToList().ForEach(task => task.Link.Stop());
         }
     }
 
@@ -58,7 +78,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
     {
         lock (_runs)
         {
-            _runs.Where(task => task.Delivered.MsgId == msgId).ToList().ForEach(task => task.Stop());
+            _runs.Where(task => task.Link.Current.MsgId == msgId).ToList().ForEach(task => task.Link.Stop());
         }
     }
 
@@ -89,7 +109,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
     {
         while (await consumer.NextAsync(CancellationToken.None).ConfigureAwait(false) is { } message)
         {
-            var task = new RunningTask(consumer, message);
+            var task = new RunningTask(this, message);
             lock (_runs)
             {
                 if (_isStopped)
@@ -103,11 +123,11 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
             {
                 _runs.Remove(task);
             }
-            await (task.Output?.FlushAsync(task.Stopping) ?? Task.CompletedTask).ConfigureAwait(false);
-            task.Output?.Close();
+            await (task.Output?.Sender.FlushAsync(task.Link.Stopping) ?? Task.CompletedTask).ConfigureAwait(false);
+            task.Output?.Sender.Close();
             await ReportAsync(task, result, failure).ConfigureAwait(false);
             (result as ResultFile)?.Close(Log);
-            if (!task.Settle()) // another worker has taken this place
+            if (task.Link.LeavePlace()) // another worker has taken this place
             {
                 consumer.CountWorkers(-1);
                 return;
@@ -121,7 +141,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
         _ = watching is null ? null : task.WatchAsync(WatchAfter, watching.Token);
         try
         {
-            var running = task.LimitEnd is { } end ? RunLimitedAsync(task, end) : RunFunctionAsync(task);
+            var running = task.Link.LimitEnd is { } end ? RunLimitedAsync(task, end) : task.ExecuteAsync(function);
             return (await running.ConfigureAwait(false), null);
         }
         catch (Exception failure) // whatever ends the function ends one attempt, and not the worker
@@ -130,22 +150,15 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
         }
         finally
         {
-            task.HasEnded = true;
+            task.Link.HasEnded = true;
             watching?.Cancel();
         }
-    }
-
-    private async Task<object?> RunFunctionAsync(RunningTask task)
-    {
-        await task.LoadAsync().ConfigureAwait(false);
-        Running.Value = task;
-        return await function(task, task.Stopping).ConfigureAwait(false);
     }
 
     /// <summary>Stops the function at the end of its time. If it ignores its token, the worker continues without it.</summary>
     private async Task<object?> RunLimitedAsync(RunningTask task, TimeSpan end)
     {
-        var running = Task.Run(() => RunFunctionAsync(task)); // the function may block its thread
+        var running = Task.Run(() => task.ExecuteAsync(function)); // the function may block its thread
         while (!running.IsCompleted && end - Clock.Now is { Ticks: > 0 } rest) // a timer can end early
         {
             await running.EndsWithinAsync(rest + TimeSpan.FromMilliseconds(1)).ConfigureAwait(false);
@@ -154,9 +167,9 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
         {
             return await running.ConfigureAwait(false);
         }
-        consumer.OnOverdue(task.Delivered);
-        task.Stop();
-        var name = $"the function for message {task.Delivered.MsgId} of {consumer.MailAddress}";
+        consumer.OnOverdue(task.Link.Current);
+        task.Link.Stop();
+        var name = $"the function for message {task.Link.Current.MsgId} of {consumer.MailAddress}";
         Log.Warning($"{name} is stopped: the attempt has reached its time limit");
         if (await running.EndsWithinAsync(CleanUp).ConfigureAwait(false) || !_leftPlaces.Wait(0))
         {
@@ -179,10 +192,10 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
     /// <summary>Tells the broker how the function has ended.</summary>
     private async Task ReportAsync(RunningTask task, object? result, Exception? failure)
     {
-        var message = task.Delivered;
+        var message = task.Link.Current;
         try
         {
-            if (task.IsSuspended || task.Stopping.IsCancellationRequested)
+            if (task.IsSuspended || task.Link.Stopping.IsCancellationRequested)
             {
                 consumer.OnReported(message, isDropped: !task.IsSuspended);
                 return;
@@ -190,7 +203,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
             failure ??= await CompleteAsync(task, result).ConfigureAwait(false);
             if (failure is not null)
             {
-                await ReportFailureAsync(task, failure).ConfigureAwait(false);
+                await ReportFailureAsync(task, task.Link.Deciding(failure)).ConfigureAwait(false);
             }
         }
         catch (Exception unreported) // the group gets the message again when its lease expires
@@ -205,14 +218,14 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
     {
         try
         {
-            if (consumer.Options.AutoAck && consumer.LeaseOf(task.Delivered) is not null
+            if (consumer.Options.AutoAck && consumer.LeaseOf(task.Link.Current) is not null
                 && await task.CompleteAsync(result).ConfigureAwait(false))
             {
-                consumer.OnReported(task.Delivered, isDropped: false);
+                consumer.OnReported(task.Link.Current, isDropped: false);
             }
             else
             {
-                consumer.OnHandled(task.Delivered);
+                consumer.OnHandled(task.Link.Current);
             }
             return null;
         }
@@ -230,7 +243,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
     /// </summary>
     private async Task ReportFailureAsync(RunningTask task, Exception failure)
     {
-        var (message, source, name) = (task.Delivered, (IMessageSource)consumer, failure.GetType().Name);
+        var (message, source, name) = (task.Link.Current, (IMessageSource)consumer, failure.GetType().Name);
         var isSealed = message.Head is not null;
         var traceback = isSealed || task.Id.Length == 0 ? null : Wire.Traceback(failure);
         switch (failure)
@@ -246,14 +259,15 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
                     $"message {message.MsgId} of {consumer.MailAddress} waits for {later.Delay}: {Wire.Reason(reason)}");
                 await source.GiveBackAsync(message, release, CancellationToken.None).ConfigureAwait(false);
                 break;
-            case TaskFailedException or Mq9Exception { Code: "POLICY_VIOLATION" }: // another run would get the same error
+            case var _ when task.Link.IsFinal(failure):
                 LogFailure(message, failure);
-                await task.FailAsync(failure as TaskFailedException ?? new(failure.Message), traceback).ConfigureAwait(false);
+                var final = failure as TaskFailedException ?? new(failure.Message);
+                await new TaskEnd(task.Link).FailAsync(final, traceback).ConfigureAwait(false);
                 consumer.OnReported(message, isDropped: false);
                 break;
             default:
                 LogFailure(message, failure);
-                var retry = new AckOptions { Outcome = Outcome.Retry, Reason = isSealed ? name : $"{name}: {failure.Message}" };
+                var retry = new AckOptions { Outcome = Outcome.Retry, Reason = isSealed ? name : Failures.Describe(failure) };
                 await source.GiveBackAsync(message, retry with { Traceback = traceback }, CancellationToken.None)
                     .ConfigureAwait(false);
                 break;

@@ -13,7 +13,7 @@ internal sealed record Call(string Id, string On, string Name, JsonArray Args, J
 /// <summary>Calls the client as JSON lines on standard input say. See sdk/conformance/README.md.</summary>
 internal static class Driver
 {
-    private static readonly ConcurrentDictionary<string, object?> Objects = []; // the results of earlier calls, by their ids
+    public static readonly ConcurrentDictionary<string, object?> Objects = []; // the results of earlier calls, by their ids
     private static readonly ConcurrentDictionary<string, IAsyncEnumerator<object>> Loops = []; // the loops over these objects
     private static readonly ConcurrentDictionary<string, CancellationTokenSource> Calls = [];
     private static readonly ConcurrentDictionary<Agent, Mq9Client> AgentClients = [];
@@ -45,12 +45,12 @@ internal static class Driver
             else
             {
                 // This thread runs the call until its first wait, so that calls start in order.
-                _ = AnswerAsync(call, target, (Calls[call.Id] = new()).Token);
+                _ = AnswerAsync(call, () => ExecuteAsync(call, target, (Calls[call.Id] = new()).Token));
             }
         }
     }
 
-    private static void Emit(JsonObject line)
+    public static void Emit(JsonObject line)
     {
         lock (Output)
         {
@@ -58,19 +58,19 @@ internal static class Driver
         }
     }
 
-    /// <summary>Executes a call on an object, and writes the result or the error. Returns the error.</summary>
-    private static async Task<Exception?> AnswerAsync(Call call, object? target, CancellationToken cancellation)
+    /// <summary>Executes a call, and writes the result or the error. Returns the error.</summary>
+    public static async Task<Exception?> AnswerAsync(Call call, Func<Task<object?>> execute)
     {
         try
         {
-            var result = Objects[call.Id] = await ExecuteAsync(call, target, cancellation);
+            var result = Objects[call.Id] = await execute();
             Emit(new() { ["id"] = call.Id, ["ok"] = Mapping.ToJson(result) });
             return null;
         }
-        catch (OperationCanceledException) when (target is RunningTask { IsSuspended: true })
+        catch (OperationCanceledException) when (Objects.GetValueOrDefault(call.On) is Channel<Call>)
         {
             Emit(new() { ["id"] = call.Id, ["ok"] = null });
-            throw; // a question ends the run
+            throw; // a question or a wait ends the run
         }
         catch (Exception failure)
         {
@@ -83,7 +83,7 @@ internal static class Driver
         }
     }
 
-    private static async Task<object?> ExecuteAsync(Call call, object? target, CancellationToken cancellation)
+    public static async Task<object?> ExecuteAsync(Call call, object? target, CancellationToken cancellation)
     {
         if (target is Mq9Client timed && call.Name is not ("receive" or "drain")
             && call.Options.Remove("timeout_s", out var seconds))
@@ -106,6 +106,8 @@ internal static class Driver
                 return message.Size;
             case (Message message, "read"):
                 return await ReadAsync(message.Open(), cancellation);
+            case (Mq9Task task, "signal") when call.Args.Count == 1:
+                return await task.SignalAsync($"{call.Args[0]}", true, (string?)call.Options["msg_id"], cancellation);
             case (Mq9Task task, "read_result"):
                 var timeout = Mapping.To<TimeSpan?>(call.Options["timeout_s"]);
                 return await ReadAsync(await task.OpenResultAsync(timeout, cancellation), cancellation);
@@ -122,9 +124,9 @@ internal static class Driver
                 await Loops[call.On].DisposeAsync();
                 return null;
             case (Mq9Client client, "work"):
-                return client.Work($"{call.Args[0]}", Scripted(call.Id), Mapping.To<ConsumeOptions>(call.Options));
+                return client.Work($"{call.Args[0]}", Scripted(call), Mapping.To<ConsumeOptions>(call.Options));
             case (Agent agent, "work"):
-                return AgentClients[agent].Work(agent.Address, Scripted(call.Id), Mapping.To<ConsumeOptions>(call.Options));
+                return AgentClients[agent].Work(agent.Address, Scripted(call), Mapping.To<ConsumeOptions>(call.Options));
             case (Mq9Client client, "agent"):
                 var started = (Agent)(await Mapping.InvokeAsync(client, call, cancellation))!;
                 AgentClients[started] = client;
@@ -144,7 +146,10 @@ internal static class Driver
         }
     }
 
-    private static string? FileIn(JsonNode? argument) => (string?)(argument as JsonObject)?["$file"];
+    private static Func<RunningTask, CancellationToken, Task<object?>> Scripted(Call work) =>
+        new ScriptedRuns(work.Id, !work.Options.Remove("reads_snapshot", out var reads) || (bool)reads!).RunAsync;
+
+    public static string? FileIn(JsonNode? argument) => (string?)(argument as JsonObject)?["$file"];
 
     private static async Task<byte[]> ReadAsync(Stream stream, CancellationToken cancellation)
     {
@@ -193,59 +198,4 @@ internal static class Driver
                 throw new MissingMethodException(call.Name);
         }
     }
-
-    /// <summary>A function for a worker: the suite says what each run does.</summary>
-    private static Func<RunningTask, CancellationToken, Task<object?>> Scripted(string worker)
-    {
-        var count = 0;
-        return async (task, stop) =>
-        {
-            var (run, calls) = ($"{worker}.{Interlocked.Increment(ref count)}", Channel.CreateUnbounded<Call>());
-            Objects[run] = calls;
-            var value = await task.InputAsync<object>(stop);
-            var record = new { Value = value, Snapshot = task.Snapshot<object>(), Task = task.Id, task.Message };
-            Emit(new() { ["event"] = "run", ["on"] = worker, ["id"] = run, ["ok"] = Mapping.ToJson(record) });
-            stop.Register(() => Emit(new() { ["event"] = "stopped", ["on"] = run }));
-            var lingers = false;
-            for (Exception? last = null; ;)
-            {
-                var call = await calls.Reader.ReadAsync(lingers ? CancellationToken.None : stop);
-                lingers |= call.Name == "linger";
-                if (call.Name is not ("finish" or "fail" or "rethrow" or "block" or "linger"))
-                {
-                    last = await AnswerAsync(call, task, stop) ?? last;
-                    continue;
-                }
-                if (call.Name == "block")
-                {
-                    Thread.Sleep(Mapping.To<TimeSpan>(call.Args[0])); // the mistake that the suite tests
-                }
-                Emit(new() { ["id"] = call.Id, ["ok"] = null });
-                switch (call.Name)
-                {
-                    case "finish":
-                        return FileIn(call.Args[0]) is { } path ? new ResultFile(path) : Mapping.To<object>(call.Args[0]);
-                    case "fail":
-                        throw FailureOf($"{call.Args[0]}", call.Options);
-                    case "rethrow":
-                        throw last!;
-                }
-            }
-        };
-    }
-
-    /// <summary>
-    /// The exception with which a run ends. A cancellation that the client has not requested is the abrupt one.
-    /// </summary>
-    private static Exception FailureOf(string text, JsonObject options) => options switch
-    {
-        _ when options["at"] is { } at => new RetryLaterException(Mapping.To<DateTimeOffset>(at), text),
-        _ when options["delay_s"] is { } delay => new RetryLaterException(Mapping.To<TimeSpan>(delay), text),
-        _ when options["abrupt"] is not null => new OperationCanceledException(text),
-        _ when options["state"] is { } state => new TaskFailedException(text, Mapping.To<TaskState>(state)),
-        _ => new ScriptedError(text),
-    };
-
-    /// <summary>The suite expects a name that ends as those of other languages.</summary>
-    private sealed class ScriptedError(string text) : Exception(text);
 }

@@ -29,6 +29,7 @@ internal static class Habits
         CultureInfo.DefaultThreadCurrentCulture = CultureInfo.CurrentCulture = new("tr-TR");
         SignaturesOfTheStandard();
         ReplyTokensDiffer();
+        await Simulations.RunAllAsync();
         await using var client = await Mq9Client.ConnectAsync(null, Quiet);
         Func<Mq9Client, string, Task>[] tests =
         [
@@ -44,7 +45,7 @@ internal static class Habits
         Console.WriteLine("done");
     }
 
-    private static void Equal<T>(T actual, T expected)
+    public static void Equal<T>(T actual, T expected)
     {
         if (!Equals(actual, expected))
         {
@@ -52,7 +53,7 @@ internal static class Habits
         }
     }
 
-    private static async Task FailsAsync<T>(Func<Task> call, string text) where T : Exception
+    public static async Task FailsAsync<T>(Func<Task> call, string text) where T : Exception
     {
         try
         {

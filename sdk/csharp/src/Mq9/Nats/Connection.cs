@@ -47,6 +47,9 @@ internal sealed class Connection : ILinkEvents
     /// <summary>The size limit of a request, with its headers. While the client reconnects, that of the last server.</summary>
     public int MaxPayload { get; private set; } = Exchange.PayloadBytesMax;
 
+    /// <summary>In a simulation, it answers all requests in place of a server.</summary>
+    public Func<Attempts, Request, Task<ReadOnlyMemory<byte>>>? StandIn { get; set; }
+
     /// <summary>Connects. After a failure, the program can call it again.</summary>
     public Task OpenAsync(CancellationToken cancellation)
     {
@@ -73,7 +76,7 @@ internal sealed class Connection : ILinkEvents
 
     /// <summary>Publishes a request, and waits for the payload of the reply.</summary>
     public Task<ReadOnlyMemory<byte>> RequestAsync(Attempts attempts, Request request) =>
-        _exchange.RequestAsync(attempts, request);
+        StandIn is null ? _exchange.RequestAsync(attempts, request) : StandIn(attempts, request);
 
     /// <summary>Sends a request whose replies go to the listener. Returns false if the client is not connected.</summary>
     public bool Open(string token, Request request, IListener listener) =>

@@ -157,7 +157,7 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     }
 
     /// <summary>The subjects of the requests that can wait, with their address.</summary>
-    [GeneratedRegex(@"^\$mq9\.AI\.(?:MSG\.FETCH\.(?<to>.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(?<to>.+)\.[^.]+)$")]
+    [GeneratedRegex(@"^\$mq9\.AI\.(?:MSG\.FETCH\.(?<to>.+)|(?:TASK\.(?:GET|STREAM|SIGNALS)|TASKGROUP\.GET)\.(?<to>.+)\.[^.]+)$")]
     private static partial Regex Waits();
 
     /// <summary>If this request waits at the broker, it gets its reply at once, and its place there is free.</summary>

@@ -1,0 +1,124 @@
+using System.Text.Json;
+using System.Text.Json.Serialization;
+
+namespace Mq9.Runs;
+
+/// <summary>The JSON of steps and waits. A field with its default value is absent.</summary>
+[JsonSourceGenerationOptions(
+    PropertyNamingPolicy = JsonKnownNamingPolicy.SnakeCaseLower,
+    DefaultIgnoreCondition = JsonIgnoreCondition.WhenWritingDefault,
+    GenerationMode = JsonSourceGenerationMode.Metadata,
+    MaxDepth = Values.DepthMax + 8)] // a reply contains values of programs
+[JsonSerializable(typeof(RunReply))]
+[JsonSerializable(typeof(StepsReply))]
+[JsonSerializable(typeof(SignalsReply))]
+[JsonSerializable(typeof(RowValue))]
+[JsonSerializable(typeof(TaskRecord))]
+internal sealed partial class RunJson : JsonSerializerContext;
+
+/// <summary>The kinds of rows. docs/decisions/0094 describes them.</summary>
+internal static class Kind
+{
+    public const string Step = "step";
+    public const string Failure = "failure";
+    public const string Sleep = "sleep";
+    public const string Wait = "wait";
+    public const string Signal = "signal";
+    public const string Answer = "answer";
+    public const string Subtask = "subtask";
+    public const string Result = "result";
+    public const string Send = "send";
+    public const string Cleanup = "cleanup";
+}
+
+/// <summary>Names one call of a function in all its runs. Without a place, only a row with the same key belongs to it.</summary>
+internal sealed record Call(string Name, string Key, long Place = 0)
+{
+    /// <summary>A new row for this call.</summary>
+    public Row Row(string kind, RowValue? value = null, long reference = 0) =>
+        new(kind, this) { Value = value, Ref = reference, IsUsed = true };
+}
+
+/// <summary>One row of a task.</summary>
+internal sealed class Row(string kind, Call call)
+{
+    public string Kind => kind;
+
+    public Call Call => call;
+
+    public long Ref { get; set; }
+
+    public string? Error { get; set; }
+
+    /// <summary>The value, if this run has made the row.</summary>
+    public RowValue? Value { get; set; }
+
+    /// <summary>The row as the broker has it, if an earlier run has made it.</summary>
+    public WireRow? Stored { get; init; }
+
+    /// <summary>0 while the broker does not have the row.</summary>
+    public long Number { get; set; }
+
+    public long DueMs { get; set; }
+
+    /// <summary>A run has used the row before it saved the snapshot.</summary>
+    public bool IsSaved { get; set; }
+
+    /// <summary>This run has used the row.</summary>
+    public bool IsUsed { get; set; }
+}
+
+/// <summary>The value of a row. Each kind has some of these fields.</summary>
+internal sealed record RowValue
+{
+    /// <summary>It is undefined if the row has none.</summary>
+    public JsonElement Result { get; set; }
+
+    /// <summary>The result is the base64 of bytes.</summary>
+    public bool Bytes { get; set; }
+
+    /// <summary>The broker has given this answer at the deadline.</summary>
+    public bool Default { get; set; }
+
+    public JsonElement[]? Parts { get; set; }
+
+    public string? Id { get; set; }
+
+    public string? Reason { get; set; }
+
+    public string? State { get; set; }
+
+    public long EndMs { get; set; }
+
+    /// <summary>A sealed value repeats the fields of its row.</summary>
+    public JsonElement Row { get; set; }
+
+    /// <summary>The value for a result of the program. The name is what an error calls it.</summary>
+    public static RowValue Of(Values values, object? result, string name) => result is byte[] bytes
+        ? new() { Result = Values.Default.ToJson(Convert.ToBase64String(bytes), name), Bytes = true }
+        : new() { Result = values.ToJson(result, name) };
+
+    public static RowValue Of(TaskFailedException failure) =>
+        new() { Reason = Wire.Reason(failure.Reason) ?? "", State = Words.Of(failure.State) };
+
+    /// <summary>The result, as in <see cref="Message.Value"/>.</summary>
+    public object? ToResult() => Bytes ? Result.GetBytesFromBase64() : Values.FromJson(Result);
+
+    public TaskFailedException ToFailure() => new(Reason ?? "", Words.ToState(State));
+}
+
+internal sealed record WireRow(
+    long Number, string? Kind, string? Name, string? Key, long Place, long Ref, JsonElement? Value, bool Object, string? Error,
+    long DueMs, long TimeMs, long DurationMs, int Attempt)
+{
+    public Row ToRow() => new(Kind ?? "", new(Name ?? "", Key ?? "", Place))
+    {
+        Stored = this,
+        Number = Number,
+        Ref = Ref,
+        Error = Error,
+        DueMs = DueMs,
+    };
+}
+
+internal sealed record StepsReply(WireRow[]? Steps, long? Next, long NowMs, long Round, long RetriedAt) : Reply;

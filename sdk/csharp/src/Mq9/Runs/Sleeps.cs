@@ -1,0 +1,47 @@
+namespace Mq9.Runs;
+
+/// <summary>A sleep of a task: its row fixes the end, so each run waits for the same time.</summary>
+internal static class Sleeps
+{
+    private const long ClockErrorMs = 2000; // between two workers
+
+    private static readonly TimeSpan DurationMax = TimeSpan.FromDays(365); // the limit of the broker
+
+    private static long NowMs => DateTimeOffset.UtcNow.ToUnixTimeMilliseconds();
+
+    /// <summary>The milliseconds of a time that a task waits. Throws INVALID_REQUEST, with this name.</summary>
+    public static long CheckedMs(TimeSpan time, string name) => time >= TimeSpan.Zero && time <= DurationMax
+        ? Wire.Milliseconds(time)!.Value
+        : throw Errors.InvalidRequest($"{name} can last 0 to {DurationMax.Days} days; it is {time}");
+
+    public static Task SleepAsync(Run run, string name, TimeSpan duration, CancellationToken cancellation) =>
+        SleepAsync(run, name, new RowTimes(DelayMs: CheckedMs(duration, "a sleep")), cancellation);
+
+    public static Task SleepAsync(Run run, string name, DateTimeOffset end, CancellationToken cancellation)
+    {
+        CheckedMs(Clock.Max(TimeSpan.Zero, end - DateTimeOffset.UtcNow), "a sleep");
+        return SleepAsync(run, name, new RowTimes(AtMs: Math.Max(1, end.ToUnixTimeMilliseconds())), cancellation);
+    }
+
+    private static async Task SleepAsync(Run run, string name, RowTimes times, CancellationToken cancellation)
+    {
+        History.CheckName(name, "a sleep");
+        run.BeginWait(nameof(RunningTask.SleepAsync));
+        run.Waits.BecomeDurable();
+        var call = run.History.Count(Kind.Sleep, name);
+        var row = await run.FindAsync(Kind.Sleep, call).ConfigureAwait(false);
+        if (row is null)
+        {
+            await run.BeginNewWorkAsync(cancellation).ConfigureAwait(false);
+            var value = run.Link.IsSealed ? new RowValue { EndMs = times.AtMs ?? NowMs + times.DelayMs!.Value } : null;
+            row = await run.RecordAsync(call.Row(Kind.Sleep, value), times).ConfigureAwait(false);
+        }
+        var dueMs = row.DueMs;
+        if (run.Link.IsSealed) // the broker must not be able to shorten it
+        {
+            var remainingMs = (await run.ValueAsync(row).ConfigureAwait(false)).EndMs - NowMs;
+            dueMs = Math.Max(dueMs, run.Store.NowMs + remainingMs - ClockErrorMs);
+        }
+        await run.SleepUntilAsync(call.Name, dueMs, cancellation).ConfigureAwait(false);
+    }
+}

@@ -1,0 +1,184 @@
+using System.Text.Json;
+
+namespace Mq9.Runs;
+
+internal sealed record WireSignal(long Number, string? Name, JsonElement? Value, long TimeMs);
+
+internal sealed record SignalsReply(WireSignal[]? Signals, bool More, long NowMs) : Reply;
+
+/// <summary>Gives the signals of a task to its function, each to one call. A row says which signal a call has got.</summary>
+internal sealed class TaskSignals(Run run)
+{
+    private const long NoSignal = 0;
+
+    private readonly HashSet<long> _takenEarlier = [.. run.History.All(Kind.Signal).Select(row => row.Ref)];
+    private readonly Lock _gate = new(); // protects the next fields
+    private readonly Dictionary<long, WireSignal> _byNumber = [];
+    private readonly Dictionary<string, SortedSet<long>> _untaken = []; // their numbers, by name
+    private readonly HashSet<string> _envelopes = [];
+    private long _last; // the number of the newest signal
+
+    private long Last => Volatile.Read(ref _last);
+
+    public async Task<T> WaitForAsync<T>(string name, TimeSpan? timeout, T otherwise, CancellationToken cancellation)
+    {
+        History.CheckName(name, "a signal");
+        long? timeoutMs = timeout is { } time ? Sleeps.CheckedMs(time, "the wait for a signal") : null;
+        run.BeginWait(nameof(RunningTask.WaitForAsync));
+        run.Waits.BecomeDurable();
+        var call = run.History.Count(Kind.Signal, name);
+        var row = await run.FindAsync(Kind.Signal, call).ConfigureAwait(false);
+        var begun = run.History.TakeAll(Kind.Wait, call, row).LastOrDefault();
+        if (row is null)
+        {
+            await run.BeginNewWorkAsync(cancellation).ConfigureAwait(false);
+            var number = await NextAsync<T>(call, timeoutMs, begun, cancellation).ConfigureAwait(false);
+            row = await run.RecordAsync(call.Row(Kind.Signal, reference: number)).ConfigureAwait(false);
+        }
+        await run.ValueAsync(row).ConfigureAwait(false); // checks the seal
+        if (row.Ref > Last)
+        {
+            await ReadAllAsync().ConfigureAwait(false);
+        }
+        lock (_gate)
+        {
+            return row.Ref == NoSignal ? otherwise : Converted<T>(_byNumber[row.Ref]);
+        }
+    }
+
+    /// <summary>The number of the signal for a call. It has a row if a run has begun this wait.</summary>
+    private async Task<long> NextAsync<T>(Call call, long? timeoutMs, Row? begun, CancellationToken cancellation)
+    {
+        await ReadAllAsync().ConfigureAwait(false);
+        while (true)
+        {
+            var wait = new Wait { Signal = call.Name, SignalsAfter = Last, UntilMs = begun?.DueMs ?? 0 };
+            var number = Take<T>(call.Name, wait.UntilMs);
+            var isOnlyLooking = begun is null && timeoutMs == 0;
+            var isLate = wait.UntilMs != 0 && wait.UntilMs <= run.Store.NowMs;
+            if (number != NoSignal || isOnlyLooking || isLate)
+            {
+                return number;
+            }
+            if (begun is null)
+            {
+                begun = await run.RecordAsync(call.Row(Kind.Wait), new(DelayMs: timeoutMs)).ConfigureAwait(false);
+            }
+            else
+            {
+                await run.Waits.WaitAsync(wait, end => WaitForNameAsync(wait, end), cancellation).ConfigureAwait(false);
+            }
+        }
+    }
+
+    /// <summary>The number of the oldest signal that has arrived in time, and has the right type.</summary>
+    private long Take<T>(string name, long dueMs)
+    {
+        lock (_gate)
+        {
+            var inTime = Untaken(name).TakeWhile(each => dueMs == 0 || _byNumber[each].TimeMs <= dueMs);
+            var number = inTime.FirstOrDefault(each => Fits<T>(_byNumber[each]), NoSignal);
+            Untaken(name).Remove(number);
+            return number;
+        }
+    }
+
+    private bool Fits<T>(WireSignal signal)
+    {
+        try
+        {
+            Converted<T>(signal);
+            return true;
+        }
+        catch (JsonException failure)
+        {
+            var problem = run.Link.IsSealed ? "" : $": {failure.Message}";
+            run.Link.Client.Log.Warning($"signal {signal.Number} of a task is ignored: it is no {typeof(T).Name}{problem}");
+            return false;
+        }
+    }
+
+    private T Converted<T>(WireSignal signal) => run.Link.Client.Values.Convert<T>(Values.FromJson(signal.Value));
+
+    /// <summary>Returns when there is a new signal with this name, or the deadline has passed.</summary>
+    private async Task WaitForNameAsync(Wait wait, CancellationToken cancellation)
+    {
+        while (!HasNews(wait))
+        {
+            var remaining = wait.UntilMs == 0 ? Mq9Task.Wait : TimeSpan.FromMilliseconds(wait.UntilMs - run.Store.NowMs);
+            var time = Clock.Min(Clock.Max(remaining, TimeSpan.Zero), Mq9Task.Wait);
+            var hasMore = await ReadAsync(wait.SignalsAfter, time, cancellation).ConfigureAwait(false);
+            if (time == TimeSpan.Zero && !hasMore)
+            {
+                return;
+            }
+        }
+    }
+
+    /// <summary>Another branch may have read them. If there are none, the wait skips the signals with other names.</summary>
+    private bool HasNews(Wait wait)
+    {
+        lock (_gate)
+        {
+            var hasNews = Untaken(wait.Signal!).Max > wait.SignalsAfter;
+            wait.SignalsAfter = hasNews ? wait.SignalsAfter : _last;
+            return hasNews;
+        }
+    }
+
+    private async Task ReadAllAsync()
+    {
+        using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
+        while (await ReadAsync(Last, TimeSpan.Zero, run.Waits.Over).ConfigureAwait(false))
+        {
+            // There is a further page.
+        }
+    }
+
+    /// <summary>Reads the next page. Returns whether there is a further one.</summary>
+    private async Task<bool> ReadAsync(long after, TimeSpan wait, CancellationToken cancellation)
+    {
+        var command = new Command("TASK.SIGNALS", new() { ["after"] = after, ["max_wait_ms"] = Wire.Milliseconds(wait) });
+        var reply = await run.Link
+            .ReadAsync(command with { Wait = wait }, run.Store.Name, RunJson.Default.SignalsReply, cancellation)
+            .ConfigureAwait(false);
+        run.Store.OnReply(reply.NowMs);
+        lock (_gate)
+        {
+            foreach (var signal in (reply.Signals ?? []).Where(each => each.Number > _last))
+            {
+                _last = signal.Number;
+                Add(run.Link.IsSealed ? Opened(signal) : signal);
+            }
+        }
+        return reply.More;
+    }
+
+    private void Add(WireSignal? signal)
+    {
+        if (signal is not null && _byNumber.TryAdd(signal.Number, signal) && !_takenEarlier.Contains(signal.Number))
+        {
+            Untaken(signal.Name ?? "").Add(signal.Number);
+        }
+    }
+
+    /// <summary>Null if the caller has not sealed the signal under this name, or the broker repeats it.</summary>
+    private WireSignal? Opened(WireSignal signal)
+    {
+        var link = run.Link;
+        try
+        {
+            var (json, head) = link.Client.Sealer.OpenValue(
+                signal.Value, "signal", new(link.Current.Head!.To, link.First.SealedId, link.First.Sender));
+            var content = json.Deserialize(RunJson.Default.WireSignal);
+            return content?.Name == signal.Name && _envelopes.Add(head.Id) ? signal with { Value = content?.Value } : null;
+        }
+        catch (Mq9Exception refusal)
+        {
+            link.Client.Log.Warning($"signal {signal.Number} of a sealed task is ignored: {refusal.Text}");
+            return null;
+        }
+    }
+
+    private SortedSet<long> Untaken(string name) => _untaken.GetValueOrDefault(name) ?? (_untaken[name] = []);
+}

@@ -1,0 +1,105 @@
+using System.Text.Json.Nodes;
+using System.Threading.Channels;
+
+namespace Mq9.Tests;
+
+/// <summary>The function of a worker: the suite says what each run does, and each of its branches and steps.</summary>
+internal sealed class ScriptedRuns(string worker, bool readsSnapshot)
+{
+    private int _count;
+
+    public async Task<object?> RunAsync(RunningTask task, CancellationToken stop)
+    {
+        var value = await task.InputAsync<object>(stop);
+        var snapshot = readsSnapshot ? task.Snapshot<object>() : null;
+        var record = new { Value = value, Snapshot = snapshot, Task = task.Id, task.Message };
+        return await ActAsync(Announce("run", worker, record), stop);
+    }
+
+    /// <summary>Tells the suite that code has begun which it controls.</summary>
+    private string Announce(string name, string on, object record)
+    {
+        var actor = $"{worker}.{Interlocked.Increment(ref _count)}";
+        Driver.Objects[actor] = Channel.CreateUnbounded<Call>();
+        Driver.Emit(new() { ["event"] = name, ["on"] = on, ["id"] = actor, ["ok"] = Mapping.ToJson(record) });
+        return actor;
+    }
+
+    /// <summary>Executes the calls for a run, a branch or a try of a step.</summary>
+    private async Task<object?> ActAsync(string actor, CancellationToken stop)
+    {
+        var calls = (Channel<Call>)Driver.Objects[actor]!;
+        stop.Register(() => Driver.Emit(new() { ["event"] = "stopped", ["on"] = actor }));
+        var lingers = false;
+        for (Exception? last = null; ;)
+        {
+            var call = await calls.Reader.ReadAsync(lingers ? CancellationToken.None : stop);
+            lingers |= call.Name == "linger";
+            if (call.Name is not ("finish" or "fail" or "rethrow" or "block" or "linger" or "branch"))
+            {
+                last = await Driver.AnswerAsync(call, () => ExecuteAsync(call, stop)) ?? last;
+                continue;
+            }
+            if (call.Name == "block")
+            {
+                Thread.Sleep(Mapping.To<TimeSpan>(call.Args[0])); // the mistake that the suite tests
+            }
+            if (call.Name == "branch")
+            {
+                Driver.Objects[call.Id] = Channel.CreateUnbounded<Call>();
+                _ = ActAsync(call.Id, stop);
+            }
+            Driver.Emit(new() { ["id"] = call.Id, ["ok"] = call.Name == "branch" ? Mapping.ToJson(new object()) : null });
+            switch (call.Name)
+            {
+                case "finish":
+                    return Driver.FileIn(call.Args[0]) is { } path ? new ResultFile(path) : Mapping.To<object>(call.Args[0]);
+                case "fail" or "rethrow":
+                    var failure = call.Name == "fail" ? FailureOf($"{call.Args[0]}", call.Options) : last!;
+                    throw call.Options["grouped"] is null ? failure : new AggregateException(failure);
+            }
+        }
+    }
+
+    private async Task<object?> ExecuteAsync(Call call, CancellationToken stop)
+    {
+        var (task, name, options) = (RunningTask.Current!, $"{call.Args.FirstOrDefault()}", call.Options);
+        switch (call.Name)
+        {
+            case "step":
+                return await task.StepAsync(name, end => TryAsync("try", call.On, end), Mapping.To<StepOptions>(options), stop);
+            case "on_abort":
+                await task.OnAbortAsync(name, end => TryAsync("cleanup", worker, end), Mapping.To<StepOptions>(options), stop);
+                return null;
+            case "sleep" when options["at"] is { } at:
+                await task.SleepAsync(name, Mapping.To<DateTimeOffset>(at), stop);
+                return null;
+            case "wait_for" when options["timeout_s"] is { } timeout:
+                return await task.WaitForAsync(name, Mapping.To<TimeSpan>(timeout), Mapping.To<object>(options["default"]), stop);
+            case "wait":
+                return await ((Mq9Task)Driver.Objects[name]!).ResultAsync(null, stop);
+            case "relay":
+                return await task.RelayAsync<object>((Mq9Task)Driver.Objects[name]!, stop);
+            default:
+                return await Driver.ExecuteAsync(call, task, stop);
+        }
+
+        Task<object?> TryAsync(string kind, string on, CancellationToken end) =>
+            ActAsync(Announce(kind, on, new { Name = name, Key = RunningTask.Current!.StepKey }), end);
+    }
+
+    /// <summary>
+    /// The exception with which a run ends. A cancellation that the client has not requested is the abrupt one.
+    /// </summary>
+    private static Exception FailureOf(string text, JsonObject options) => options switch
+    {
+        _ when options["at"] is { } at => new RetryLaterException(Mapping.To<DateTimeOffset>(at), text),
+        _ when options["delay_s"] is { } delay => new RetryLaterException(Mapping.To<TimeSpan>(delay), text),
+        _ when options["abrupt"] is not null => new OperationCanceledException(text),
+        _ when options["state"] is { } state => new TaskFailedException(text, Mapping.To<TaskState>(state)),
+        _ => new ScriptedError(text),
+    };
+
+    /// <summary>The suite expects a name that ends as those of other languages.</summary>
+    private sealed class ScriptedError(string text) : Exception(text);
+}

@@ -1,0 +1,86 @@
+using Mq9.Testing;
+using static Mq9.Tests.Habits;
+
+namespace Mq9.Tests;
+
+/// <summary>Steps as C# programs write them, in a <see cref="Simulation"/>. <see cref="Habits"/> runs these tests.</summary>
+internal static class Simulations
+{
+    private static readonly TimeSpan Day = TimeSpan.FromDays(1);
+    private static readonly string[] Cities = ["a", "b", "c"];
+
+    public static async Task RunAllAsync()
+    {
+        await StepsAtTheSameTimeAsync();
+        await DeadlinesAsync();
+        await CleanupAsync();
+        await CaughtEndAsync();
+        await FailsAsync<ScriptException>(
+            () => new Simulation().RunAsync((task, stop) => task.AskAsync<bool>("Pay?", stop), "go"), "no answer to Pay?");
+    }
+
+    private static async Task StepsAtTheSameTimeAsync()
+    {
+        var modelCalls = 0;
+        var outcome = await new Simulation { Crashes = true }.RunAsync(
+            async (_, _) => string.Concat((await Task.WhenAll(Cities.Select(PlanAsync))).Select(order => order.City)), "go");
+        Equal((outcome.Result<string>(), modelCalls), ("abc", 3));
+
+        async Task<Order> PlanAsync(string city)
+        {
+            await Task.Yield(); // the branches arrive in any order
+            return await RunningTask.Current!.StepAsync(
+                "plan", _ => Task.FromResult(new Order(city, Interlocked.Increment(ref modelCalls), DayOfWeek.Monday)),
+                new() { Input = city });
+        }
+    }
+
+    /// <summary>The signal has another type, and nobody answers.</summary>
+    private static async Task DeadlinesAsync()
+    {
+        var outcome = await new Simulation { Signals = { ["paid"] = ["much"] } }.RunAsync(RemindAsync, "go");
+        Equal(outcome.Result<string>(), "0 late");
+
+        static async Task<string> RemindAsync(RunningTask task, CancellationToken stop)
+        {
+            var paid = await task.WaitForAsync("paid", Day, 0, stop);
+            return $"{paid} {await task.AskAsync<string>("Remind?", new() { Timeout = Day, Default = "late" }, stop)}";
+        }
+    }
+
+    private static async Task CleanupAsync()
+    {
+        List<string> effects = [];
+        var outcome = await new Simulation { Crashes = true }.RunAsync(BookAsync, "go");
+        Equal(string.Join(' ', effects), "booked canceled");
+        await FailsAsync<IOException>(() => Task.FromResult(outcome.Result<object>()), "no flight");
+
+        async Task BookAsync(RunningTask task, CancellationToken stop)
+        {
+            await task.OnAbortAsync("cancel hotel", end => Task.Run(() => effects.Add("canceled"), end), null, stop);
+            await task.StepAsync("hotel", end => Task.Run(() => effects.Add("booked"), end), null, stop);
+            await task.StepAsync("flight", _ => Task.FromException(new IOException("no flight")), null, stop);
+        }
+    }
+
+    private static async Task CaughtEndAsync()
+    {
+        var payments = 0;
+        var outcome = await new Simulation { Answers = { ["Pay?"] = [false] } }.RunAsync(PayAsync, "go");
+        Equal((outcome.Result<int>(), payments), (0, 0));
+
+        async Task<int> PayAsync(RunningTask task, CancellationToken stop)
+        {
+            var isApproved = true;
+            try
+            {
+                isApproved = await task.AskAsync<bool>("Pay?", stop);
+            }
+            catch (OperationCanceledException)
+            {
+                // Some frameworks catch everything.
+            }
+            return isApproved ? await task.StepAsync("pay", _ => Task.FromResult(++payments), null, CancellationToken.None) : 0;
+        }
+    }
+}
