@@ -143,6 +143,7 @@ async def test_retry_of_the_task(client: Any) -> None:
     await call
     await run.ask(draft, name="approval")
     await task.answer("yes")
+    child: Any = None
     for is_retried in (False, True):
         run = await worker.event("run")
         assert [await run.step("plan"), await run.step("draft"), await run.ask(draft, name="approval")] == ["plan", draft, "yes"]

@@ -212,7 +212,8 @@ async def test_function_that_saves_and_starts_from_the_top(client: Any) -> None:
     """S23: a function that does not skip its first question still gets that answer."""
     box = await new_box(client)
     task = await client.submit(box, "go")
-    worker, answers = await client.work(box), {}
+    worker = await client.work(box)
+    answers: dict[str, str] = {}
     for question in ("Which day?", "Which hour?", "Which room?", None):
         run = await worker.event("run")
         for earlier, answer in answers.items():
