@@ -50,18 +50,21 @@ def crash(world: FaultyWorld, victim: str) -> None:
     world.damaged.add(victim)
 
 
-def come_back(world: FaultyWorld, order: tuple[str, ...]) -> None:
+def come_back(world: FaultyWorld, order: tuple[str, ...], late_s: float = LATE_S) -> None:
     """The last broker is late."""
     for name in order[:-1]:
         world.start(name)
         world.write_for(1, 0.2)
-    world.write_for(LATE_S, 1)
+    world.write_for(late_s, 1)
     world.start(order[-1])
     world.settle()
 
 
-def lose_one_of_two_copies(order: tuple[str, ...], *, is_known: bool) -> None:
-    """The slot has committed without c, and b loses the last entry. If b does not know that, the entry is a second old."""
+def lose_one_of_two_copies(order: tuple[str, ...], *, is_known: bool, is_unnoticed: bool = False) -> None:
+    """The slot has committed without c, and b loses the last entry. If b does not know that, the entry is a second old.
+
+    `is_unnoticed`: it is newer than the mark, and the last broker returns while the meta service waits.
+    """
     world = FaultyWorld(1)
     world.run(3)
     world.kill("c")
@@ -71,12 +74,16 @@ def lose_one_of_two_copies(order: tuple[str, ...], *, is_known: bool) -> None:
     world.brokers["a"].partitions[0].write()
     while len(world.written) == written:
         world.run(world.now_s + 0.001)
-    world.run(world.now_s + (0 if is_known else 1))
+    world.run(world.now_s + (0 if is_known or is_unnoticed else 1))
     crash(world, "b")
     world.return_to("b", count)
     if is_known:
         world.knows_loss.add("b")
-    come_back(world, order)
+    come_back(world, order, 2 * SESSION_S if is_unnoticed else LATE_S)
+
+
+def lose_an_entry_unnoticed() -> None:
+    lose_one_of_two_copies(("b", "c", "a"), is_known=False, is_unnoticed=True)
 
 
 def damage_the_newest_log() -> None:
@@ -100,6 +107,10 @@ def damage_the_newest_log() -> None:
 @pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
 def test_second_copy_survives_every_order_of_return(order: tuple[str, ...], is_known: bool) -> None:
     lose_one_of_two_copies(order, is_known=is_known)
+
+
+def test_election_waits_for_the_only_intact_copy() -> None:
+    lose_an_entry_unnoticed()
 
 
 def test_leader_that_cannot_repair_the_others_is_replaced() -> None:
@@ -187,7 +198,7 @@ def random_schedules() -> None:
         (forget_eligible_replicas, random_schedules),
         (commit_without_eligible_replicas, random_schedules),
         (elect_the_oldest_log, random_schedules),
-        (wait_for_no_replica, random_schedules),
+        (wait_for_no_replica, lose_an_entry_unnoticed),
         (ignore_a_known_loss, lambda: lose_one_of_two_copies(("b", "c", "a"), is_known=True)),
         (report_no_marks, lambda: lose_one_of_two_copies(("b", "c", "a"), is_known=False)),
         (keep_a_leader_that_cannot_repair, damage_the_newest_log),
