@@ -159,6 +159,7 @@ PLACES: Final = {
     "broker_node/mailbox/reports/search.py": "MAILBOX.LS checks the grant for each mailbox",
     "broker_node/mailbox/writing/sends.py": "the gate decides about `sends` and sessions; `admit` for those of tasks",
     "broker_node/mailbox/tasks/tasks.py": "`admit`; notes name only tasks that the broker has linked",
+    "broker_node/mailbox/tasks/events.py": "`may_pass_on` and `admit`, for the copies in a session",
     "broker_node/mailbox/tasks/moves.py": "`admit`",
     "broker_node/mailbox/tasks/waits.py": "`admit`; the message has no content, and stays in the mailbox of its task",
     "broker_node/mailbox/tasks/cleanups.py": "`admit`; the input has passed the gate for the same mailbox",
