@@ -182,6 +182,18 @@ def test_disconnected_client_releases_its_remote_leases(cluster: InProcessCluste
     assert cluster["b"].router.stats()["remote_clients"] == 0
 
 
+def test_request_after_a_disconnect_leaves_no_client(cluster: InProcessCluster) -> None:
+    """A request can wait at its own broker, for example for the score of its text, while its connection closes."""
+    box = cluster.address_at("b")
+    alice, bob = cluster["a"].client(), cluster["b"].client()
+    bob.command("MAILBOX.CREATE", {"name": box})
+    alice.close()
+    alice.send(box, b"late")
+    assert bob.command(f"MAILBOX.INFO.{box}")["messages"] == 1
+    assert held([cluster["a"].router.forwarder], Scope.CLIENTS) == {}
+    assert cluster["b"].router.stats()["remote_clients"] == 0
+
+
 def test_ack_of_an_earlier_leaders_delivery_fails(cluster: InProcessCluster) -> None:
     """Leases are in the memory of the leader, so the next leader delivers the message again."""
     box = cluster.address_at("b")

@@ -110,6 +110,11 @@ def _is_abandoned(request: Forwardable) -> bool:
     return request.needs_client and not request.client.presence.is_connected
 
 
+def _has_closed(client: Client) -> bool:
+    """Whether the client had a connection, which has closed."""
+    return not client.presence.is_connected and client.presence is not DISCONNECTED
+
+
 def _send_notice(link: PeerLink, client_id: int, subject: bytes, slot: int = NO_SLOT, reply: bytes = b"") -> None:
     row = Forward(0, slot, 0, client_id, 0, subject, reply, b"", b"", "")
     link.send_row("forwards", row, ROW_BYTES + len(subject) + len(reply))
@@ -174,7 +179,7 @@ class Forwarder:
         if _is_abandoned(request):
             return
         presence = request.client.presence
-        if presence is not DISCONNECTED and not presence.is_connected:  # its connection has closed
+        if _has_closed(request.client):
             if request.is_long_poll:
                 return
             request.client = NullClient()  # the next leader would remember the client for ever
@@ -296,10 +301,12 @@ class Forwarder:
         self.forwarded += count
         self.in_flight += count
         self._bytes += size
-        if client.id and client.id not in self._clients:
+        if client.id and client.id not in self._clients and not _has_closed(client):
             self._clients[client.id] = _ClientForwards(client.account.name, client.presence)
 
     def _send_over(self, link: PeerLink, request: Forwardable) -> int:
+        if _has_closed(request.client):
+            request.client = NullClient()  # both brokers would remember the client for ever
         is_of_feed = _is_of_feed(request)
         is_waiting = request.is_long_poll and request.client.id and not is_of_feed
         if self.in_flight >= FORWARDS_MAX or (is_waiting and not self.long_polls.has_room(request.client.account.name)):
