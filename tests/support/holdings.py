@@ -68,7 +68,10 @@ _OF_FORWARDER: Final[dict[Scope, dict[str, Callable[[Any], int]]]] = {
 
 
 class Parts:
-    """The objects of all registered classes. It keeps none of them alive."""
+    """The objects of all registered classes. It keeps none of them alive.
+
+    Other threads and the garbage collector change the table. `list` reads it in one step, but `dict.copy` can start the collector.
+    """
 
     def __init__(self) -> None:
         self._references: dict[int, ref[Any]] = {}  # by the id of the object
@@ -91,17 +94,18 @@ class Parts:
         kind.__init__ = construct_and_record
 
     def __iter__(self) -> Iterator[Any]:
-        parts = [each() for each in self._references.copy().values()]  # other threads can create parts
+        parts = [each() for each in self.checkpoint()]
         return (part for part in parts if part is not None)
 
-    def checkpoint(self) -> dict[int, ref[Any]]:
+    def checkpoint(self) -> list[ref[Any]]:
         """The argument for `forget_since`."""
-        return self._references.copy()
+        return list(self._references.values())
 
-    def forget_since(self, checkpoint: dict[int, ref[Any]]) -> None:
+    def forget_since(self, checkpoint: list[ref[Any]]) -> None:
         """Otherwise the parts of earlier tests would cause searches until the garbage collector frees them."""
-        for key, reference in self._references.copy().items():
-            if checkpoint.get(key) is not reference:
+        earlier = set(map(id, checkpoint))
+        for key in list(self._references):
+            if id(self._references.get(key)) not in earlier:
                 self._references.pop(key, None)
 
 
