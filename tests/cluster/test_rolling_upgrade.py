@@ -41,12 +41,15 @@ store.close()
 
 @pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the code of the previous release."""
+    return release(PREVIOUS, tmp_path_factory.mktemp("previous"))
+
+
+def release(commit: str, directory: Path) -> Path:
+    """Fill a directory with the code of an earlier release."""
     git = ["git", "-C", str(ROOT)]
-    if subprocess.run([*git, "cat-file", "-e", PREVIOUS], capture_output=True, check=False).returncode:
-        pytest.skip(f"this copy of the repository does not contain the previous release, commit {PREVIOUS}")
-    directory = tmp_path_factory.mktemp("previous")
-    archive = subprocess.run([*git, "archive", PREVIOUS, *PACKAGES], capture_output=True, check=True)
+    if subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False).returncode:
+        pytest.skip(f"this copy of the repository does not contain the release {commit}")
+    archive = subprocess.run([*git, "archive", commit, *PACKAGES], capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
     # Otherwise an editable installation provides the compiled module of this release, whose functions have other results.
     (directory / "mq9" / "_loops.py").write_text("raise ImportError")

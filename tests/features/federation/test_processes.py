@@ -22,7 +22,7 @@ from tests.cli.test_nats_credentials import NKEY, SEED
 from tests.client.proxy import Proxy
 from tests.cluster.load import pause
 from tests.cluster.processes import Cluster
-from tests.cluster.test_rolling_upgrade import previous  # noqa: F401  # a fixture
+from tests.cluster.test_rolling_upgrade import release
 from tests.conftest import MakeServer
 from tests.meta.cluster import until
 from tests.support.certificates import Authority
@@ -111,8 +111,14 @@ async def test_certificate_proves_the_name_of_a_peer(start_server: MakeServer, t
         assert (await status_when(client, lambda status: status["connected"]))["release"] == mq9.__version__
 
 
+@pytest.fixture
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The last release without federation."""
+    return release("b7770a9", tmp_path_factory.mktemp("previous"))
+
+
 @pytest.mark.slow
-async def test_status_names_each_mistake(start_server: MakeServer, tmp_path: Path, previous: Path) -> None:  # noqa: F811
+async def test_status_names_each_mistake(start_server: MakeServer, tmp_path: Path, previous: Path) -> None:
     """One cluster has several peers, and each address has another mistake."""
     other_key, other_line = new_api_key("planner")
     pair = Authority(tmp_path / "ca").issue("eu")
