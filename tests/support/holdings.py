@@ -70,7 +70,7 @@ _OF_FORWARDER: Final[dict[Scope, dict[str, Callable[[Any], int]]]] = {
 class Parts:
     """The objects of all registered classes. It keeps none of them alive.
 
-    Other threads and the garbage collector change the table. `list` reads it in one step, but `dict.copy` can start the collector.
+    Other threads and the garbage collector change the table. `list` reads it in one step; `dict.copy` can start the collector.
     """
 
     def __init__(self) -> None:
