@@ -194,6 +194,22 @@ def test_request_after_a_disconnect_leaves_no_client(cluster: InProcessCluster) 
     assert cluster["b"].router.stats()["remote_clients"] == 0
 
 
+def test_second_hop_forgets_a_client(cluster: InProcessCluster) -> None:
+    """A broker passes on the request of a remote client if its lease ends after it has accepted this request."""
+    here, there = cluster.address_at("a"), cluster.address_at("b")
+    alice, second = cluster["a"].client(), cluster["b"]
+    for box in (here, there):
+        alice.command("MAILBOX.CREATE", {"name": box})
+    [remote] = [client for clients in second.router.remote_requests._clients.values() for client in clients.values()]
+    second.broker.on_command(remote, b"$mq9.AI.MSG.SEND." + here.encode(), b"reply", b"", b"late")
+    cluster.run()
+    assert alice.command(f"MAILBOX.INFO.{here}")["messages"] == 1
+    alice.close()
+    cluster.run()
+    assert held([second.router.forwarder], Scope.CLIENTS) == {}
+    assert cluster["a"].router.stats()["remote_clients"] == 0
+
+
 def test_ack_of_an_earlier_leaders_delivery_fails(cluster: InProcessCluster) -> None:
     """Leases are in the memory of the leader, so the next leader delivers the message again."""
     box = cluster.address_at("b")

@@ -60,7 +60,7 @@ from broker_node.commands.feeds import FEED_FETCH
 from broker_node.commands.forwardable import NO_SLOT, Forwardable, NullClient
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.request import Request
-from broker_node.registry.clients import DISCONNECTED, Presence
+from broker_node.registry.clients import Presence
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.features import ENDED_FORWARDS, FORWARDED_RUNS, SHARDS, SILENT_WORKERS
@@ -111,8 +111,8 @@ def _is_abandoned(request: Forwardable) -> bool:
 
 
 def _has_closed(client: Client) -> bool:
-    """Whether the client had a connection, which has closed."""
-    return not client.presence.is_connected and client.presence is not DISCONNECTED
+    """Whether the client has an id, but no connection whose end would be reported."""
+    return bool(client.id) and not client.presence.is_connected
 
 
 def _send_notice(link: PeerLink, client_id: int, subject: bytes, slot: int = NO_SLOT, reply: bytes = b"") -> None:

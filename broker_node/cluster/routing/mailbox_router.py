@@ -98,7 +98,9 @@ class MailboxRouter:
             answers.ANSWER: lambda slot, body, done: self.partition(slot).answers.on_request(body, done),
             OLD_DEAD_LETTER: _reject_dead_letter,
         }
-        self.remote_requests = RemoteRequestHandler(broker, view, self.partitions_here, self.internal_handlers)
+        self.remote_requests = RemoteRequestHandler(
+            broker, view, self.partitions_here, self.internal_handlers, on_released=self.forwarder.on_client_closed
+        )
         self._extensions = [each for each in broker.extensions if isinstance(each, ClusterExtension)]
         for extension in self._extensions:
             extension.join(self, view)

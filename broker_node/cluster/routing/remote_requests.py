@@ -205,12 +205,19 @@ def client_error(partition: Partition | None, failure: Mq9Error) -> Mq9Error:
 class RemoteRequestHandler:
     """Runs the requests of other brokers, and knows their clients.
 
-    `internal` contains the handlers of requests between brokers.
+    `internal` contains the handlers of requests between brokers. `on_released` gets each client that has gone: this broker may
+    have passed on one of its requests, if the slot has left meanwhile.
     """
 
     def __init__(
-        self, broker: Broker, view: ClusterView, partitions: ServedPartitions, internal: Mapping[bytes, InternalHandler]
+        self,
+        broker: Broker,
+        view: ClusterView,
+        partitions: ServedPartitions,
+        internal: Mapping[bytes, InternalHandler],
+        on_released: Callable[[RemoteClient], None],
     ) -> None:
+        self._on_released = on_released
         self._broker = broker
         self._view = view
         self._partitions = partitions
@@ -423,6 +430,7 @@ class RemoteRequestHandler:
             client = clients.pop(each.client, None)
             if client is not None:
                 _release(client)
+                self._on_released(client)
 
     def on_link_down(self, link: PeerLink) -> None:
         """Another broker's link closed: the leases of its clients are released."""
@@ -430,6 +438,7 @@ class RemoteRequestHandler:
         for client in self._clients.pop(link, {}).values():
             client.presence.is_sent_away = True
             _release(client)
+            self._on_released(client)
 
     def on_closing(self, partition: Partition) -> None:
         """Drop references to a partition that closes. The broker may stop next, so no reply waits."""
