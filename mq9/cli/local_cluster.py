@@ -193,7 +193,7 @@ async def wait_until_created(client: MetaClient) -> None:
 
 
 async def _rebuild_if_lost(files: ClusterFiles) -> None:
-    """Nobody can run `mq9 cluster rebuild` between the two starts. It is safe here, because the brokers are of this directory."""
+    """The user cannot run `mq9 cluster rebuild` between the two starts. It is safe, because this directory has the brokers."""
     directories = [files.root / name for name in files.brokers if (files.root / name / DATA_FILE).exists()]
     if not directories:
         return

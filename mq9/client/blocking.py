@@ -1,6 +1,6 @@
 """Lets code without `async` call the `async` methods of messages, files and contents.
 
-Both kinds of code get the same objects. Nobody would await the coroutine in a program without `async`, so the call would do
+Both kinds of code get the same objects. A program without `async` would not await the coroutine, so the call would do
 nothing. There, the method does its work and returns the result. This result can also be awaited, for programs that pass it to
 `asyncio.run` or `SyncClient.run`.
 """
@@ -83,7 +83,7 @@ Owner = TypeVar("Owner", bound=Blockable)
 
 
 class MaybeCoroutine(Coroutine[Any, Any, Result], Generic[Result]):
-    """For type checkers, which report a plain `Coroutine` that nobody awaits."""
+    """For type checkers, which report a plain `Coroutine` that is not awaited."""
 
 
 class _Method:

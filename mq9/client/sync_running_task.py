@@ -85,7 +85,7 @@ class SyncRunningTask:
 
         def in_this_thread(call: Callable[[], Any]) -> Awaitable[Any]:
             outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
-            outcome.set_running_or_notify_cancel()  # nobody can cancel it
+            outcome.set_running_or_notify_cancel()  # so that it cannot be canceled
             calls.put((call, outcome))
             return asyncio.wrap_future(outcome)
 

@@ -33,7 +33,7 @@ class FunctionThreads(Executor):
     def submit(self, function: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs) -> Future[Result]:
         """Run a function in a thread."""
         future: Future[Result] = Future()
-        future.set_running_or_notify_cancel()  # nobody can cancel it
+        future.set_running_or_notify_cancel()  # so that it cannot be canceled
         self._unfinished.add(future)
         self._calls.put((future, lambda: function(*args, **kwargs)))
         if self._threads < min(self.count, len(self._unfinished)):

@@ -4,7 +4,7 @@
     TASK.UPDATE with `wait`                      the head gets the wait; if that is over already, the task continues
     its time comes, or one of its signals        the task continues
     a child that it waits for ends               the task continues, or gets a short time for the other children
-    it has waited for children for some time     a Probe to some of them, because a removed mailbox tells nobody
+    it has waited for children for some time     a Probe to some of them, because a removed mailbox sends no note
 
 A task *continues* with a message without content. The worker gets the input of the task in its place. The message is
 deleted when it is processed.

@@ -33,7 +33,7 @@ for (const crashAfterEachStep of [false, true]) {
   assert.ok(counts.outside >= outcome.runs - 1 && outcome.runs >= (crashAfterEachStep ? 7 : 5));
 }
 
-// No `catch` gets the end of a durable run, and a branch that nobody awaits yet does not end the process.
+// No `catch` gets the end of a durable run, and a branch that is not awaited yet does not end the process.
 const caught = [];
 const twoWaits = async (_, task) => {
   const [one, two] = [1, 2].map(async (days) => task.sleep("wait", days * DAY_MS).catch((failure) => caught.push(failure)));

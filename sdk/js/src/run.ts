@@ -65,7 +65,7 @@ export class Run {
 
   /**
    * The promise of a call as the function gets it. At the end of a durable run, it never settles: JavaScript has no error that
-   * passes a `catch`, and an error in a branch that nobody awaits yet would end the process.
+   * passes a `catch`, and an error in a branch that is not awaited yet would end the process.
    */
   forFunction<T>(call: Promise<T>): Promise<T> {
     const result = call.catch((failure) => {
