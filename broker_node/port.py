@@ -162,7 +162,8 @@ class Port(NullClient):
     def submit(self, message: Publish, done: Replied, *, ends_with_client: bool = False) -> None:
         """Run a request for the `Api` of an extension that no client can send. The extension checks grants, and decodes."""
         client = _Detached(self, done)
-        client.id = self.id if ends_with_client else 0
+        if ends_with_client:
+            client.id, client.presence = self.id, self.presence
         request = Request(
             self._broker, client, self._broker.route(message.subject), message.reply, message.header, message.payload
         )
