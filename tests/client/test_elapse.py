@@ -50,7 +50,8 @@ async def test_time_passes_through_the_waits_of_a_tree(mq9_server):
 
 def test_task_without_a_worker_is_an_error(mq9_server):
     with mq9.connect_sync(mq9_server.url) as client:
-        task = client.submit(client.mailbox_create("jobs"), "", delay_s=DAY)
-        mq9_server.elapse_sync(task, DAY / 2)
+        jobs = client.mailbox_create("jobs")
+        mq9_server.elapse_sync(client.submit(jobs, "", delay_s=DAY), DAY / 2)
+        task = client.submit(jobs, "")
         with pytest.raises(TimeoutError, match=r"does not wait after 0\.05 s: a task of jobs is submitted; .*worker"):
             mq9_server.elapse_sync(task, DAY, timeout_s=0.05)
