@@ -64,6 +64,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
 7. STEPS: tasks have steps and signals in a table that brokers of level 6 do not have, and waits that these would never end.
    STORED_VIEWS: brokers keep their view, and a restored meta service learns it. Meta nodes of level 6 do not know these commands.
    COPY_RATE: the configuration can limit the speed of copies. Meta nodes of level 6 would drop this field.
+   LINE_COMMENTS: a line of the access document can end with a comment. Brokers of level 6 would reject or misread it.
 """
 
 from __future__ import annotations
@@ -117,6 +118,7 @@ TASK_FLOWS: Final = 6
 SHARDS: Final = 6
 STORED_VIEWS: Final = 7
 COPY_RATE: Final = 7
+LINE_COMMENTS: Final = 7
 RESTRICTED_FIELDS: Final = 6
 TENANTS: Final = 6
 MAILBOX_PATTERNS: Final = 6

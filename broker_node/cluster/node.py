@@ -38,11 +38,9 @@ from broker_node.cluster.view import ReplicaState
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import Pauses
 from mq9.access.grants import has_name_prefix
-from mq9.access.signers import is_signer_line
-from mq9.access.tenants import tenant_in
+from mq9.access.lines import read_line
 from mq9.errors import Mq9Error, error
-from mq9.features import ACCESS_DOCUMENT, CONTENT_POLICY, SIGNED_CARDS, TENANTS
-from mq9.policy.checks import is_policy_line
+from mq9.features import ACCESS_DOCUMENT, CONTENT_POLICY, LINE_COMMENTS, SIGNED_CARDS, TENANTS
 from mq9.settings import WILDCARDS, check_cluster, host_port
 from mq9.text_files import lines_of
 from mq9.v1 import meta_pb2 as meta
@@ -296,12 +294,17 @@ class ClusterNode:
     def _change_access(self, document: str, previous: bytes, done: Callable[[Mq9Error | None], None]) -> None:
         if self.feature_level < ACCESS_DOCUMENT:
             raise error("UNAVAILABLE", reason="access control needs the newest release on all brokers")
-        if self.feature_level < CONTENT_POLICY and any(map(is_policy_line, lines_of(document))):
+        lines = [read_line(line) for line in lines_of(document)]
+        kinds = {line.kind for line in lines}
+        if self.feature_level < CONTENT_POLICY and kinds & {"check", "pattern"}:
             raise error("UNAVAILABLE", reason="the content policy needs the newest release on all brokers")
-        if self.feature_level < SIGNED_CARDS and any(map(is_signer_line, lines_of(document))):
+        if self.feature_level < SIGNED_CARDS and kinds & {"trust", "require"}:
             raise error("UNAVAILABLE", reason="signed cards need the newest release on all brokers")
-        if self.feature_level < TENANTS and any(tenant_in(line) or has_name_prefix(line) for line in lines_of(document)):
+        if self.feature_level < TENANTS and ("tenant" in kinds or any(has_name_prefix(line.text) for line in lines)):
             raise error("UNAVAILABLE", reason="tenants, and grants such as $js.acme_*, need the newest release on all brokers")
+        stored = self.session.config.access if self.session.config is not None else ""
+        if self.feature_level < LINE_COMMENTS and any(line.kind and line.comment not in stored for line in lines):
+            raise error("UNAVAILABLE", reason="a comment at the end of a line needs the newest release on all brokers")
         change = meta.AccessChange(document=document, previous=previous)
         self.session.configure(meta.Configure(access=change), done)
 

@@ -21,9 +21,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, Protocol
 
 from mq9.access import certificates, nkeys, passwords
+from mq9.access.lines import Line, lines_of_kind
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import Credentials, Identity, Principal, is_name
-from mq9.errors import Mq9Error, error
+from mq9.errors import error
 from mq9.limits import ACCESS_TOKEN_CHARS_MAX, IDENTITIES_MAX, IDENTITY_CHARS_MAX, PASSWORD_CHARS_MAX
 
 API_KEY_PREFIX: Final = "mq9_"
@@ -37,11 +38,6 @@ def new_api_key(user: str) -> tuple[str, str]:
     key_id = secrets.token_hex(8)
     key = f"{API_KEY_PREFIX}{key_id}_{secrets.token_hex(32)}"
     return key, f"user {user} key={key_id}:{_sha256(key)}"
-
-
-def is_user_line(line: str) -> bool:
-    """Whether a line of the access document defines a user. The others are grants, comments or empty."""
-    return line.split(None, 1)[:1] == ["user"]
 
 
 class AccessTokens(Protocol):
@@ -68,27 +64,26 @@ class Identities:
         self._certificates: dict[certificates.Name, str] = {}  # name in the certificate -> credential
         self._digest_key = secrets.token_bytes(32)
         self._verified: set[bytes] = set()  # `PasswordCheck.key` of correct passwords: at most one for each user
-        for number, line in enumerate(lines, 1):
-            if is_user_line(line):
-                self._add(line.strip(), f"line {number}")
+        for line in lines_of_kind(lines, "user"):
+            self._add(line)
         self.uses_nkeys = any(method == "nkey" for method, _ in self._lines)  # then clients must sign a nonce
 
-    def _add(self, line: str, where: str) -> None:
-        match = _LINE(line) if len(line) <= IDENTITY_CHARS_MAX else None
+    def _add(self, line: Line) -> None:
+        match = _LINE(line.text) if len(line.text) <= IDENTITY_CHARS_MAX else None
         if match is None:
-            raise _invalid(f"{where}: write user NAME groups=NAME,NAME METHOD=VALUE; groups= is optional")
+            raise line.invalid("write user NAME groups=NAME,NAME METHOD=VALUE; groups= is optional")
         user, groups, method, value = match.groups()
         names = frozenset(groups.split(",") if groups else ())
         if not all(is_name(name) for name in (user, *names)):
-            raise _invalid(f"{where}: this name of a user or a group is not allowed")
+            raise line.invalid("this name of a user or a group is not allowed")
         credential, secret_hash = _parse_value(method, value)
         if not credential:
             reason = nkeys.fault(value) if method == "nkey" else f"must be {_VALUES[method]}"
-            raise _invalid(f"{where}: the value of {method}= {reason}")
+            raise line.invalid(f"the value of {method}= {reason}")
         name = certificates.parse_name(credential)
         is_known = user in self._passwords if method == "password" else name in self._certificates
         if is_known or (method, credential) in self._lines:
-            raise _invalid(f"{where}: an earlier line has the same credential, or another password of the user")
+            raise line.invalid("an earlier line has the same credential, or another password of the user")
         if len(self._lines) == IDENTITIES_MAX:
             raise error("LIMIT_EXCEEDED", reason=f"at most {IDENTITIES_MAX} credentials of users")
         self._lines[method, credential] = (user, secret_hash)
@@ -196,7 +191,3 @@ def _parse_value(method: str, value: str) -> tuple[str, str]:
 
 def _sha256(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()
-
-
-def _invalid(reason: str) -> Mq9Error:
-    return error("INVALID_REQUEST", reason=reason)

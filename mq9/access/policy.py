@@ -19,14 +19,15 @@ from collections.abc import Iterator
 from typing import Final
 
 from mq9.access.grants import Grant, Grants, parse_grant
-from mq9.access.identities import AccessTokens, Identities, is_user_line
+from mq9.access.identities import AccessTokens, Identities
+from mq9.access.lines import lines_of_kind, read_line
 from mq9.access.principal import OPERATOR_NAME, Identity, Principal
-from mq9.access.quotas import Quotas, is_limit_line
-from mq9.access.signers import Signers, is_signer_line
-from mq9.access.tenants import tenant_in
+from mq9.access.quotas import Quotas
+from mq9.access.signers import Signers
+from mq9.access.tenants import check_name
 from mq9.errors import Mq9Error, error
 from mq9.limits import ACCESS_DOCUMENT_BYTES_MAX
-from mq9.policy.checks import Checks, is_policy_line
+from mq9.policy.checks import Checks
 from mq9.protocol.address import hide_owner_tokens
 from mq9.text_files import lines_of
 
@@ -43,15 +44,14 @@ _CHANGE_CHARS_MAX: Final = 8192
 
 def is_grant(line: str) -> bool:
     """Whether a line of the document is a grant. Others are users, quotas, the content policy, comments, or empty."""
-    is_other = line.lstrip().startswith("#") or is_user_line(line) or is_limit_line(line) or is_policy_line(line)
-    return bool(line.strip()) and not (is_other or is_signer_line(line) or tenant_in(line))
+    return read_line(line).kind == "grant"
 
 
 def describe_change(old: str, new: str) -> str:
     """The lines that a new version of the document adds and removes, for a log: without comments and hashes."""
-    before, after = dict.fromkeys(lines_of(old)), dict.fromkeys(lines_of(new))
+    before, after = (dict.fromkeys(read_line(line).text for line in lines_of(text)) for text in (old, new))
     changed = [f"+ {line}" for line in after if line not in before] + [f"- {line}" for line in before if line not in after]
-    shown = "\n".join(_HASH.sub("", line) for line in changed if not line[2:].lstrip().startswith("#"))
+    shown = "\n".join(_HASH.sub("", line) for line in changed if line[2:])
     return hide_owner_tokens(shown[:_CHANGE_CHARS_MAX])
 
 
@@ -68,14 +68,27 @@ class Policy:
         self.quotas = Quotas(lines)
         self.checks = Checks(lines)
         self.signers = Signers(lines)
-        self.tenants = frozenset(filter(None, map(tenant_in, lines)))
+        self.tenants = frozenset(_tenants(lines))
         self.grants = Grants(_grants(lines), self.tenants)
+
+    def check_new_lines(self, previous: str) -> None:
+        """Raise INVALID_REQUEST for an unclear line, unless the previous version has it too: a stored document must load."""
+        for line, problem in self.signers.unclear:
+            if line.text not in previous:
+                raise line.invalid(problem)
+
+
+def _tenants(lines: list[str]) -> Iterator[str]:
+    for line in lines_of_kind(lines, "tenant"):
+        try:
+            yield check_name(" ".join(line.words[1:]))
+        except Mq9Error as failure:
+            raise line.invalid(failure.text.partition(": ")[2]) from None
 
 
 def _grants(lines: list[str]) -> Iterator[Grant]:
-    for number, line in enumerate(lines, 1):
+    for line in lines_of_kind(lines, "grant"):
         try:
-            if is_grant(line):
-                yield parse_grant(line)
+            yield parse_grant(line.text)
         except Mq9Error as failure:
-            raise error("INVALID_REQUEST", reason=f"line {number}: {failure.text.partition(': ')[2]}") from None
+            raise line.invalid(failure.text.partition(": ")[2]) from None

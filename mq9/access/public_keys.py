@@ -87,18 +87,27 @@ def keys_of_did(did: str, document: bytes) -> tuple[PublicKey, ...]:
 
 def keys_in_line(source: str) -> tuple[PublicKey, ...]:
     """The keys in a `did:key`, a JWK or a key set. Raises ValueError."""
-    if source.startswith("did:key:"):
-        multikey = source.removeprefix("did:key:").partition("#")[0]
-        listed = [{**_multikey(multikey), "kid": multikey}]
-    else:
-        fields = msgspec.json.decode(shallow(source), type=dict[str, Any])
-        listed = msgspec.convert(fields.get("keys", [fields]), list[dict[str, Any]])
+    listed = _listed(source)
     if any("d" in each for each in listed):
         raise ValueError("this is a private key; the broker needs only the public one")
     keys = _usable(listed)
     if not keys:
         raise ValueError(_UNSUPPORTED)
     return keys
+
+
+def unusable_key(source: str) -> str:
+    """Why `keys_in_line` omits a key that is not marked for encryption; empty if it omits none."""
+    omitted = (number for number, each in enumerate(_listed(source), 1) if each.get("use") != "enc" and not _usable([each]))
+    return next((f"key {number}: {_UNSUPPORTED}" for number in omitted), "")
+
+
+def _listed(source: str) -> list[dict[str, Any]]:
+    if source.startswith("did:key:"):
+        multikey = source.removeprefix("did:key:").partition("#")[0]
+        return [{**_multikey(multikey), "kid": multikey}]
+    fields = msgspec.json.decode(shallow(source), type=dict[str, Any])
+    return msgspec.convert(fields.get("keys", [fields]), list[dict[str, Any]])
 
 
 def source_of(public: Any) -> str:

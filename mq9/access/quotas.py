@@ -10,6 +10,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final, NamedTuple
 
+from mq9.access.lines import lines_of_kind
 from mq9.access.principal import Principal, is_name
 from mq9.errors import Mq9Error, error
 
@@ -22,11 +23,6 @@ class Quota(NamedTuple):
     connections: float = inf
     mailboxes: float = inf
     bytes: float = inf
-
-
-def is_limit_line(line: str) -> bool:
-    """Whether a line of the access document contains a quota."""
-    return line.split(None, 1)[:1] == ["limit"]
 
 
 def _parse(line: str) -> tuple[str, Quota]:
@@ -57,15 +53,14 @@ class Quotas:
     def __init__(self, lines: list[str]) -> None:
         """Ignores all other lines. Raises INVALID_REQUEST with the number of a wrong line."""
         self._quotas: dict[str, Quota] = {}
-        for number, line in enumerate(lines, 1):
-            if is_limit_line(line):
-                try:
-                    who, quota = _parse(line)
-                except Mq9Error as failure:
-                    raise error("INVALID_REQUEST", reason=f"line {number}: {failure.text}") from None
-                if who in self._quotas:
-                    raise error("INVALID_REQUEST", reason=f"line {number}: there is another limit line for {who}")
-                self._quotas[who] = quota
+        for line in lines_of_kind(lines, "limit"):
+            try:
+                who, quota = _parse(line.text)
+            except Mq9Error as failure:
+                raise line.invalid(failure.text.partition(": ")[2]) from None
+            if who in self._quotas:
+                raise line.invalid(f"there is another limit line for {who}")
+            self._quotas[who] = quota
 
     def of(self, user: Principal) -> Quota:
         """Each limit comes from the line of the user, else from the highest line of its groups, else from `anyone`."""

@@ -7,12 +7,12 @@ require  pay.>  signed by acme
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from mq9.access.lines import Line, lines_of_kind
 from mq9.access.principal import is_name
-from mq9.errors import error
 from mq9.limits import GRANT_CHARS_MAX, SIGNER_LINES_MAX
 from mq9.policy.checks import matches, tokens_of
 from mq9.settings import is_local
@@ -20,9 +20,12 @@ from mq9.settings import is_local
 if TYPE_CHECKING:
     from mq9.access.public_keys import PublicKey
 
-_TRUST: Final = re.compile(r"trust ([\w.@-]{1,64}) (\{.*\}|\S+)(?: from ?= ?(.+))?")
+_SIGNER: Final = r"[\w.@-]{1,64}"
+_TRUST: Final = re.compile(rf"trust ({_SIGNER}) (\{{.*\}}|\S+)(?: from ?= ?(.+))?")
 _REQUIRE: Final = re.compile(r"require (?:\$agents\.)?(\S+) signed(?: by (.+))?")
 _DID_WEB: Final = re.compile(r"did:web:([A-Za-z0-9.-]+(?:%3[Aa][0-9]+)?)((?::[\w.%-]+)*+)")
+_NEGATIONS: Final = ("not", "never", "except", "but", "without", "unless")
+_OTHER_COMMENTS: Final = ("//", "/*", ";", "--", "(")
 
 
 class Trust(NamedTuple):
@@ -43,12 +46,6 @@ class Requirement(NamedTuple):
     signers: frozenset[str]  # empty: each trusted one
 
 
-def is_signer_line(line: str) -> bool:
-    """Whether a line of the access document is about signed cards. Users can have the names `trust` and `require`."""
-    first, second = (*line.split(None, 2), "", "")[:2]
-    return first in ("trust", "require") and second not in ("may", "never")
-
-
 class Signers:
     """All `trust` and `require` lines of one version of the access document."""
 
@@ -56,23 +53,57 @@ class Signers:
         """Ignores all other lines. Raises INVALID_REQUEST with the number of a wrong line."""
         self.trusted: list[Trust] = []
         self.requirements: list[Requirement] = []
-        for number, line in enumerate(lines, 1):
+        self.unclear: list[tuple[Line, str]] = []  # lines of which only a part counts, each with the explanation
+        for line in lines_of_kind(lines, "trust", "require"):
             try:
-                if is_signer_line(line):
-                    self._add(" ".join(line.split()))
+                self._add(line)
             except ValueError as failure:
-                raise error("INVALID_REQUEST", reason=f"line {number}: {failure}") from None
+                raise line.invalid(failure) from None
 
     def __bool__(self) -> bool:
         return bool(self.trusted or self.requirements)
 
-    def _add(self, line: str) -> None:
-        if len(self.trusted) + len(self.requirements) == SIGNER_LINES_MAX or len(line) > GRANT_CHARS_MAX:
+    def _add(self, line: Line) -> None:
+        text = " ".join(line.words)
+        if len(self.trusted) + len(self.requirements) == SIGNER_LINES_MAX or len(text) > GRANT_CHARS_MAX:
             raise ValueError(f"at most {SIGNER_LINES_MAX} trust and require lines of {GRANT_CHARS_MAX} characters")
-        if line.startswith("trust"):
-            self.trusted.append(_trust(line))
+        if line.kind == "trust":
+            self.trusted.append(self._trust(line, text))
         else:
-            self.requirements.append(_requirement(line))
+            self.requirements.append(self._requirement(line, text))
+
+    def _trust(self, line: Line, text: str) -> Trust:
+        found = _TRUST.fullmatch(text)
+        if found is None:
+            raise ValueError("write trust SIGNER KEYS [from=USER,...], for example: trust acme did:web:acme.example")
+        signer, source, presenters = found[1], found[2], self._names(line, found[3] or "anyone", _ends_presenters)
+        for who in presenters - {"anyone"}:
+            if not is_name(who.removeprefix("group:").removeprefix("peer:")):
+                raise ValueError(f"from={who}: write the name of a user, group:NAME, peer:NAME or anyone")
+        if not source.startswith(("{", "did:key:")):
+            return Trust(signer, source, _url(source), (), presenters)
+        from mq9.access.public_keys import keys_in_line, unusable_key  # noqa: PLC0415  # its libraries take long to import
+
+        keys = keys_in_line(source)
+        if problem := unusable_key(source):
+            self.unclear.append((line, problem))
+        return Trust(signer, source, "", keys, presenters)
+
+    def _requirement(self, line: Line, text: str) -> Requirement:
+        found = _REQUIRE.fullmatch(text)
+        if found is None or not (where := tokens_of(found[1])):
+            raise ValueError(
+                "write require NAMES signed [by SIGNER,...] with one name or pattern, for example: require pay.> signed"
+            )
+        return Requirement(text, where, self._names(line, found[2] or "", _ends_signers))
+
+    def _names(self, line: Line, text: str, is_end: Callable[[str], bool]) -> frozenset[str]:
+        """The names in a list. Words after them, such as `// never by partner`, must not count as further names."""
+        words = text.replace(",", " ").split()
+        end = next((number for number, word in enumerate(words) if is_end(word)), len(words))
+        if end < len(words):
+            self.unclear.append((line, f"`{words[end]}` is no name: separate names with commas, and begin a comment with ` #`"))
+        return frozenset(words[: max(end, 1)])  # an empty list would mean all signers
 
     def unmet(self, names: Iterable[str], signers: tuple[str, ...]) -> Requirement | None:
         """A line that applies to one of these names, and for which these signers are not enough."""
@@ -81,19 +112,13 @@ class Signers:
         return next((line for line in applying if set(signers).isdisjoint(line.signers or signers)), None)
 
 
-def _trust(line: str) -> Trust:
-    found = _TRUST.fullmatch(line)
-    if found is None:
-        raise ValueError("write trust SIGNER KEYS [from=USER,...], for example: trust acme did:web:acme.example")
-    signer, source, presenters = found[1], found[2], _names(found[3] or "anyone")
-    for who in presenters - {"anyone"}:
-        if not is_name(who.removeprefix("group:").removeprefix("peer:")):
-            raise ValueError(f"from={who}: write the name of a user, group:NAME, peer:NAME or anyone")
-    if not source.startswith(("{", "did:key:")):
-        return Trust(signer, source, _url(source), (), presenters)
-    from mq9.access.public_keys import keys_in_line  # noqa: PLC0415  # its libraries take long to import
+def _ends_presenters(word: str) -> bool:
+    return word.lower() in _NEGATIONS or word.startswith(_OTHER_COMMENTS)
 
-    return Trust(signer, source, "", keys_in_line(source), presenters)
+
+def _ends_signers(word: str) -> bool:
+    """One of the signers is enough, so `and` would promise too much."""
+    return _ends_presenters(word) or word.lower() == "and" or not re.fullmatch(_SIGNER, word)
 
 
 def _url(source: str) -> str:
@@ -106,14 +131,3 @@ def _url(source: str) -> str:
     if "@" in url.netloc or (url.scheme == "http" and not is_local(url.hostname)):
         raise ValueError("the URL of a key set must begin with https:// and contain no password")
     return source
-
-
-def _requirement(line: str) -> Requirement:
-    found = _REQUIRE.fullmatch(line)
-    if found is None or not (where := tokens_of(found[1])):
-        raise ValueError("write require NAMES signed [by SIGNER,...] with one name or pattern, for example: require pay.> signed")
-    return Requirement(line, where, _names(found[2] or ""))
-
-
-def _names(text: str) -> frozenset[str]:
-    return frozenset(text.replace(",", " ").split())

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from mq9.access.lines import read_line
 from mq9.errors import error
 
 GROUP_PREFIX: Final = "tenant:"
@@ -34,8 +35,9 @@ def inbox_prefix(name: str) -> str:
 
 def tenant_in(line: str) -> str:
     """The tenant that a line of the document declares; empty for other lines. A user can have the name `tenant` too."""
-    words = line.split()
-    return words[1] if len(words) == 2 and words[0] == "tenant" and is_tenant_name(words[1]) else ""
+    read = read_line(line)
+    name = " ".join(read.words[1:])
+    return name if read.kind == "tenant" and is_tenant_name(name) else ""
 
 
 def stream_prefixes(name: str) -> tuple[str, ...]:

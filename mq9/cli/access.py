@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import click
 
+from mq9.access.lines import lines_of_kind, read_line
 from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
@@ -230,7 +231,9 @@ def users_in(lines: Lines) -> Users:
 async def add_grant(session: Session, line: GrantLine) -> None:
     """Add a grant, or several ones, each in quotes or on a line of its own."""
     texts = line if all(" " in word for word in line) else (" ".join(line),)  # several grants, or the words of one
-    added = [_parse((each,)) for text in texts for each in text.splitlines() if each.strip()]
+    added = [_parse((each,)) for text in texts for each in lines_of(text) if read_line(each).kind]
+    if not added:
+        raise click.UsageError("there is no grant in this text")
     lines = await change_document(session, lambda lines: _with_grants(lines, added))
     output.result({"added": "\n".join(map(str, added))}, None, as_json=session.json)
     for each in added:
@@ -340,7 +343,7 @@ def _parse(words: tuple[str, ...]) -> Grant:
     from mq9.access.grants import parse_grant  # noqa: PLC0415  # --help does not need it
 
     try:
-        return parse_grant(" ".join(words))
+        return parse_grant(read_line(" ".join(words)).text)
     except Mq9Error as failure:
         if " ".join(words).startswith(("check ", "pattern ")):
             failure.add_note("`mq9 policy` changes the lines of the content policy.")
@@ -351,9 +354,8 @@ def _parse(words: tuple[str, ...]) -> Grant:
 
 def _grants(lines: Lines) -> list[Grant]:
     from mq9.access.grants import parse_grant  # noqa: PLC0415  # --help does not need it
-    from mq9.access.policy import is_grant  # noqa: PLC0415
 
-    return [parse_grant(line) for line in lines if is_grant(line)]
+    return [parse_grant(line.text) for line in lines_of_kind(lines, "grant")]
 
 
 def _principal(name: str, users: Users) -> Principal:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import click
 
+from mq9.access.lines import read_line
 from mq9.cli import exits, output
 from mq9.cli.access import NO_PEERS, Lines, change_document, read_lines, read_names
 from mq9.cli.command import Session, command
@@ -26,26 +27,23 @@ _QUOTES = "Write it in single quotes. Otherwise the shell changes `*` and `>`."
 
 
 def _policy_lines(lines: Lines) -> Lines:
-    from mq9.access.signers import is_signer_line  # noqa: PLC0415  # --help needs none of these
-    from mq9.policy.checks import is_policy_line  # noqa: PLC0415
-
-    return [line.strip() for line in lines if is_policy_line(line) or is_signer_line(line)]
+    return [line.strip() for line in lines if read_line(line).kind in ("check", "pattern", "trust", "require")]
 
 
 def _subject(line: str) -> list[str]:
     """What a line of the policy is about: its first two words and, because a signer can have several, its keys. Else empty."""
-    words = _FROM.split(line)[0].split() if _policy_lines([line]) else []
+    words = _FROM.split(read_line(line).text)[0].split() if _policy_lines([line]) else []
     return words if words[:1] == ["trust"] else words[:2]
 
 
-def _with_key(line: str) -> str:
-    """If a `trust` line names a file, the line with the public key in its place: brokers cannot read the file."""
+def _with_keys(line: str) -> Lines:
+    """If a `trust` line names a file, one line for each public key in it: brokers cannot read the file."""
     words = line.split()
     if words[:1] != ["trust"] or len(words) < 3 or words[2].startswith("{") or not Path(words[2][:255]).is_file():
-        return line
-    from mq9.cli.signing import source_in_file  # noqa: PLC0415  # its libraries take long to import
+        return [line]
+    from mq9.cli.signing import sources_in_file  # noqa: PLC0415  # its libraries take long to import
 
-    return " ".join((*words[:2], source_in_file(Path(words[2])), *words[3:]))
+    return [" ".join((*words[:2], source, *words[3:])) for source in sources_in_file(Path(words[2]))]
 
 
 @command(app, "add")
@@ -58,8 +56,9 @@ async def add(
 ) -> None:
     """Add a line, or several ones. It replaces the line with the same address, or the pattern with the same name."""
     texts = line if all(" " in word for word in line) else (" ".join(line),)  # several lines, or the words of one
-    added = [_with_key(each.strip()) for text in texts for each in lines_of(text) if each.strip()]
-    if not added or _policy_lines(added) != added or any(len(each.split()) < 2 for each in added):
+    given = [each.strip() for text in texts for each in lines_of(text) if read_line(each).kind]
+    added = [each for one in given for each in _with_keys(one)]
+    if not added or _policy_lines(added) != added or any(len(read_line(each).words) < 2 for each in added):
         raise click.UsageError(
             f"a line begins with check or pattern, or with trust or require, for example 'check orders.> card=reject'. {_QUOTES}"
         )
@@ -77,7 +76,7 @@ async def add(
     for each in replaced:
         output.note(f"replaced: {each}")
     for each in added:
-        if each.startswith("check") and len(each.split()) == 2:
+        if each.startswith("check") and len(read_line(each).words) == 2:
             output.note(f"This line has no kind, so messages to {each.split()[1]} are not checked.")
 
 
@@ -89,16 +88,19 @@ async def remove(
     ],
 ) -> None:
     """Remove a line."""
-    subject = _subject(_with_key(" ".join(line)))
+    subjects = [_subject(each) for each in _with_keys(" ".join(line))]
+
+    def is_named(line: str) -> bool:
+        return any(len(subject) >= 2 and _subject(line)[: len(subject)] == subject for subject in subjects)
 
     def edit(lines: Lines) -> Lines:
-        kept = [each for each in lines if len(subject) < 2 or _subject(each)[: len(subject)] != subject]
+        kept = [each for each in lines if not is_named(each)]
         if kept == lines:
             raise error("INVALID_REQUEST", reason=f"there is no such line; `mq9 policy list` shows all. {_QUOTES}")
         return kept
 
     await change_document(session, edit)
-    output.result({"removed": " ".join(subject)}, None, as_json=session.json)
+    output.result({"removed": "\n".join(map(" ".join, subjects))}, None, as_json=session.json)
 
 
 @command(app, "list")

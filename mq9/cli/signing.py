@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import sys
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 import jwt
@@ -20,8 +23,15 @@ from mq9.cards.public_fields import has_settings
 from mq9.cards.signatures import Binding, sign
 from mq9.cli import output
 from mq9.json_depth import shallow
+from mq9.limits import GRANT_CHARS_MAX
 from mq9.protocol.address import hide_owner_tokens
-from mq9.text_files import decode_text, read_text
+from mq9.text_files import decode_text, lines_of, read_text
+
+_REST_CHARS: Final = 72  # of a `trust` line beside its keys
+# A block without its end is a damaged key, and not an explanation.
+_KEY_IN_TEXT: Final = re.compile(
+    r"-----BEGIN (?s:(?!-----BEGIN |-----END ).)*+(?:-----END [A-Z0-9 ]*-----)?|^(?:ssh-|ecdsa-|did:key:|\{).*", re.MULTILINE
+)
 
 
 def print_signed(file: str, key_file: Path, binding: Binding, kid: str, *, is_new_key: bool) -> None:
@@ -38,16 +48,57 @@ def print_signed(file: str, key_file: Path, binding: Binding, kid: str, *, is_ne
     output.note(f"An operator trusts this key with: mq9 policy add 'trust SIGNER {source_of(key.public_key())}'")
 
 
-def source_in_file(file: Path) -> str:
-    """The public key in a file, as a `trust` line names it."""
+def sources_in_file(file: Path) -> list[str]:
+    """All public keys in a file, each as a `trust` line names it. A part of the file that is no usable key is an error."""
+    text, sources = read_text(file).strip(), []
+    parts = _json_keys(text, file) if text.startswith(("{", "[")) else _text_keys(text)
+    for number, part in enumerate(parts, 1):
+        place = f"{file}, key {number}" if len(parts) > 1 else str(file)
+        try:
+            source = part if part.startswith(("{", "did:key:")) else source_of(_public_part(_load_key(part, place)))
+            keys_in_line(source)
+        except ValueError as failure:
+            raise click.UsageError(f"{place}: {failure}") from None
+        sources.append(source)
+    if not sources:
+        raise click.UsageError(f"{file} must contain a key without a password, as PEM or JWK")
+    return _as_one_line(text) or list(dict.fromkeys(sources))
+
+
+def _as_one_line(text: str) -> list[str]:
+    """A JWK or a key set stays whole if a line has room for it, so that its file finds the line again."""
+    with suppress(ValueError):
+        keys_in_line(text)
+        if text.startswith("{") and len(whole := msgspec.json.format(text, indent=-1)) < GRANT_CHARS_MAX - _REST_CHARS:
+            return [whole]
+    return []
+
+
+def _json_keys(text: str, file: Path) -> list[str]:
+    """The keys in JWKs, in lists of them and in key sets. Keys for encryption are omitted if there are others."""
+    keys, rest = [], text
     try:
-        if (text := read_text(file).strip()).startswith("{"):
-            keys_in_line(text)  # so that no private key leaves this machine
-            return msgspec.json.format(text, indent=-1)
-        key = _read_key(file)
-        return source_of(key.public_key() if hasattr(key, "public_key") else key)
+        while rest:
+            value, end = json.JSONDecoder().raw_decode(shallow(rest))
+            listed = value.get("keys", [value]) if isinstance(value, dict) else value
+            keys += msgspec.convert(listed, list[dict[str, Any]])
+            rest = rest[end:].lstrip()
     except ValueError as failure:
         raise click.UsageError(f"{file}: {failure}") from None
+    if any("d" in each for each in keys):
+        raise click.UsageError(f"{file}: this is a private key; the broker needs only the public one")
+    for_signatures = [each for each in keys if each.get("use") != "enc"]
+    return [msgspec.json.encode(each).decode() for each in for_signatures or keys]
+
+
+def _text_keys(text: str) -> list[str]:
+    """The blocks of PEM, and the keys that have one line. Other lines are explanations (RFC 7468, section 2)."""
+    parts = [part.strip() for part in _KEY_IN_TEXT.findall("\n".join(lines_of(text)))]
+    return [part for part in parts if not part.startswith("-----BEGIN EC PARAMETERS")]  # OpenSSL writes them before a key
+
+
+def _public_part(key: Any) -> Any:
+    return key.public_key() if hasattr(key, "public_key") else key
 
 
 def _read_card(file: str) -> dict[str, Any]:
@@ -65,15 +116,26 @@ def _read_key(file: Path) -> Any:
     if not file.exists():
         raise click.UsageError(f"{file} does not exist; --new-key creates it")
     text = read_text(file).strip()
+    parts = [text] if text.startswith("{") else _text_keys(text)
+    private = [part for part in parts if "PRIVATE KEY-----" in part]
+    if len(private) > 1:
+        raise click.UsageError(f"{file} has {len(private)} private keys, and a signature needs one")
+    return _load_key(next(iter(private or parts), ""), str(file))
+
+
+def _load_key(text: str, place: str) -> Any:
     try:
         if text.startswith("{"):
             return jwt.PyJWK(msgspec.json.decode(shallow(text))).key
+        if text.startswith(("ssh-", "ecdsa-")):
+            return serialization.load_ssh_public_key(text.encode())
         if "PUBLIC KEY-----" in text:
             return serialization.load_pem_public_key(text.encode())
-        load = serialization.load_ssh_private_key if "OPENSSH" in text else serialization.load_pem_private_key
+        load = serialization.load_ssh_private_key if "BEGIN OPENSSH" in text else serialization.load_pem_private_key
         return load(text.encode(), None)
     except (TypeError, ValueError, UnsupportedAlgorithm, jwt.PyJWTError):
-        raise click.UsageError(f"{file} must contain a key without a password, as PEM or JWK") from None
+        kind = "this is a certificate, and " if "CERTIFICATE-----" in text else ""
+        raise click.UsageError(f"{place}: {kind}the file must contain a key without a password, as PEM or JWK") from None
 
 
 def _create_key(file: Path) -> ec.EllipticCurvePrivateKey:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import click
 
+from mq9.access.lines import lines_of_kind
 from mq9.access.tenants import GROUP_PREFIX, check_name, grants_of, stream_prefixes, tenant_in
 from mq9.cli import output
 from mq9.cli.access import Lines, change_document, note_if_open, read_lines, users_in
@@ -90,7 +91,7 @@ async def ls(session: Session) -> None:
     """List the tenants with their users and quotas."""
     lines = await read_lines(replace(session, tenant=""))
     users = users_in(lines)
-    quotas = {words[1]: " ".join(words[2:]) for words in map(str.split, lines) if words[:1] == ["limit"]}
+    quotas = {words[1]: " ".join(words[2:]) for words in (line.words for line in lines_of_kind(lines, "limit"))}
     rows = [
         (
             name,

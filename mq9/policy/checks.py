@@ -15,6 +15,7 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from mq9.access.lines import lines_of_kind
 from mq9.access.principal import is_name
 from mq9.errors import Mq9Error, error
 from mq9.limits import CHECK_LINES_MAX, GRANT_CHARS_MAX, PATTERN_CHARS_MAX, PATTERNS_MAX, POLICY_SEARCH_BYTES_MAX
@@ -150,12 +151,6 @@ def violation(findings: list[Finding], remark: str = "") -> Mq9Error:
     return failure
 
 
-def is_policy_line(line: str) -> bool:
-    """Whether a line of the access document belongs to the content policy. Users can have the names `check` and `pattern`."""
-    first, second, third = (*line.split(None, 3), "", "", "")[:3]
-    return first in ("check", "pattern") and (second not in ("may", "never") or "=" in third)
-
-
 class Checks:
     """All `check` and `pattern` lines of one version of the access document. It is false if there is no `check` line."""
 
@@ -163,12 +158,12 @@ class Checks:
         """Ignores all other lines. Raises INVALID_REQUEST with the number of a wrong line."""
         self._patterns: dict[str, str] = {}
         self._checks: dict[tuple[bytes, ...], Check] = {}
-        own = [(number, line.strip()) for number, line in enumerate(lines, 1) if is_policy_line(line)]
-        for number, line in sorted(own, key=lambda each: each[1].startswith("check")):  # a pattern may follow its use
+        own = lines_of_kind(lines, "check", "pattern")
+        for line in sorted(own, key=lambda each: each.kind == "check"):  # a pattern may follow its use
             try:
-                self._add_check(line) if line.startswith("check") else self._add_pattern(line)
+                self._add_check(line.text) if line.kind == "check" else self._add_pattern(line.text)
             except ValueError as failure:
-                raise error("INVALID_REQUEST", reason=f"line {number}: {failure}") from None
+                raise line.invalid(failure) from None
         self._by_exactness = sorted(self._checks.values(), key=lambda check: [_EXACTNESS.get(each, 0) for each in check.where])
         self.quarantines = frozenset(check.into for check in self._checks.values() if check.into)  # their addresses
         self.names: ClusterNames | None = None  # the broker sets it before the first message

@@ -16,7 +16,7 @@ def handle(request: Request) -> None:
     if request.broker.access.policy is None and not request.broker.access.can_begin:
         raise error("FORBIDDEN", reason="access control is off; docs/run/access.md explains how to turn it on")
     body = decode(access_decoder, request.payload)
-    Policy(body.document)  # raises an error for a wrong line
+    Policy(body.document).check_new_lines(body.previous)  # raises an error for a wrong line
     change = partial(_change, request, body)
     if request.broker.audit is None:
         change(None)
