@@ -132,7 +132,7 @@ class Server:
                 tasks.start_soon(self._reload)
                 for extension in self.extensions:
                     tasks.start_soon(extension.run)
-                tasks.start_soon(self.broker.access.trust.run)
+                tasks.start_soon(self.broker.access.trust.servers.run)
                 if self.broker.access.tokens is not None:
                     tasks.start_soon(self.broker.access.tokens.run)
                 await self._stop_requested.wait()
@@ -366,7 +366,7 @@ class Server:
                 log.warning("the previous access document stays in force: %s", failure.text)
             for certificates in self._all_certificates():
                 certificates.reload()
-            self.broker.access.trust.request_download()
+            self.broker.access.trust.servers.request_download()
             if self.broker.access.tokens is not None:
                 await self.broker.access.tokens.refresh()
 

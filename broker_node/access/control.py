@@ -190,7 +190,7 @@ class AccessControl:
             self.tokens = TokenVerifier(settings, clock, lambda: self.on_changed())  # noqa: PLW0108  # `on_changed` is set later
         self.policy = Policy("", self.tokens) if self.tokens is not None else None  # None: there is no document
         self.checks: Checks | None = None  # the content policy; None: the document has no `check` line
-        self.trust = TrustedKeys()
+        self.trust = TrustedKeys(hooks)
         self.signer_of, self.signer_of_item = self.trust.signer_of, self.trust.signer_of_item
         self.findings: Counter[tuple[str, Action]] = Counter()  # how often it has found each kind, and what it did
         self.on_changed: Callable[[], None] = lambda: None  # the connection manager checks its clients again

@@ -3,27 +3,26 @@
 A registration stores *proofs*: the thumbprint of each key that has signed its card, with the user that has presented it. The
 signer is looked up when somebody reads the agent. So a removed key stops counting at once, and no row changes.
 
-Each broker downloads the published keys itself. If a download fails, the previous keys of this source stay valid.
+If a signature is from no known key, the registration has a proof with the thumbprint UNKNOWN_KEY. The registry verifies such
+cards again when a key arrives.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import anyio
-
-from broker_node.base.holdings import holds
+from broker_node.access.key_servers import KeyServers, Source
+from broker_node.base.loop_hooks import LoopHooks
 from broker_node.registry.flatten import card_of, parse_object
+from broker_node.registry.records import UNKNOWN_KEY, Registration
 from mq9.access.policy import Policy
 from mq9.access.principal import OPERATOR_NAME, Principal
 from mq9.access.signers import Trust
 from mq9.access.tenants import GROUP_PREFIX
 from mq9.cards.addresses import ENDPOINTS
-from mq9.errors import error
-from mq9.limits import ISSUER_KEYS_REFRESH_S, ISSUER_KEYS_RETRY_S, SIGNER_KEYS_PAUSE_S, SIGNER_KEYS_WAITING_MAX
-from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from mq9.access.public_keys import PublicKey
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.access")
 
 _TENANTS: Final = f"group:{GROUP_PREFIX}"
+_CHOICE: Final = "="  # begins a proof with `Verdict.choice`: the first card of an agent decides what its signature leaves open
 _SIGNERS_CACHED: Final = 16_384  # different combinations of keys and users
 
 
@@ -42,56 +42,86 @@ class Verification(NamedTuple):
     may_need_key: bool = False  # a download of the keys could change the result
 
 
-@holds(for_requests="_waiters waiting")
 class TrustedKeys:
-    """Call `use` with each new access document, and keep `run` running."""
+    """Call `use` with each new access document, and keep `servers.run` running."""
 
-    def __init__(self) -> None:
+    def __init__(self, hooks: LoopHooks) -> None:
         self.policy = Policy("")
-        self.on_changed: Callable[[], None] = lambda: None  # the same proofs may have other signers
-        self.waiting = Shares(SIGNER_KEYS_WAITING_MAX)
-        self._waiters: list[tuple[str, Callable[[], None]]] = []
-        self._urls: dict[str, str] = {}  # by source
-        self._published: dict[str, tuple[PublicKey, ...]] = {}  # by source; missing before the first download
+        self.servers = KeyServers(hooks, self._index)
+        self.on_new_keys: Callable[[], None] = lambda: None  # cards without a signer may have one
         self._keys: list[PublicKey] = []
         self._lines: dict[str, list[Trust]] = {}  # by thumbprint
         self._signers: dict[tuple[str, ...], tuple[str, ...]] = {}  # by proofs
-        self._is_wanted = anyio.Event()
 
     def use(self, policy: Policy | None) -> None:
         """The access document has changed."""
         self.policy = policy or Policy("")
-        self._urls = {line.source: line.url for line in self.policy.signers.trusted if line.url}
-        self._published = {source: keys for source, keys in self._published.items() if source in self._urls}
+        self.servers.use({line.source: line.url for line in self.policy.signers.trusted if line.url})
         self._index()
-        if self.is_incomplete:
-            self.request_download()
+        for line, problem in self.policy.signers.unclear:
+            log.warning("only a part of line %d of the access document counts: %s", line.number, problem)
 
     def _index(self) -> None:
+        before = self._permissions()
         self._keys, self._lines, self._signers = [], {}, {}
         for line in self.policy.signers.trusted:
-            for key in self._published.get(line.source, line.keys):
+            for key in (self.servers.sources[line.source].keys or ()) if line.url else line.keys:
                 self._keys.append(key)
                 self._lines.setdefault(key.thumbprint, []).append(line)
-        self.on_changed()
+        if self._permissions() - before:
+            self.on_new_keys()
+
+    def _permissions(self) -> set[tuple[str, frozenset[str]]]:
+        return {(thumbprint, line.presenters) for thumbprint, lines in self._lines.items() for line in lines}
+
+    @property
+    def problem(self) -> str:
+        """Why a `trust` or `require` line does not do what it says; empty if all do."""
+        of_lines = (f"line {line.number} of the access document: {problem}" for line, problem in self.policy.signers.unclear)
+        of_sources = (source.problem for source in self.servers.sources.values() if source.problem)
+        return next(chain(of_sources, of_lines), "")
+
+    def sources_for(self, presenter: str) -> list[Source]:
+        """The published keys that count for the cards of this user."""
+        lines = (line for line in self.policy.signers.trusted if line.url and self._permits(line, presenter))
+        return [self.servers.sources[line.source] for line in lines]
 
     # --- Cards ----------------------------------------------------------------------------------------------------
 
-    def verify(self, body: dict[str, Any], name: str, mailbox: str, presenter: str) -> Verification:
-        """Verify the card in the body of a registration. `presenter` is a user, or `peer:NAME`."""
+    def verify(
+        self, body: dict[str, Any], name: str, mailbox: str, presenter: str, earlier: tuple[str, ...] = ()
+    ) -> Verification:
+        """Verify the card in the body of a registration. `presenter` is a user, or `peer:NAME`.
+
+        `earlier`: the proofs of the registration that this one replaces.
+        """
         card = body if body.get("signatures") else card_of(body)
         if card is None or not card.get("signatures"):
             return Verification()
         if not self._has_line_for(presenter):
-            return Verification(problem="no trust line of the access document applies to this user")
-        from mq9.cards.signatures import Binding, verify  # noqa: PLC0415  # its libraries take long to import
+            return Verification((f"{UNKNOWN_KEY} {presenter}",), "no trust line of the access document applies to this user")
+        from mq9.cards.signatures import UNCOVERED, Binding, verify  # noqa: PLC0415  # its libraries take long to import
 
         tenant = name.partition(".")[0]
         prefix = f"{tenant}." if _TENANTS + tenant in self._grantees(presenter) else ""
         verdict = verify(card, Binding(name, mailbox), self._keys, is_body=card is body, prefix=prefix)
         proofs = tuple(f"{thumbprint} {presenter}" for thumbprint in verdict.thumbprints)
         problem = "the trust line of the signer does not have this user in from=" if proofs else verdict.problem
-        return Verification(proofs, "" if self.signers_of(proofs) else problem, verdict.may_need_key and bool(self._urls))
+        if verdict.choice is not None:
+            signed, security = _CHOICE + verdict.choice[0], verdict.choice[1]
+            first = next((each for each in earlier if each.startswith(f"{signed} ")), f"{signed} {security}")
+            proofs, problem = ((*proofs, first), problem) if first.endswith(security) else ((first,), UNCOVERED)
+        if verdict.may_need_key:
+            proofs += (f"{UNKNOWN_KEY} {presenter}",)
+            problem += next((f"; the broker {each.problem}" for each in self.sources_for(presenter) if each.problem), "")
+        return Verification(proofs, "" if self.signers_of(proofs) else problem, verdict.may_need_key)
+
+    def verify_again(self, registration: Registration) -> tuple[str, ...]:
+        """The proofs of a registration with an unknown key, by the present keys."""
+        *earlier, unknown = registration.signing_keys
+        body = parse_object(registration.body.decode()) or {}
+        result = self.verify(body, registration.name, registration.mailbox, unknown.partition(" ")[2], tuple(earlier))
+        return tuple(dict.fromkeys((*earlier, *result.proofs)))
 
     def signer_of(self, proofs: tuple[str, ...]) -> str:
         """The first signer of an agent; empty if it is not verified."""
@@ -114,8 +144,8 @@ class TrustedKeys:
             pairs = [proof.split(" ", 1) for proof in proofs]
             lines = (line for key, presenter in pairs for line in self._lines.get(key, ()) if self._permits(line, presenter))
             signers = self._signers[proofs] = tuple(line.signer for line in lines)
-            if any(key not in self._lines for key, _ in pairs):
-                self.request_download()  # the previous leader of the agent may have had newer keys
+            if any(key not in self._lines and not key.startswith((UNKNOWN_KEY, _CHOICE)) for key, _ in pairs):
+                self.servers.request_download()  # the previous leader of the agent may have had newer keys
         return signers
 
     def _has_line_for(self, presenter: str) -> bool:
@@ -128,63 +158,3 @@ class TrustedKeys:
         """Peers and tenants have names of their own, so a copy of any card would fit there. They do not belong to `anyone`."""
         grantees = Principal(presenter, self.policy.identities.groups_of(presenter) or frozenset()).grantees
         return grantees - {"anyone"} if any(each.startswith(("peer:", _TENANTS)) for each in grantees) else grantees
-
-    # --- Published keys -------------------------------------------------------------------------------------------
-
-    @property
-    def is_incomplete(self) -> bool:
-        """Whether the keys of a source have never arrived."""
-        return len(self._published) < len(self._urls)
-
-    def request_download(self) -> None:
-        """Let `run` download all published keys soon."""
-        if self._urls:
-            self._is_wanted.set()
-
-    def after_download(self, account: str, resume: Callable[[], None]) -> None:
-        """Call `resume` after the next download. Raises LIMIT_EXCEEDED."""
-        if not self.waiting.has_room(account):
-            raise error("LIMIT_EXCEEDED", reason=f"{self.waiting.used} registrations are waiting for the keys of signers")
-        self.waiting.add(account)
-        self._waiters.append((account, resume))
-        self._is_wanted.set()
-
-    async def run(self) -> None:
-        """Download the keys regularly and on request, until the task is cancelled. Without a URL, it only waits."""
-        while True:
-            interval_s = ISSUER_KEYS_RETRY_S if self.is_incomplete else ISSUER_KEYS_REFRESH_S
-            with anyio.move_on_after(interval_s if self._urls else None):
-                await self._is_wanted.wait()
-            from broker_node.access.oauth import download_keys  # noqa: PLC0415  # its libraries take long to import
-
-            await self.refresh(download_keys)
-            await anyio.sleep(SIGNER_KEYS_PAUSE_S)  # so that clients cannot cause many downloads
-
-    async def refresh(self, download: Callable[[str], Awaitable[bytes]]) -> None:
-        """Download all published keys now, and continue the registrations that have waited for this."""
-        waiters, self._waiters, self._is_wanted = self._waiters, [], anyio.Event()
-        async with anyio.create_task_group() as tasks:
-            for source, url in self._urls.items():
-                tasks.start_soon(self._load, source, url, download)
-        for account, resume in waiters:
-            self.waiting.add(account, -1)
-            try:
-                resume()
-            except Exception:  # a bug in one command must not end the broker
-                log.exception("a bug in a registration")
-            await anyio.lowlevel.checkpoint()
-
-    async def _load(self, source: str, url: str, download: Callable[[str], Awaitable[bytes]]) -> None:
-        from mq9.access.public_keys import keys_in_set, keys_of_did  # noqa: PLC0415  # its libraries take long to import
-
-        shown = source.partition("?")[0]
-        try:
-            document = await download(url)
-            keys = keys_of_did(source, document) if source.startswith("did:") else keys_in_set(document)
-        except Exception as failure:  # noqa: BLE001  # the host may send anything, and agents still need the previous keys
-            log.warning("cannot load the keys of %s: %s %s", shown, type(failure).__name__, failure)
-            return
-        if source in self._urls and keys != self._published.get(source):
-            log.info("loaded %d keys of %s", len(keys), shown)
-            self._published[source] = keys
-            self._index()

@@ -336,7 +336,7 @@ def _problem(server: Server) -> str:
         problem = broker.timekeeper.problem
     if not problem and server.node is not None:
         problem = server.node.stalled_jobs
-    return problem
+    return problem or broker.access.trust.problem
 
 
 def summary(server: Server, query: Query | None = None) -> Page:

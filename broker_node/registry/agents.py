@@ -17,7 +17,7 @@ from sys import intern
 from typing import Final
 
 from broker_node.registry.clients import DISCONNECTED, Presence
-from broker_node.registry.records import ACTIVE, REVOKED, Registration, Report
+from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report
 from broker_node.registry.requests import DiscoverParams, status_matches
 from broker_node.registry.sight import Rule, Sight
 from mq9.shares import Shares
@@ -79,6 +79,11 @@ class Agent:
         self.mailbox_order = mailbox_order if registration.may_create else _NEVER
         self.tags = tuple(intern(tag.lower()) for tag in registration.tags)
         self._apply(registration, registration.updated_ms)
+
+    @property
+    def has_unknown_key(self) -> bool:
+        """Whether a signature of its card is from a key that the broker did not have."""
+        return bool(self.signing_keys) and self.signing_keys[-1].startswith(UNKNOWN_KEY)
 
     def apply_report(self, report: Report) -> None:
         """Copy the values of a report."""

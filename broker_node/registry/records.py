@@ -27,6 +27,8 @@ DEPRECATED: Final = "deprecated"
 REVOKED: Final = "revoked"
 STATES: Final = (ACTIVE, DEPRECATED, REVOKED)
 
+UNKNOWN_KEY: Final = "?"  # begins the last of `signing_keys` if a signature is from a key that the broker did not have
+
 Record = TypeVar("Record")
 
 _VERSION: Final = b"\0V"

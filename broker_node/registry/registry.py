@@ -88,6 +88,7 @@ class AgentSpace(Protocol):
     def add_bytes(self, account: str, difference: int) -> None: ...
 
 
+Proofs = tuple[str, ...]  # see access/trust.py
 CommitOf = Callable[[bytes], Commit | None]  # for an AGENT key; None if this broker does not lead its slot
 _U16: Final = struct.Struct(">H")
 _HEARTBEAT_BYTES: Final = 1024  # a REPORT up to this size needs no free space, so that a running agent does not become offline
@@ -152,14 +153,17 @@ class Registry:
         self._damaged: set[int] = set()  # slots that are not loaded, because another broker has an intact copy
         self._after_moves: list[Callable[[], None]] = []
         self._has_next_turn = False
+        self._verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys
+        self._to_verify: set[str] = set()  # names of agents whose unknown key may have arrived
 
     # --- Start and stop ---------------------------------------------------------------------------------------
 
-    def attach(self, space: AgentSpace, signer_of: Callable[[tuple[str, ...]], str]) -> None:
+    def attach(self, space: AgentSpace, signer_of: Callable[[Proofs], str], verify: Callable[[Registration], Proofs]) -> None:
         """Count the agents for the disk space of their users, and name their signers. Call it before `start` or `load_shard`."""
         self._space = space
         self.table.on_size = space.add_bytes
         self.table.signer_of = signer_of
+        self._verify = verify
 
     def start(self) -> None:
         """Load all stored agents.
@@ -270,6 +274,7 @@ class Registry:
             agent.expect_heartbeat(self._settings.agent_heartbeat_s, max(now_ms, agent.last_seen_ms))
             self._last_order = max(self._last_order, agent.order)
         self.table.load(agents, now_ms)
+        self._to_verify.update(agent.name for agent in agents if agent.has_unknown_key)
         self.expire()
         current = [(agent.doc, agent.key) for agent in agents if not agent.gone]
         if current:
@@ -281,12 +286,37 @@ class Registry:
         self.background.close()
 
     def tick(self) -> None:
-        """Delete the rows of expired agents, a limited number per call. Call it a few times a second."""
+        """Delete the rows of expired agents, and verify cards, a limited number per call. Call it a few times a second."""
         self.expire()
         names = list(islice(self._expired, limits.RECLAIM_PER_TICK))
         commits = {id(commit): commit for name in names if (commit := self._delete_expired(name)) is not None}
         for commit in commits.values():
             commit.then(_log_failure)
+        for _ in range(min(len(self._to_verify), limits.CARDS_VERIFIED_PER_TICK)):
+            self._verify_card(self._to_verify.pop())
+
+    def verify_cards_again(self) -> None:
+        """The broker trusts a new key. `tick` verifies the cards that may have its signature."""
+        self._to_verify.update(agent.name for agent in self.table.by_name.values() if agent.has_unknown_key)
+
+    def _verify_card(self, name: str) -> None:
+        agent = self.table.by_name.get(name)
+        if agent is None or not agent.has_unknown_key or name in self._staged:  # a new registration has its own proofs
+            return
+        commit, registration = self._open_commit(agent.key), read_registration(self._store, agent.key)
+        if commit is None or registration is None or registration.signing_keys != agent.signing_keys:
+            return
+        proofs = self._verify(registration)
+        if proofs != registration.signing_keys:
+            commit.batch.put(Table.AGENT, agent.key, pack(agent.key, msgspec.structs.replace(registration, signing_keys=proofs)))
+            commit.then(self._on_verified, agent, proofs)
+
+    def _on_verified(self, failure: Mq9Error | None, agent: Agent, proofs: Proofs) -> None:
+        _log_failure(failure)
+        if failure is None and not (agent.gone or self._is_closed):
+            agent.signing_keys = proofs
+            self.table.resize(agent, size_of(self._store, agent.key), agent.report_bytes)
+            self.table.refresh(agent, self._clock.wall_ms())
 
     # --- Commands ---------------------------------------------------------------------------------------------
 
@@ -564,6 +594,8 @@ class Registry:
         self.table.resize(agent, size_bytes, len(pending.report.body) if pending.report is not None else 0)
         self._refresh(agent)
         self._finish(pending)
+        if agent.has_unknown_key:  # it may have arrived during the commit
+            self._to_verify.add(agent.name)
         if pending.vectors is not None:
             self._store_vectors(pending.doc, agent.key, pending.vectors)
 

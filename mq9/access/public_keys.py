@@ -31,7 +31,7 @@ CARD_ALGORITHMS: Final[Algorithms] = {
     ("EC", "P-384"): ("ES384",),
     ("EC", "P-521"): ("ES512",),
 }
-_UNSUPPORTED: Final = "this is no key for signatures of the kinds Ed25519, P-256, P-384, P-521, or RSA with at least 2048 bits"
+UNSUPPORTED: Final = "no key for signatures of the kinds Ed25519, P-256, P-384, P-521, or RSA with at least 2048 bits"
 _RSA_BITS_MIN: Final = 2048  # RFC 7518, 3.3
 _ED25519: Final = frozenset(("EdDSA", "Ed25519"))  # two names of one algorithm
 _THUMBPRINT: Final = ("crv", "e", "kty", "n", "x", "y")  # RFC 7638
@@ -92,14 +92,14 @@ def keys_in_line(source: str) -> tuple[PublicKey, ...]:
         raise ValueError("this is a private key; the broker needs only the public one")
     keys = _usable(listed)
     if not keys:
-        raise ValueError(_UNSUPPORTED)
+        raise ValueError(f"this is {UNSUPPORTED}")
     return keys
 
 
 def unusable_key(source: str) -> str:
     """Why `keys_in_line` omits a key that is not marked for encryption; empty if it omits none."""
     omitted = (number for number, each in enumerate(_listed(source), 1) if each.get("use") != "enc" and not _usable([each]))
-    return next((f"key {number}: {_UNSUPPORTED}" for number in omitted), "")
+    return next((f"key {number}: this is {UNSUPPORTED}" for number in omitted), "")
 
 
 def _listed(source: str) -> list[dict[str, Any]]:
@@ -120,7 +120,7 @@ def source_of(public: Any) -> str:
     elif isinstance(public, ec.EllipticCurvePublicKey) and public.curve.name in codes:
         data = codes[public.curve.name] + public.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
     else:
-        raise ValueError(_UNSUPPORTED)
+        raise ValueError(f"this is {UNSUPPORTED}")
     number, digits = int.from_bytes(data), ""
     while number:
         number, digit = divmod(number, 58)

@@ -1,7 +1,8 @@
 """The bytes of a card that a signature covers: canonical JSON (RFC 8785), as in section 8.4.1 of A2A.
 
-The specification keeps required fields that are empty, and the official SDKs remove all empty values. Their servers also add
-fields for protocol 0.3 after the card is signed. So a card has up to three forms, and a signature of any of them counts.
+The specification keeps required fields that are empty (presence.py), and the official SDKs for Python and JavaScript remove all
+empty values. Servers also drop empty fields, and add fields for protocol 0.3, after the card is signed. So a card has several
+forms, and a signature of any of them counts. security.py decides whether a form covers enough.
 """
 
 from __future__ import annotations
@@ -10,6 +11,9 @@ from decimal import Decimal
 from typing import Any, Final
 
 import msgspec
+
+from mq9.cards.presence import with_presence
+from mq9.cards.security import alternatives_in
 
 _EMPTY: Final[tuple[object, ...]] = (None, "", [], {})
 _INTEGER_MAX: Final = 2**53  # above it, different integers have the same canonical form
@@ -22,15 +26,35 @@ _SCHEME_TYPES: Final = {
 }
 
 
-def signed_forms(card: dict[str, Any]) -> list[bytes]:
-    """All different forms, first that of the SDKs. Raises ValueError if the card has none."""
-    content = {key: value for key, value in card.items() if key != "signatures"}
+def forms_to_sign(card: dict[str, Any]) -> list[dict[str, Any]]:
+    """The different forms that other verifiers expect: first that of the specification, and last that of the SDKs."""
+    content = _content(card)
+    return _different([with_presence(content), *_rebuilt(_without_legacy(content))])
+
+
+def signed_forms(card: dict[str, Any]) -> list[dict[str, Any]]:
+    """All different forms that a signer may have used."""
+    content = _content(card)
+    older = [] if _without_legacy(content) is content else _rebuilt(content)
+    return _different([*forms_to_sign(card), *older, content])
+
+
+def _content(card: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in card.items() if key != "signatures"}
+
+
+def _rebuilt(content: dict[str, Any]) -> list[dict[str, Any]]:
+    """The forms of programs that read the card into their own types."""
     short = _without_empty(content)
     for extension in _objects(_object(short.get("capabilities")).get("extensions")):
         if extension.get("required") is False:  # protocol buffers omit this default
             del extension["required"]
-    forms = [_without_legacy(short), short, content]
-    return [canonical(form) for number, form in enumerate(forms) if form not in forms[:number]]
+    is_version_1 = "supportedInterfaces" in content
+    return [with_presence(content, adds_required=True), short] if is_version_1 else [short]
+
+
+def _different(forms: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [form for number, form in enumerate(forms) if form not in forms[:number]]
 
 
 def canonical(value: object) -> bytes:
@@ -41,7 +65,7 @@ def canonical(value: object) -> bytes:
 def _ordered(value: object) -> object:
     if isinstance(value, dict):
         return {key: _ordered(value[key]) for key in sorted(value, key=lambda key: key.encode("utf-16-be"))}
-    if isinstance(value, list):
+    if isinstance(value, (list, tuple)):
         return [_ordered(each) for each in value]
     if isinstance(value, int) and abs(value) > _INTEGER_MAX:
         raise ValueError("an integer of the card is too large for a signature; write it as a text")
@@ -63,13 +87,13 @@ def _without_empty(value: Any) -> Any:
 
 def _without_legacy(card: dict[str, Any]) -> dict[str, Any]:
     """Without the fields of protocol 0.3, as far as they only repeat others. Another `url` stays, and breaks the signature."""
-    old = [each for each in _objects(card.get("supportedInterfaces")) if str(each.get("protocolVersion", "0."))[:2] == "0."]
+    old = [each for each in _objects(card.get("supportedInterfaces")) if str(each.get("protocolVersion") or "0.")[:2] == "0."]
     if not old:
         return card
     repeated = {
         "url": old[0].get("url"),
         "preferredTransport": old[0].get("protocolBinding"),
-        "protocolVersion": old[0].get("protocolVersion", "0.3"),
+        "protocolVersion": old[0].get("protocolVersion") or "0.3",
         "additionalInterfaces": [{"url": each.get("url"), "transport": each.get("protocolBinding")} for each in old[1:]],
         "supportsAuthenticatedExtendedCard": _object(card.get("capabilities")).get("extendedAgentCard"),
     }
@@ -78,13 +102,13 @@ def _without_legacy(card: dict[str, Any]) -> dict[str, Any]:
         kept["skills"] = [_without_security(each) for each in skills]
     if schemes := _object(kept.get("securitySchemes")):
         kept["securitySchemes"] = {name: _without_flat_scheme(each) for name, each in schemes.items()}
-    return _object(_without_empty(kept))
+    return _object(kept)
 
 
 def _without_security(owner: Any) -> Any:
     """`security` of a card or a skill repeats `securityRequirements`."""
-    schemes = (_object(each.get("schemes")) for each in _objects(_object(owner).get("securityRequirements")))
-    return _without(owner, {"security": [{name: _object(each[name]).get("list") for name in each} for each in schemes]})
+    old, new = (alternatives_in(_object(owner).get(name)) for name in ("security", "securityRequirements"))
+    return {key: each for key, each in owner.items() if key != "security"} if old and old == new else owner
 
 
 def _without_flat_scheme(scheme: Any) -> Any:
@@ -94,7 +118,11 @@ def _without_flat_scheme(scheme: Any) -> Any:
 
 
 def _without(value: Any, repeated: dict[str, Any]) -> Any:
-    return {key: each for key, each in value.items() if each != repeated.get(key)} if isinstance(value, dict) else value
+    """Without the fields that are in `repeated`, with the same value apart from empty parts."""
+    if not isinstance(value, dict):
+        return value
+    same = {key for key in value.keys() & repeated.keys() if _without_empty([value[key]]) == _without_empty([repeated[key]])}
+    return {key: each for key, each in value.items() if key not in same}
 
 
 def _object(value: object) -> dict[str, Any]:

@@ -2,10 +2,13 @@
 
 Everybody who finds a card can copy it. So a signature counts only for the name and the mailboxes of the card, or for those in the
 field `mq9` of its protected header. Keys and URLs in a header (`jwk`, `jku`, `x5c`, `x5u`) are never used.
+
+This field also has a hash of the security requirements, because the form of the official SDKs can omit them.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
@@ -17,13 +20,19 @@ from jwt.utils import base64url_decode, base64url_encode
 
 from mq9.access.public_keys import PublicKey, keys_in_line, source_of
 from mq9.cards.addresses import mailboxes_of, names_of
-from mq9.cards.canonical import signed_forms
+from mq9.cards.canonical import canonical, forms_to_sign, signed_forms
+from mq9.cards.security import security_of
 from mq9.json_depth import shallow
 from mq9.limits import CARD_SIGNATURES_MAX, CARD_VERIFICATIONS_MAX, SIGNED_CARD_BYTES_MAX, SIGNED_CARD_VALUES_MAX
 from mq9.protocol.agent_names import clean_name
 
 # If a card is the whole body of a registration, clients and the broker add these fields to it.
 _ADDED: Final = frozenset(("ttl", "heartbeat", "instance", "program", "source_url", "policy_tags"))
+
+UNCOVERED: Final = (
+    "the signature does not cover the security requirements: they were changed, or the signer has omitted their empty values, "
+    "as some SDKs do; sign the card with `mq9 agent sign`"
+)
 
 
 class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -33,11 +42,17 @@ class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
     mailbox: str = ""
 
 
+class _Claims(Binding, frozen=True, omit_defaults=True):
+    """The field `mq9` of a protected header."""
+
+    security: str = ""  # see `_security_hash`
+
+
 class _Header(msgspec.Struct):
     alg: str
     kid: str = ""
     crit: list[str] | None = None  # extensions that a verifier must know (RFC 7515, 4.1.11). This one knows none
-    mq9: Binding = Binding()
+    mq9: _Claims = _Claims()
 
 
 class _Signature(NamedTuple):
@@ -59,22 +74,50 @@ class Verdict(NamedTuple):
     thumbprints: tuple[str, ...] = ()  # of the keys that have signed the card for this agent
     problem: str = ""  # why a signature does not count
     may_need_key: bool = False  # a signature is from none of the keys
+    # If the signed bytes do not say whether the only scheme is required: their hash, and that of the requirements of this card.
+    choice: tuple[str, str] | None = None
 
 
 def sign(card: dict[str, Any], private_key: Any, binding: Binding, kid: str = "") -> dict[str, Any]:
-    """The card with a new signature, which replaces one with the same header. Raises ValueError."""
+    """The card with a signature for each of its forms. They replace those of the same key for the same agent.
+
+    Raises ValueError.
+    """
     source = source_of(private_key.public_key())
     [key] = keys_in_line(source)
     header: dict[str, Any] = {"typ": "JOSE", "kid": kid or (f"{source}#{key.kid}" if key.kid else key.thumbprint)}
-    if binding != Binding():
-        header["mq9"] = msgspec.to_builtins(binding)
+    claims = _Claims(binding.name, binding.mailbox, _security_hash(card) if any(security_of(card)) else "")
+    if claims != _Claims():
+        header["mq9"] = msgspec.to_builtins(claims)
     algorithm = "RS256" if "RS256" in key.algorithms else max(key.algorithms)  # of its two names, all libraries know EdDSA
-    protected, _, value = jwt.api_jws.encode(signed_forms(card)[0], private_key, algorithm, header).split(".")
     earlier = msgspec.convert(card.get("signatures") or [], list[dict[str, Any]])
-    others = [each for each in earlier if each.get("protected") != protected]
-    signed = {**card, "signatures": [*others, {"protected": protected, "signature": value}]}
+    signatures = [each for each in earlier if not _is_replaced(_read(each), header["kid"], algorithm, binding)]
+    for form in forms_to_sign(card):
+        protected, _, value = jwt.api_jws.encode(canonical(form), private_key, algorithm, header).split(".")
+        signatures.append({"protected": protected, "signature": value})
+    signed = {**card, "signatures": signatures}
     _check_size(signed)
     return signed
+
+
+def _is_replaced(earlier: _Signature | None, kid: str, algorithm: str, binding: Binding) -> bool:
+    if earlier is None:
+        return False
+    header = earlier.header
+    return (header.kid, header.alg, Binding(header.mq9.name, header.mq9.mailbox)) == (kid, algorithm, binding)
+
+
+def _hash(data: bytes) -> str:
+    return base64url_encode(hashlib.sha256(data).digest()).decode()
+
+
+def _security_hash(card: dict[str, Any]) -> str:
+    return _hash(canonical(security_of(card)))
+
+
+def _covers_security(card: dict[str, Any], form: dict[str, Any], claims: _Claims) -> bool:
+    """Whether a signature of this form also stands for the security requirements of the card."""
+    return claims.security == _security_hash(card) if claims.security else security_of(card).follows_from(security_of(form))
 
 
 def verify(
@@ -87,22 +130,28 @@ def verify(
     try:
         _check_size(card)
         variants = _variants(card, prefix) if is_body else [card]
-        forms = {base64url_encode(form): each for each in variants for form in signed_forms(each)}
+        forms = {base64url_encode(canonical(form)): (each, form) for each in variants for form in signed_forms(each)}
     except ValueError as failure:
         return Verdict(problem=str(failure))
     signatures = [signature for each in card["signatures"] if (signature := _read(each)) is not None]
     pairs = [(signature, key) for key in keys for signature in signatures if signature.header.alg in key.algorithms]
     pairs.sort(key=lambda pair: not pair[0].names(pair[1]))  # the id is only a hint (RFC 7515, 4.1.4)
     attempts = ((signature, key, payload) for signature, key in pairs for payload in forms if signature in signatures)
-    thumbprints, problem = [], "the card was changed after it was signed, or its key is not trusted"
+    thumbprints: list[str] = []
+    problem, choice = "the card was changed after it was signed, or its key is not trusted", None
     for signature, key, payload in islice(attempts, CARD_VERIFICATIONS_MAX):
         if signature.is_valid(key, payload):
             signatures.remove(signature)
-            if mismatch := _mismatch(forms[payload], signature.header.mq9, agent, prefix):
+            variant, form = forms[payload]
+            if mismatch := _mismatch(variant, signature.header.mq9, agent, prefix):
                 problem = mismatch
-            else:
+            elif not _covers_security(variant, form, signature.header.mq9):
+                problem = UNCOVERED
+            elif key.thumbprint not in thumbprints:
                 thumbprints.append(key.thumbprint)
-    return Verdict(tuple(thumbprints), problem, bool(signatures))
+                if not signature.header.mq9.security and len(security_of(variant).schemes) == 1:
+                    choice = _hash(payload), _security_hash(variant)
+    return Verdict(tuple(thumbprints), problem, bool(signatures), choice)
 
 
 def _check_size(card: dict[str, Any]) -> None:

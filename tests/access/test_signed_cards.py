@@ -10,13 +10,14 @@ import anyio
 import pytest
 from jwt.algorithms import ECAlgorithm
 
+from broker_node.access.key_servers import KeyServers
 from mq9.access.policy import Policy
 from mq9.access.public_keys import keys_of_did, source_of
 from mq9.cards.signatures import Binding, sign
 from mq9.errors import Mq9Error
-from mq9.limits import SIGNER_KEYS_WAITING_MAX
+from mq9.limits import SIGNER_KEYS_WAIT_S, SIGNER_KEYS_WAITING_MAX
 from mq9.testing.broker import InProcessClient
-from tests.cards.test_signatures import CARD, KEY, OTHER_KEY, signed_with
+from tests.cards.test_signatures import BEARER, CARD, KEY, OTHER_KEY, signature_of, signed_with
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.later import Scene, open_scene
 
@@ -61,7 +62,8 @@ def _publish(scene: Scene, *keys: Any, is_down: bool = False) -> None:
 
     scene.host.loop.run()
     for each in scene.brokers:
-        anyio.run(each.broker.access.trust.refresh, download)
+        servers = each.broker.access.trust.servers
+        anyio.run(servers.load, servers.sources[URL], download)
     assert set(urls) == {URL}
 
 
@@ -121,6 +123,78 @@ def test_published_keys_rotate_and_outlast_a_failed_download(scene: Scene) -> No
     assert not _verified(scene)
 
 
+def _advance(scene: Scene, seconds: float) -> None:
+    scene.host.advance(seconds)
+    for each in scene.brokers:
+        each.broker.registry.tick()
+    scene.host.loop.run()
+
+
+def test_slow_key_server_delays_no_other_signer(scene: Scene) -> None:
+    scene.grant(*GRANTS, "trust slow https://127.0.0.1/never", f"trust acme {URL}", "require pay.> signed")
+    client, with_retired_key = scene.client(), sign(SIGNED, OTHER_KEY, Binding())
+    subject = client.publish("AGENT.REGISTER", with_retired_key)
+    _publish(scene, KEY)
+    before_s = scene.host.broker.clock.monotonic_s()
+    scene.host.loop.run_until(lambda: client.received)
+    assert client.decode(subject)["signer"] == _register(scene, with_retired_key)["signer"] == "acme"
+    assert scene.host.broker.clock.monotonic_s() == before_s
+
+
+def test_card_is_verified_when_its_key_server_returns(scene: Scene) -> None:
+    scene.grant(*GRANTS, f"trust acme {URL}")
+    _publish(scene, is_down=True)
+    client = scene.client()
+    subject = client.publish("AGENT.REGISTER", SIGNED)
+    _advance(scene, 0)
+    _advance(scene, SIGNER_KEYS_WAIT_S)
+    scene.host.loop.run_until(lambda: client.received)
+    assert f"cannot use the keys of {URL}" in client.decode(subject)["not_verified"]
+    _advance(scene, 1)
+    assert not _verified(scene)
+    _publish(scene)
+    assert "its document has no key" in scene.host.broker.access.trust.problem
+    _publish(scene, KEY)
+    _advance(scene, 1)
+    assert (_verified(scene), scene.host.broker.access.trust.problem) == ({"pay.eu": "acme"}, "")
+
+
+@pytest.mark.anyio
+async def test_each_key_server_has_its_own_download() -> None:
+    async def download(url: str) -> bytes:
+        if url != URL:
+            await anyio.sleep_forever()
+        return json.dumps({"keys": [jwk(KEY)]}).encode()
+
+    with open_scene("server") as scene, anyio.fail_after(60):
+        has_keys = anyio.Event()
+        servers = KeyServers(scene.host.broker.hooks, has_keys.set)
+        servers.use({"slow": "https://127.0.0.1/never"})
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(servers.run, download)
+            await anyio.wait_all_tasks_blocked()
+            servers.use({"slow": "https://127.0.0.1/never", "fast": URL})
+            await has_keys.wait()
+            tasks.cancel_scope.cancel()
+        assert [bool(each.keys) for each in servers.sources.values()] == [False, True]
+
+
+def test_changed_security_requirement_is_not_verified(scene: Scene) -> None:
+    scene.grant(*GRANTS, TRUST)
+    card = sign({**CARD, "securityRequirements": [{"schemes": {"bearer": {}}}]}, KEY, Binding())
+    assert _register(scene, card)["signer"] == "acme"
+    assert "security requirements" in _register(scene, {**card, "securityRequirements": [{}]})["not_verified"]
+    assert not _verified(scene)
+
+
+def test_first_card_decides_what_the_signature_of_an_sdk_leaves_open(scene: Scene) -> None:
+    scene.grant(*GRANTS, TRUST)
+    signed = {"name": "pay.eu", "securitySchemes": {"bearer": BEARER}}
+    changed = {**signed, "signatures": signature_of(signed)}
+    card = {**changed, "securityRequirements": [{"schemes": {"bearer": {}}}]}
+    assert [_register(scene, each).get("signer") for each in (card, changed, changed, card)] == ["acme", None, None, "acme"]
+
+
 @pytest.mark.slow
 def test_user_has_only_its_share_of_waiting_registrations() -> None:
     with open_scene("server") as scene:
@@ -162,7 +236,7 @@ def test_peers_and_tenants_need_their_name_in_the_line() -> None:
             assert trust.signer_of_item(item, "east") == signer
             for body in ({"agent_card": SIGNED}, {**SIGNED, "name": "shop.pay.eu"}):
                 assert trust.signer_of(trust.verify(body, "shop.pay.eu", "shop.pay.eu", "ann").proofs) == signer
-                assert not trust.verify(body, "bank.pay.eu", "bank.pay.eu", "ann").proofs
+                assert not trust.signer_of(trust.verify(body, "bank.pay.eu", "bank.pay.eu", "ann").proofs)
         assert trust.signer_of_item(item, "west") == ""
         for changed in ({"mailbox": "mine"}, {"agent_card": CARD}, {"url": "https://b.example"}):
             assert trust.signer_of_item({**item, **changed}, "east") == ""

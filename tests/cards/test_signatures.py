@@ -11,9 +11,11 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from jwt.algorithms import ECAlgorithm
+from jwt.utils import base64url_encode
 
 from mq9.access.public_keys import keys_in_line, source_of
 from mq9.cards.canonical import canonical
+from mq9.cards.presence import CARD_FIELDS
 from mq9.cards.signatures import Binding, sign, verify
 
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
@@ -45,6 +47,18 @@ FULL_CARD = {
         {"id": "p", "name": "Pay", "description": "pays", "tags": ["t"], "examples": [], "securityRequirements": SECURITY}
     ],
 }
+BEARER = {"httpAuthSecurityScheme": {"scheme": "Bearer"}}
+WITH_BEARER = {
+    **FULL_CARD,
+    "securitySchemes": {"bearer": BEARER},
+    "securityRequirements": [{"schemes": {"bearer": {"list": []}}}],
+    "skills": [],
+}
+WITH_SCOPES = {
+    **WITH_BEARER,
+    "securitySchemes": {name: FULL_CARD["securitySchemes"][name] for name in ("key", "oauth")},
+    "securityRequirements": [{"schemes": {"oauth": {"list": ["pay"]}}}],
+}
 NEW_KEYS = {
     "ES256": lambda: KEY,
     "ES384": lambda: ec.generate_private_key(ec.SECP384R1()),
@@ -72,6 +86,70 @@ def test_only_a_signature_of_the_trusted_key_counts() -> None:
     assert not _is_verified(signed_with(source_of(KEY.public_key()), "HS256"))
 
 
+def signature_of(form: dict[str, Any]) -> list[dict[str, str]]:
+    protected, _, signature = jwt.api_jws.encode(canonical(form), KEY, "ES256").split(".")
+    return [{"protected": protected, "signature": signature}]
+
+
+def test_example_of_the_specification_has_its_bytes() -> None:
+    capabilities = {"streaming": False, "pushNotifications": False, "extensions": []}
+    card = {"name": "Example Agent", "description": "", "capabilities": capabilities, "skills": []}
+    expected = (
+        b'{"capabilities":{"pushNotifications":false,"streaming":false},"description":"","name":"Example Agent","skills":[]}'
+    )
+    first = sign(card, KEY, Binding())["signatures"][0]
+    token = f"{first['protected']}.{base64url_encode(expected).decode()}.{first['signature']}"
+    assert jwt.api_jws.decode(token, KEY.public_key(), ["ES256"]) == expected
+
+
+def test_required_and_optional_fields_stay_and_other_defaults_do_not() -> None:
+    interface = {"url": "https://a.example", "protocolBinding": "JSONRPC", "protocolVersion": "1.0"}
+    skill = {"id": "p", "name": "P", "description": "", "tags": []}
+    extension = {"uri": "urn:x", "params": {"empty": [], "no": False}}
+    required = {"description": "", "version": "", "defaultInputModes": [], "defaultOutputModes": []}
+    served = {"name": "pay.eu", "iconUrl": "", "supportedInterfaces": [interface], "capabilities": {"extensions": [extension]}}
+    signatures = signature_of({**served, **required, "skills": [skill]})
+    with_defaults = {
+        "supportedInterfaces": [{**interface, "tenant": ""}],
+        "capabilities": {"extensions": [{**extension, "description": "", "required": False}]},
+        "skills": [{**skill, "examples": [], "securityRequirements": []}],
+        "securitySchemes": {},
+        "provider": None,
+    }
+    assert _is_verified({**served, **required, **with_defaults, "signatures": signatures})
+    assert _is_verified(
+        {**served, "skills": [{"id": "p", "name": "P"}], "signatures": signatures}
+    )  # as protocol buffers print it
+    assert not _is_verified({**served, **required, "skills": [skill], "documentationUrl": "", "signatures": signatures})
+
+
+def test_no_change_of_the_security_requirements_stays_verified() -> None:
+    bearer, key = {"schemes": {"bearer": {}}}, {"schemes": {"key": {"list": []}}}
+    skill = {"id": "p"}
+    schemes = {"bearer": BEARER, "key": FULL_CARD["securitySchemes"]["key"]}
+    base = {"name": "pay.eu", "securitySchemes": schemes, "skills": [skill]}
+    changes = [
+        {},
+        *({"securityRequirements": each} for each in ([bearer], [key], [bearer, key], [bearer, {}], [{"schemes": {}}])),
+        {"security": [{"bearer": [], "key": []}]},
+        {"security_requirements": [{}, {}]},
+        {"skills": [{**skill, "securityRequirements": [bearer]}]},
+        {"securitySchemes": {**schemes, "tls": {"mtlsSecurityScheme": {}}}},
+    ]
+    cards = [{**base, **each} for each in changes]
+    for card in cards:
+        for signatures in (sign(card, KEY, Binding())["signatures"], signature_of(card)):
+            assert [each for each in cards if _is_verified({**each, "signatures": signatures})] == [card]
+
+
+def test_signing_again_replaces_the_signatures_of_the_key() -> None:
+    first = sign(sign(WITH_BEARER, OTHER_KEY, Binding()), KEY, Binding())
+    second = sign({**first, "securityRequirements": [{"schemes": {"bearer": {}}}, {}]}, KEY, Binding())
+    assert len(second["signatures"]) == len(first["signatures"])
+    assert _is_verified(second)
+    assert not _is_verified({**first, "securityRequirements": []})
+
+
 def test_each_changed_letter_breaks_the_signature() -> None:
     text = json.dumps(sign({"name": "pay.eu", "description": "Pays"}, KEY, Binding(), "k"))
     assert _is_verified(json.loads(text))
@@ -81,9 +159,9 @@ def test_each_changed_letter_breaks_the_signature() -> None:
 
 def test_malformed_signatures_do_not_hide_a_valid_one() -> None:
     wrong = [None, 1, "x", [], {"protected": 1}, {"protected": "é", "signature": "é"}, {"protected": "W10", "signature": ""}]
-    [valid] = sign(CARD, KEY, Binding())["signatures"]
+    valid = sign(CARD, KEY, Binding())["signatures"][0]
     assert _is_verified({**CARD, "signatures": [*wrong, valid]})
-    for signatures in (wrong, "text", valid, [valid] * 9, [{**valid, "signature": "AAAA"}]):
+    for signatures in (wrong, "text", valid, [valid] * 17, [{**valid, "signature": "AAAA"}]):
         assert not _is_verified({**CARD, "signatures": signatures})
 
 
@@ -109,7 +187,11 @@ def test_official_sdk_and_mq9_verify_each_other(algorithm: str) -> None:
     key = NEW_KEYS[algorithm]()
     ours = sign(FULL_CARD, key, Binding(mailbox="pay.eu"))
     create_signature_verifier(lambda *_: key.public_key(), [algorithm])(ParseDict(ours, AgentCard()))
-    theirs = create_agent_card_signer(key, {"alg": algorithm, "kid": "1", "jku": None})(ParseDict(FULL_CARD, AgentCard()))
+    assert _is_verified(json.loads(json.dumps(agent_card_to_dict(ParseDict(ours, AgentCard())))), key)
+    signer = create_agent_card_signer(key, {"alg": algorithm, "kid": "1", "jku": None})
+    assert not _is_verified(MessageToDict(signer(ParseDict(FULL_CARD, AgentCard()))), key)  # it omits `key` and `tls`
+    assert _is_verified(json.loads(json.dumps(agent_card_to_dict(signer(ParseDict(WITH_BEARER, AgentCard()))))), key)
+    theirs = signer(ParseDict(WITH_SCOPES, AgentCard()))
     assert _is_verified(MessageToDict(theirs), key)
     served = json.loads(json.dumps(agent_card_to_dict(theirs)))
     assert served["url"] == "https://a.example/0"
@@ -117,6 +199,24 @@ def test_official_sdk_and_mq9_verify_each_other(algorithm: str) -> None:
     assert not _is_verified({**served, "url": "https://b.example"}, key)
     served["securitySchemes"]["oauth"]["flows"]["clientCredentials"]["tokenUrl"] = "https://b.example"
     assert not _is_verified(served, key)
+
+
+@pytest.mark.slow
+def test_fields_are_those_of_the_official_definition() -> None:
+    from a2a.types import AgentCard  # noqa: PLC0415  # these take a second to import
+    from google.api import field_behavior_pb2 as behavior  # noqa: PLC0415
+
+    def compare(message: Any, fields: Any) -> None:
+        assert {each.json_name for each in message.fields} - {"signatures"} == fields.keys()
+        for each in (each for each in message.fields if each.name != "signatures"):
+            ours = fields[each.json_name]
+            assert ours.is_required == (behavior.REQUIRED in each.GetOptions().Extensions[behavior.field_behavior])
+            assert ours.is_required or each.has_presence == (ours.default is None)
+            if ours.message is not None:
+                inner = each.message_type
+                compare(inner.fields_by_name["value"].message_type if ours.is_map else inner, ours.message)
+
+    compare(AgentCard.DESCRIPTOR, CARD_FIELDS)
 
 
 @pytest.mark.slow

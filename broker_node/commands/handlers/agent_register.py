@@ -19,42 +19,50 @@ def handle(request: Request) -> None:
     """
     if not request.broker.is_writable:
         raise error("STORAGE_FULL")
-    _verify(request, screened(request), may_wait=True)
+    payload = screened(request)
+    if not _verify(request, payload, may_wait=True):
+        _wait_for_keys(request, payload)
 
 
-def _verify(request: Request, payload: bytes, *, may_wait: bool) -> None:
+def _presenter(request: Request) -> str:
+    return request.author.name if request.author is not None else OPERATOR_NAME
+
+
+def _verify(request: Request, payload: bytes, *, may_wait: bool) -> bool:
+    """Register the agent, or raise an error. Returns False if the card needs a key that a signer may have published."""
     broker, trust = request.broker, request.broker.access.trust
     body = parse_agent(payload)
     check_addresses(body.fields)
     current = broker.registry.mailbox_of(body.name) if trust.policy.signers else None
     mailbox = body.address(broker.settings.naming, current[1] if current is not None else "")
-    result = trust.verify(body.fields, body.name, mailbox, request.author.name if request.author is not None else OPERATOR_NAME)
-    if result.may_need_key and may_wait:
-        _wait_for_keys(request, payload)
-        return
+    agent = broker.registry.table.by_name.get(body.name)
+    result = trust.verify(body.fields, body.name, mailbox, _presenter(request), agent.signing_keys if agent is not None else ())
     signers = trust.signers_of(result.proofs)
     line = trust.policy.signers.unmet((body.name, mailbox), signers)
+    sources = trust.sources_for(_presenter(request)) if result.may_need_key else []
+    if sources and may_wait and (line is not None or not signers):
+        return False
     if line is None:
         _register(request, payload, result)
-    elif result.may_need_key and trust.is_incomplete:
-        raise error("UNAVAILABLE", reason="the broker cannot load the keys of a signer, see its log")
-    else:
-        problem = f"the signer is {signers[0]}" if signers else result.problem or "the card has no signature"
-        raise error("FORBIDDEN", reason=f"the access document has `{line.text}`, but {problem}")
+        return True
+    if absent := next((each for each in sources if each.keys is None), None):
+        raise error("UNAVAILABLE", reason=f"the broker {absent.problem or 'has not loaded the keys of a signer yet'}")
+    problem = f"the signer is {signers[0]}" if signers else result.problem or "the card has no signature"
+    raise error("FORBIDDEN", reason=f"the access document has `{line.text}`, but {problem}")
 
 
 def _wait_for_keys(request: Request, payload: bytes) -> None:
-    """The signer may have published a new key."""
-
-    def resume() -> None:
+    def attempt(is_last: bool) -> bool:  # a callback
         try:
             request.partition.check_open()
-            _verify(request, payload, may_wait=False)
+            return _verify(request, payload, may_wait=not is_last)
         except Mq9Error as failure:
             request.fail(failure)
+            return True
 
-    audit = request.partition.audit
-    request.broker.access.trust.after_download(request.account.name, resume if audit is None else audit.bind(resume))
+    trust, audit = request.broker.access.trust, request.partition.audit
+    sources = trust.sources_for(_presenter(request))
+    trust.servers.wait(request.account.name, sources, attempt if audit is None else audit.bind(attempt))
 
 
 def _register(request: Request, payload: bytes, result: Verification) -> None:
