@@ -126,9 +126,10 @@ pythons: ## run the tests with every supported Python version that is installed
 transcripts: $(VENV)/.installed-dev ## update the golden transcripts; review the diff
 	$(PYTEST) tests/transcripts -m "" --rewrite-transcripts $(ARGS)
 
-docs: $(VENV)/.installed-dev ## update the generated tables in docs/, and the list of public names
+docs: $(VENV)/.installed-dev ## update the generated tables in docs/, and the lists of public names and stored forms
 	$(BIN)/python -m scripts.docs_tables
 	$(BIN)/python -m scripts.surface
+	$(BIN)/python -m scripts.stored_forms
 	$(BIN)/python -m scripts.helm_files
 
 site: $(VENV)/.installed-site ## build the manual as a site with search, in build/site

@@ -34,6 +34,8 @@ from meta_service.integrity import (
     COMMITS_FILE,
     DIGEST_KEY,
     DIGEST_TABLE,
+    LEVEL_KEY,
+    ROW_VERSION,
     TABLE_NAMES,
     Digest,
     Table,
@@ -46,6 +48,7 @@ from meta_service.integrity import (
     weight,
 )
 from mq9 import limits
+from mq9.backups import check_no_backup
 from mq9.disk import LMDB_LOCK_FILE, META_NODE_LOCK_FILE, allocate_lmdb_lock, sync_file
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
@@ -150,8 +153,8 @@ class Disk:
                 return
         raise damage(f"{self._path} was deleted, replaced or cut short while the node ran")
 
-    def put(self, table: int, key: bytes, value: bytes) -> None:
-        row = seal(key, value)
+    def put(self, table: int, key: bytes, value: bytes, version: int = ROW_VERSION) -> None:
+        row = seal(key, value, version)
         try:
             old = self.write().replace(key, row, db=self._tables[table])
         except lmdb.Error as failure:
@@ -294,9 +297,11 @@ class Snapshot:
         self._txn.abort()
 
 
-def check_rows(directory: Path) -> None:
-    """Read all rows of a copied data file. Raises DATA_DAMAGED."""
-    read_tables(directory / DATA_FILE)
+def check_rows(directory: Path) -> int:
+    """Read all rows of a copied data file, and return the level that marks it. Raises DATA_DAMAGED."""
+    tables, _ = read_tables(directory / DATA_FILE)
+    row = tables[NODE].get(LEVEL_KEY)
+    return int.from_bytes(unseal(LEVEL_KEY, row)) if row else 0
 
 
 def set_aside(directory: Path) -> Path:
@@ -335,7 +340,8 @@ def _read_failure(failure: Exception, what: object) -> Mq9Error:
 
 def _lock(path: Path) -> int:
     """Lock the directory for this process. Raises STORAGE_FAILED with the id of the process that has locked
-    it."""
+    it, or INVALID_REQUEST for a backup."""
+    check_no_backup(path.parent)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

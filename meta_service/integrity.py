@@ -22,9 +22,11 @@ from mq9.lmdb_format.pages import BadPage, PageReader
 
 log = logging.getLogger(__name__)
 
-# The first byte of every row. To change the format of rows, raise it, read old rows in `unseal` for at least
+# The first byte of every row. To change the format of rows, add a version, read old rows in `unseal` for at least
 # one release, and keep a fixture with old rows in tests/meta.
-ROW_VERSION = 1
+ROW_VERSION: Final = 1
+MARK_VERSION: Final = 2  # the same format; for the rows that make releases before 0.6 reject the data (decision 0115)
+LEVEL_KEY: Final = b"level"  # node: the feature level of the cluster in one byte, from MARKED_DATA on
 _SEAL = struct.Struct(">BI")
 
 TABLE_NAMES: Final = (b"journal", b"node", b"config", b"brokers", b"slots", b"offsets", b"clients")
@@ -43,9 +45,9 @@ def damage(reason: str) -> Mq9Error:
     return error("DATA_DAMAGED", reason=reason)
 
 
-def seal(key: bytes, value: bytes) -> bytes:
+def seal(key: bytes, value: bytes, version: int = ROW_VERSION) -> bytes:
     """The row for `value`. The checksum includes the key, so a row under a wrong key counts as damaged."""
-    return _SEAL.pack(ROW_VERSION, zlib.crc32(value, zlib.crc32(key))) + value
+    return _SEAL.pack(version, zlib.crc32(value, zlib.crc32(key))) + value
 
 
 def unseal(key: bytes, row: bytes) -> bytes:
@@ -54,8 +56,8 @@ def unseal(key: bytes, row: bytes) -> bytes:
     value = row[_SEAL.size :]
     if version < ROW_VERSION or checksum != zlib.crc32(value, zlib.crc32(key)):
         raise damage(f"meta row {key.hex()} has a wrong checksum")
-    if version > ROW_VERSION:
-        reason = f"meta row {key.hex()} has version {version}; this program reads up to {ROW_VERSION}: use a newer mq9"
+    if version > MARK_VERSION:
+        reason = f"meta row {key.hex()} has version {version}; this program reads up to {MARK_VERSION}: use a newer mq9"
         raise error("STORAGE_FAILED", reason=reason)
     return value
 

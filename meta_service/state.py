@@ -23,11 +23,12 @@ from google.protobuf.message import DecodeError
 from meta_service import elections, learning, offsets, reshaping, rules
 from meta_service.change import Change, Refused, View, check
 from meta_service.disk import BROKERS, CLIENTS, CONFIG, NODE, SLOTS, STATE_TABLES, Disk, Snapshot
+from meta_service.integrity import LEVEL_KEY, MARK_VERSION
 from meta_service.journal import INDEX
 from meta_service.snapshot import APPLIED_KEY, Incoming
 from mq9 import limits
 from mq9.errors import error
-from mq9.features import FEATURE_LEVEL
+from mq9.features import FEATURE_LEVEL, MARKED_DATA
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -94,7 +95,13 @@ class State:
     # --- Called by Raft (contracts.Machine) ---------------------------------------------------------------------------
 
     def save(self) -> None:
-        self._disk.put(NODE, APPLIED_KEY, INDEX.pack(self.applied))
+        level = self.view.config.feature_level
+        if level < MARKED_DATA:  # the node can still return to the release of its brokers
+            self._disk.put(NODE, APPLIED_KEY, INDEX.pack(self.applied))
+            return
+        # Release 0.1 knows no levels, but reads the first row. Release 0.5 takes a single row of a newer version for damage.
+        self._disk.put(NODE, APPLIED_KEY, INDEX.pack(self.applied), MARK_VERSION)
+        self._disk.put(NODE, LEVEL_KEY, bytes([level]), MARK_VERSION)
 
     def install(self, snapshot: Incoming) -> None:
         for table in STATE_TABLES:

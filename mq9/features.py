@@ -7,7 +7,8 @@ use a feature as soon as the cluster has reached the feature's level.
 
 Raise FEATURE_LEVEL by one, once before a release, if the release
 
-- stores rows in a new table, or rows that the previous release cannot read;
+- stores anything new: a table, a kind of row, a field. The level marks the data, so that earlier releases reject it.
+  `make docs` lists the new forms in tests/tidy/stored_forms.txt, and says when the level must rise;
 - sends a new kind of message to other brokers, or a field that they must not ignore;
 - adds a command to the meta service, or changes what a command does.
 
@@ -65,6 +66,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    STORED_VIEWS: brokers keep their view, and a restored meta service learns it. Meta nodes of level 6 do not know these commands.
    COPY_RATE: the configuration can limit the speed of copies. Meta nodes of level 6 would drop this field.
    LINE_COMMENTS: a line of the access document can end with a comment. Brokers of level 6 would reject or misread it.
+   MARKED_DATA: meta nodes store the level in rows of a version that all earlier releases reject.
 """
 
 from __future__ import annotations
@@ -119,6 +121,7 @@ SHARDS: Final = 6
 STORED_VIEWS: Final = 7
 COPY_RATE: Final = 7
 LINE_COMMENTS: Final = 7
+MARKED_DATA: Final = 7
 RESTRICTED_FIELDS: Final = 6
 TENANTS: Final = 6
 MAILBOX_PATTERNS: Final = 6

@@ -1,4 +1,4 @@
-"""Whether a data directory is on another machine.
+"""The file system of a data directory: whether it is on another machine, and which entries a new one has.
 
 LMDB maps its file into memory and locks it, and both need a disk of this machine. A network file system can lose writes, allow
 two brokers to use one directory, and end the process when its connection breaks.
@@ -18,6 +18,19 @@ _REMOTE: Final = frozenset({
     "nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "lustre",
     "fuse.ceph", "fuse.gcsfuse", "fuse.glusterfs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs",
 })  # fmt: skip
+# A new disk has such entries: those of ext4 and XFS, of storage servers, of ZFS, and of macOS and Windows.
+OF_FILE_SYSTEM: Final = frozenset({
+    "lost+found", ".snapshot", ".snapshots", ".zfs", ".fseventsd", ".Spotlight-V100", ".Trashes", ".DS_Store",
+    "System Volume Information", "$RECYCLE.BIN",
+})  # fmt: skip
+
+
+def own_entries(directory: Path) -> list[Path]:
+    """The entries of a directory without those of a new disk; none if it does not exist. Raises OSError."""
+    try:
+        return sorted(path for path in directory.iterdir() if path.name not in OF_FILE_SYSTEM)
+    except FileNotFoundError:
+        return []
 
 
 def remote_type(directory: Path, mounts: Path = MOUNTS) -> str:

@@ -18,26 +18,22 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from broker_node.storage.directory import make_directory, sync_directory
+from broker_node.storage.format import read_format
 from broker_node.storage.held_data import HeldData
 from broker_node.storage.verify import verify_directory
 from mq9 import __version__, s3
+from mq9.backups import MANIFEST, STATUS, File
 from mq9.disk import sync_file
 from mq9.errors import Forbidden, Mq9Error, error
 from mq9.extras import install_command
+from mq9.features import FEATURE_LEVEL
+from mq9.file_systems import OF_FILE_SYSTEM, own_entries
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 
-MANIFEST: Final = "backup.json"
-VERSION: Final = 1  # of the manifest; `restore` rejects other versions
-STATUS: Final = "status.json"  # the job of the Helm chart writes it beside the parts, and lists the brokers in it
+# Of the manifest; `restore` rejects newer versions. 1: for data without a level, which the release that wrote it can restore.
+VERSION: Final = 2
 STOPPED: Final = "stopped"  # the moment of a process that did not run
 _PROBE: Final = "backup.probe"  # an object that shows whether missing objects can be told from forbidden ones
-
-
-class File(msgspec.Struct):
-    """One file of a backup."""
-
-    size: int
-    sha256: str
 
 
 class Manifest(msgspec.Struct):
@@ -49,6 +45,7 @@ class Manifest(msgspec.Struct):
     files: dict[str, File]
     # The same in all parts of a cluster that fit together. Empty: a running server was copied alone. None: an earlier release.
     moment: str | None = None
+    level: int = 0  # the feature level that marks the data (decision 0115)
 
 
 class Target(Protocol):
@@ -85,7 +82,7 @@ class DirectoryTarget:
         return True
 
     def folders(self) -> list[str]:
-        return sorted(path.name for path in self.folder.glob("*") if path.is_dir())
+        return sorted(path.name for path in self.folder.glob("*") if path.is_dir() and path.name not in OF_FILE_SYSTEM)
 
 
 class _Digest:
@@ -190,17 +187,18 @@ def copy_data(source: Path, folder: Path) -> None:
         data.copy(folder)
 
 
-def check_copy(folder: Path) -> None:
-    """Read all records of a copied broker directory. Raises DATA_DAMAGED."""
+def check_copy(folder: Path) -> int:
+    """Read all records of a copied broker directory, and return its level. Raises DATA_DAMAGED."""
     report = verify_directory(folder)
     if not report.ok:
         raise error("DATA_DAMAGED", reason=f"{report.summary()}; `mq9 verify` lists all damage of a stopped server")
+    return read_format(folder / DATA_FILE).level
 
 
-def back_up(url: str, copy: Callable[[Path], None], moment: str = "") -> Manifest:
-    """Store a new backup in a directory or `s3://BUCKET/PREFIX`. `copy` creates its files in a new folder.
+def back_up(url: str, copy: Callable[[Path], int], moment: str = "") -> Manifest:
+    """Store a new backup in a directory or `s3://BUCKET/PREFIX`. Raises INVALID_REQUEST if the target is not empty.
 
-    Raises INVALID_REQUEST if the target is not empty.
+    `copy` creates the files in a new folder, and returns their highest level.
     """
     if url.startswith(s3.SCHEME):
         with TemporaryDirectory(prefix="mq9-backup-") as folder:
@@ -212,17 +210,17 @@ def back_up(url: str, copy: Callable[[Path], None], moment: str = "") -> Manifes
     return _store(DirectoryTarget(path), copy, moment)
 
 
-def _store(target: Target, copy: Callable[[Path], None], moment: str) -> Manifest:
+def _store(target: Target, copy: Callable[[Path], int], moment: str) -> Manifest:
     created = int(time.time())
-    copy(target.folder)
-    paths = sorted(path for path in target.folder.rglob("*") if path.is_file())
-    names = {path.relative_to(target.folder).as_posix(): path for path in paths}
-    manifest = Manifest(VERSION, __version__, created, {name: _describe(path) for name, path in names.items()}, moment)
+    level = copy(target.folder)
+    paths = [path for entry in own_entries(target.folder) for path in (entry, *sorted(entry.rglob("*"))) if path.is_file()]
+    files = {path.relative_to(target.folder).as_posix(): File.of(path) for path in paths}
+    manifest = Manifest(VERSION if level else 1, __version__, created, files, moment, level)
     for name, file in manifest.files.items():
         target.publish(name, file)
     path = target.folder / MANIFEST
     path.write_bytes(msgspec.json.format(msgspec.json.encode(manifest)))
-    target.publish(MANIFEST, _describe(path))
+    target.publish(MANIFEST, File.of(path))
     return manifest
 
 
@@ -241,7 +239,7 @@ class Backup:
 
     def read(self, name: str, destination: Path) -> None:
         """Copy one of its files, and check it. Raises DATA_DAMAGED."""
-        if not self._source.read(name, destination) or _describe(destination) != self.manifest.files[name]:
+        if not self._source.read(name, destination) or not self.manifest.files[name].matches(destination):
             raise error("DATA_DAMAGED", reason=f"{name} in {self.url} is missing or has changed")
         if PurePosixPath(name).name == DATA_FILE:
             check_file(destination)
@@ -273,7 +271,7 @@ def find_backups(url: str, folder: Path, warn: Callable[[str], None]) -> list[Ba
         try:
             backups.append(Backup(f"{url.rstrip('/')}/{name}", folder))
         except Mq9Error as failure:
-            if failure.code == "UNAVAILABLE":
+            if failure.code in {"UNAVAILABLE", "STORAGE_FAILED"}:
                 raise
             problems.append(failure.text)
     if not backups:
@@ -320,15 +318,19 @@ def _read_manifest(source: Target, url: str, path: Path, advice: str) -> Manifes
     try:
         if not source.read(MANIFEST, path):
             raise error("INVALID_REQUEST", reason=f"{url} contains no complete backup: it has no {MANIFEST}{advice}")
-        content = path.read_bytes()
+        return parse_manifest(path.read_bytes(), url)
     finally:
         path.unlink(missing_ok=True)
+
+
+def parse_manifest(content: bytes, url: str) -> Manifest:
+    """Raises DATA_DAMAGED, or STORAGE_FAILED for the backup of a newer release."""
     try:
-        version = msgspec.json.decode(content, type=dict[str, Any])["version"]
-        if version != VERSION:
-            raise error("INVALID_REQUEST", reason=f"{url} has version {version}, which needs another release")
-        manifest = msgspec.json.decode(content, type=Manifest)
-    except (msgspec.MsgspecError, KeyError) as failure:
+        fields = msgspec.json.decode(content, type=dict[str, Any])
+        if fields["version"] > VERSION or fields.get("level", 0) > FEATURE_LEVEL:
+            raise error("STORAGE_FAILED", reason=f"{url} is a backup of mq9 {fields.get('release')}: use a newer mq9")
+        manifest = msgspec.convert(fields, Manifest)
+    except (ValueError, KeyError, TypeError) as failure:
         raise error("DATA_DAMAGED", reason=f"{MANIFEST} in {url} cannot be read: {failure!r}") from None
     _check_names(manifest.files)
     return manifest
@@ -344,12 +346,6 @@ def _check_names(names: Mapping[str, object]) -> None:
 
 def _make_empty(directory: Path) -> None:
     """Create a directory. Raises INVALID_REQUEST if it contains files."""
-    with suppress(FileNotFoundError):
-        if any(directory.iterdir()):
-            raise error("INVALID_REQUEST", reason=f"{directory} is not empty")
+    if entries := own_entries(directory):
+        raise error("INVALID_REQUEST", reason=f"{directory} is not empty: it contains {entries[0].name}")
     make_directory(directory)
-
-
-def _describe(path: Path) -> File:
-    with path.open("rb") as file:
-        return File(path.stat().st_size, hashlib.file_digest(file, "sha256").hexdigest())

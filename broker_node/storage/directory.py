@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 from zlib import crc32
 
+from mq9.backups import check_no_backup
 from mq9.disk import sync_data, sync_file
 from mq9.errors import Mq9Error, error
 
@@ -150,8 +151,9 @@ class DirectoryLock:
     """The exclusive lock of a data directory. `previous` describes its last holder."""
 
     def __init__(self, directory: Path) -> None:
-        """Lock an existing directory. Raises STORAGE_FAILED with the process that holds the lock."""
+        """Lock an existing directory. Raises STORAGE_FAILED with the process that holds the lock, or INVALID_REQUEST."""
         self.directory = directory
+        check_no_backup(directory)
         check_no_restore(directory)
         try:
             self._fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -15,8 +15,8 @@ _BY_MAILBOX = frozenset({
 
 
 class Finding(msgspec.Struct, tag="finding", omit_defaults=True):
-    """One damage. `kind` is loss (of acknowledged commits), file, structure, page, record, count or process; or format,
-    when a newer release wrote the data.
+    """One damage. `kind` is loss (of acknowledged commits), file, structure, page, record, count, process or backup; or
+    format, when a newer release wrote the data.
 
     `mailbox` and `address` name the mailbox, when it is known. `first` and `last` describe the range of keys;
     for a page this is the range that its parent page gives. `count` is the number of records or pages.

@@ -1,31 +1,37 @@
-"""The format of a data directory: its version, its tables and its number of slots, stored in the META row
-FORMAT_KEY."""
+"""The format of a data directory: its version, its tables, its number of slots and the feature level of the newest release that
+has opened it. They are in the META row FORMAT_KEY."""
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from broker_node.storage import records
-from broker_node.storage.interface import TABLE_COUNT
+from broker_node.storage.interface import TABLE_COUNT, Table
 from broker_node.storage.layout import FORMAT_KEY
 from mq9.errors import error
+from mq9.features import FEATURE_LEVEL
 from mq9.limits import SLOTS
+from mq9.lmdb_format.lmdb_file import MetaPages, check_file
+from mq9.lmdb_format.pages import PageReader
 
-# Every release opens the directories of all older releases, and rejects those of newer releases. To change
-# what is on disk:
+# Every release opens the directories of all older releases, and rejects those of newer releases (decision 0115). A store
+# writes FEATURE_LEVEL to this row before anything else, so this level marks all that the release stores.
 #
-# - A new table: append a member to `Table`, and raise FEATURE_LEVEL (mq9/features.py). Keep FORMAT_VERSION.
-#   `LmdbStore` creates the table in older directories.
-# - New contents of a record: see records.py. Records have versions of their own. Keep FORMAT_VERSION.
-# - Any other change, for example of keys: raise FORMAT_VERSION, and convert the rows of older versions in the
-#   transaction of `open_tables` (lmdb_tables.py), or read both forms.
+# After a change of what is on disk, run `make docs`. It lists the new forms in tests/tidy/stored_forms.txt, and says when
+# FEATURE_LEVEL must rise. Also:
 #
-# In each case add a fixture of the new format (tests/storage/test_formats.py); never change the older
-# fixtures.
+# - A new table: append a member to `Table`. `LmdbStore` creates the table in older directories.
+# - New contents of a record: see records.py. Records have versions of their own.
+# - Rows that must be converted: raise FORMAT_VERSION, and convert them in the transaction of `open_tables` (lmdb_tables.py).
+#
+# If this row changes, add a fixture of the new format (tests/storage/test_formats.py); never change the older fixtures.
 # 1: without a journal, which an older release would ignore. 2: commits in the journal had the numbers of LMDB's transactions.
-FORMAT_VERSION: Final = 3
+# 3: without the level, which an older release would ignore.
+FORMAT_VERSION: Final = 4
 KEY_BYTES_MAX: Final = 511  # the limit of LMDB; the memory store has the same limit
 # META: the LMDB transaction that wrote the row, and the last commit in it, u64 each; of LMDB directories only.
 COMMIT_KEY: Final = b"commit"
@@ -37,12 +43,13 @@ class Format(msgspec.Struct, frozen=True, omit_defaults=True):
     version: int
     slots: int
     tables: int = 15  # the directory has the first `tables` members of Table; release 0.1.0 has 15 and does not write this field
+    level: int = 0  # 0: a release before 0.6
 
     def __str__(self) -> str:
-        return f"format {self.version} with {self.tables} tables"
+        return f"format {self.version} of feature level {self.level} with {self.tables} tables"
 
 
-FORMAT: Final = Format(FORMAT_VERSION, SLOTS, TABLE_COUNT)
+FORMAT: Final = Format(FORMAT_VERSION, SLOTS, TABLE_COUNT, FEATURE_LEVEL)
 FORMAT_ROW: Final = records.seal(FORMAT_KEY, msgspec.msgpack.encode(FORMAT))
 
 
@@ -56,9 +63,21 @@ def read_format_row(value: bytes | None, where: str) -> Format:
         raise error("DATA_DAMAGED", reason=f"the format row of {where} cannot be read: {failure}") from failure
 
 
+def meta_rows(path: Path, pages: MetaPages | None = None) -> dict[bytes, bytes]:
+    """The readable META rows of a data file, without LMDB; none for that of a meta node. Raises DATA_DAMAGED or OSError."""
+    with closing(PageReader(path, check_file(path, pages))) as reader:
+        table = reader.tables(lambda _: None).get(Table.META.name.encode())
+        return dict(reader.rows(table, lambda _: None)) if table is not None else {}
+
+
+def read_format(path: Path) -> Format:
+    """The format of a closed data file. Raises DATA_DAMAGED or OSError."""
+    return read_format_row(meta_rows(path).get(FORMAT_KEY), str(path))
+
+
 def check_format(found: Format, where: str) -> None:
     """Raise STORAGE_FAILED, with advice, when this release cannot serve a directory of that format."""
-    if found.version > FORMAT_VERSION or found.tables > TABLE_COUNT:
+    if found.version > FORMAT_VERSION or found.tables > TABLE_COUNT or found.level > FEATURE_LEVEL:
         raise error("STORAGE_FAILED", reason=f"{where} has {found}; this release reads up to {FORMAT}: use a newer mq9")
     if found.slots != SLOTS:
         raise error("STORAGE_FAILED", reason=f"{where} was made with {found.slots} slots; this program has {SLOTS}")

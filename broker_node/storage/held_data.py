@@ -17,9 +17,9 @@ import lmdb
 from broker_node.storage.directory import make_directory
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.journal import unfinished_checkpoint
-from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.lmdb_tables import open_environment
-from broker_node.storage.recovery import add_commits, read_commits
+from broker_node.storage.recovery import add_commits, read_commits, recover
+from mq9.backups import is_backup
 from mq9.disk import LMDB_LOCK_FILE, META_NODE_LOCK_FILE
 from mq9.errors import StorageError, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file, newest_meta, read_meta_pages
@@ -34,11 +34,12 @@ class HeldData:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.is_backup = is_backup(directory)  # then no server writes, and even the lock file of LMDB must not be created
         self._commits: list[tuple[int, Batch]] = []  # those of the journal
         self._txn: lmdb.Transaction[bytes] | None = None
-        if unfinished_checkpoint(directory) is not None:
+        if unfinished_checkpoint(directory) is not None and not self.is_backup:
             with suppress(StorageError):  # a server uses the directory, or it is damaged, which the check of the copy finds
-                LmdbStore(directory).close()  # after a crash, this writes the last commits to the data file
+                recover(directory)
         with self._errors():
             self._open()
 
@@ -49,7 +50,12 @@ class HeldData:
         check(self.directory / DATA_FILE)
         self._map_bytes = self._file.st_size + _MAP_GROWTH
         self.env = lmdb.Environment(
-            str(self.directory), readonly=True, create=False, map_size=self._map_bytes, max_dbs=len(Table) + 4
+            str(self.directory),
+            readonly=True,
+            create=False,
+            lock=not self.is_backup,
+            map_size=self._map_bytes,
+            max_dbs=len(Table) + 4,
         )
         self.env.reader_check()  # ends the transactions of backups that have died
         with self.env.begin() as txn:

@@ -45,7 +45,7 @@ from broker_node.storage.directory import (
 )
 from broker_node.storage.format import COMMIT_KEY, FORMAT, KEY_BYTES_MAX, check_format, read_format_row
 from broker_node.storage.interface import Batch, Row, StoreStat, Table
-from broker_node.storage.journal import Journal, close_journal
+from broker_node.storage.journal import Journal
 from broker_node.storage.lmdb_tables import (
     DAMAGE,
     create_data_file,
@@ -58,14 +58,12 @@ from broker_node.storage.lmdb_tables import (
     read_failure,
     write_rows,
 )
-from broker_node.storage.loss import examine
 from broker_node.storage.recent import RecentChanges
-from broker_node.storage.recovery import repeat_commits
+from broker_node.storage.recovery import complete_data_file
 from broker_node.storage.spread_write import SpreadWrite
-from broker_node.storage.start_checks import check_small_file, verify_after_crash
 from mq9 import limits
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.lmdb_format.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, check_file, write_meta_pages
+from mq9.lmdb_format.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, check_file
 
 log = logging.getLogger("mq9.storage")
 
@@ -152,26 +150,9 @@ class LmdbStore:
 
     def _prepare(self, *, crash_marker: bool) -> None:
         """Create a missing data file, or complete an existing one. Changes nothing if acknowledged commits are lost."""
-        path = self.directory / DATA_FILE
-        progress = self._lock.previous.progress
-        if not path.exists() and not progress.txn:
+        if not (self.directory / DATA_FILE).exists() and not self._lock.previous.progress.txn:
             create_data_file(self.directory, self._map_bytes, sync=self._sync)
-        try:
-            found = examine(self.directory)
-            found.check()
-            if found.checkpoint is not None:
-                write_meta_pages(path, found.checkpoint.meta_pages)
-            verify_after_crash(self.directory, self._crash, self._lock)
-            if crash_marker:
-                check_small_file(self.directory)
-            self._lock.mark(b"opening", progress)  # from here on, LMDB reads the file
-            if crash_marker:
-                self._crash.arm()
-            if found.checkpoint is not None:
-                repeat_commits(self.directory, found.records)
-                close_journal(self.directory, found.checkpoint)
-        except OSError as failure:
-            raise open_failure(failure, path) from failure
+        complete_data_file(self._lock, self._crash, is_server=crash_marker)
 
     def _open(self, ballast_bytes: int) -> None:
         path = self.directory / DATA_FILE

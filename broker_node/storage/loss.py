@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 import struct
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -18,13 +18,12 @@ import msgspec
 from broker_node.storage import layout, records
 from broker_node.storage.directory import LOCK_FILE, Progress, read_acknowledged, read_progress
 from broker_node.storage.findings import Finding
-from broker_node.storage.format import COMMIT_KEY, check_format, read_format_row
+from broker_node.storage.format import COMMIT_KEY, check_format, meta_rows, read_format_row
 from broker_node.storage.interface import Table
 from broker_node.storage.journal import JOURNAL_FILE, Checkpoint, JournalFile, Record, decode_commit, read_headers
 from broker_node.storage.lmdb_tables import read_commit_row
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, MetaPages, check_file
-from mq9.lmdb_format.pages import PageReader
 
 _NAMED_MAX: Final = 5  # mailboxes in the error of a start
 
@@ -104,9 +103,12 @@ def _usable_checkpoint(journal: JournalFile, progress: Progress, path: Path) -> 
         return None, f"{name} is an older copy, or belongs to another directory"
     if checkpoint.is_closed:
         return None, ""
-    with suppress(Mq9Error):
+    try:
         if _read_position(path, checkpoint.meta_pages)[1] == checkpoint.last_commit:
             return checkpoint, ""
+    except Mq9Error as failure:
+        if failure.code != "DATA_DAMAGED":  # only the release that has written the journal may repeat its commits
+            raise
     return None, (
         f"{path} does not contain transaction {checkpoint.txn} of the journal "
         f"(if you restored another file on purpose, remove {name} and {LOCK_FILE})"
@@ -115,17 +117,13 @@ def _usable_checkpoint(journal: JournalFile, progress: Progress, path: Path) -> 
 
 def _read_position(path: Path, pages: MetaPages | None) -> tuple[int, int | None]:
     """The format version and the last commit of the state with these meta pages; (0, None) if their rows are damaged."""
-    meta = check_file(path, pages)
-    with closing(PageReader(path, meta)) as reader:
-        table = reader.tables(lambda _: None).get(Table.META.name.encode())
-        rows = dict(reader.rows(table, lambda _: None)) if table is not None else {}
+    meta, rows = check_file(path, pages), meta_rows(path, pages)
     try:
         found = read_format_row(rows.get(layout.FORMAT_KEY), str(path))
         txn, commit = read_commit_row(rows.get(COMMIT_KEY))
     except Mq9Error:
         return 0, None
-    if pages is None:
-        check_format(found, str(path.parent))
+    check_format(found, str(path.parent))
     return found.version, commit if txn == meta.txnid else None
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import lmdb
 
-from broker_node.storage.directory import LOCK_FILE
+from broker_node.storage.directory import LOCK_FILE, CrashMarker, DirectoryLock
 from broker_node.storage.format import COMMIT_KEY
 from broker_node.storage.interface import Batch, Table
-from broker_node.storage.journal import JOURNAL_FILE, Record, decode_commit, unfinished_checkpoint
+from broker_node.storage.journal import JOURNAL_FILE, Record, close_journal, decode_commit, unfinished_checkpoint
 from broker_node.storage.lmdb_tables import (
     existing_tables,
     open_environment,
@@ -20,12 +20,47 @@ from broker_node.storage.lmdb_tables import (
     write_rows,
 )
 from broker_node.storage.loss import examine
+from broker_node.storage.start_checks import check_small_file, verify_after_crash
 from mq9.disk import LMDB_LOCK_FILE
 from mq9.errors import Mq9Error
 from mq9.limits import MAP_BYTES_INITIAL
-from mq9.lmdb_format.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE, write_meta_pages
 
 log = logging.getLogger("mq9.storage")
+
+
+def complete_data_file(lock: DirectoryLock, crash: CrashMarker, *, is_server: bool) -> None:
+    """Add the commits that the data file lacks. Changes nothing if acknowledged commits are lost.
+
+    A server also checks a small file, and arms the marker. Raises DATA_DAMAGED or STORAGE_FAILED.
+    """
+    directory, path = lock.directory, lock.directory / DATA_FILE
+    try:
+        found = examine(directory)
+        found.check()
+        if found.checkpoint is not None:
+            write_meta_pages(path, found.checkpoint.meta_pages)
+        verify_after_crash(directory, crash, lock)
+        if is_server:
+            check_small_file(directory)
+        lock.mark(b"opening", lock.previous.progress)  # from here on, LMDB reads the file
+        if is_server:
+            crash.arm()
+        if found.checkpoint is not None:
+            repeat_commits(directory, found.records)
+            close_journal(directory, found.checkpoint)
+    except OSError as failure:
+        raise open_failure(failure, path) from failure
+
+
+def recover(directory: Path) -> None:
+    """Complete the data file after a crash. It keeps its format, so its own release can still use it. Raises an Mq9Error."""
+    lock = DirectoryLock(directory)
+    try:
+        complete_data_file(lock, CrashMarker(directory), is_server=False)
+        lock.mark(lock.previous.phase.encode(), lock.previous.progress)
+    finally:
+        lock.release()
 
 
 def read_commits(directory: Path) -> list[tuple[int, Batch]]:

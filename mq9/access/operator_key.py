@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from mq9.backups import check_no_backup
 from mq9.settings import WILDCARDS
 
 FILE: Final = "operator.key"
@@ -22,7 +23,8 @@ _BYTES_MAX: Final = 256
 
 
 def read_or_create(data_dir: Path) -> str:
-    """The key of the broker with this data directory. Raises OSError."""
+    """The key of the broker with this data directory. Raises OSError, or INVALID_REQUEST for a backup."""
+    check_no_backup(data_dir)
     path, owner = data_dir / FILE, data_dir.stat()
     with suppress(FileExistsError), os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         if os.geteuid() == 0:

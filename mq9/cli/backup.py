@@ -147,7 +147,7 @@ def _serve_part(directory: Path, target: str) -> None:
         serve(part)
 
 
-def _copy_cluster(directory: Path, folder: Path) -> None:
+def _copy_cluster(directory: Path, folder: Path) -> int:
     """All meta nodes get the data of one of them, because they may not lose what they have acknowledged to each other."""
     from mq9.cli.backup_moment import back_up_parts  # noqa: PLC0415  # as the next ones: --help does not need it
     from mq9.cli.backup_part import LocalPart  # noqa: PLC0415  # needs the server packages
@@ -162,16 +162,18 @@ def _copy_cluster(directory: Path, folder: Path) -> None:
     def store(part: LocalPart, _moment: str) -> None:
         if names() != copied:
             raise error("UNAVAILABLE", reason="brokers were added or removed during the backup: repeat it")
-        part.copy(folder / (part.data.directory.name if part.is_broker() else first))
+        levels.append(part.copy(folder / (part.data.directory.name if part.is_broker() else first)))
 
     first, *others = load(directory).meta
     copied = names()
+    levels: list[int] = []
     with ExitStack() as stack:
         parts = [stack.enter_context(closing(LocalPart(directory / name, store))) for name in copied]
         shutil.copyfile(directory / FILE, folder / FILE)
         back_up_parts(parts)
     for name in others:
         shutil.copytree(folder / first, folder / name)
+    return max(levels)
 
 
 def run_parts(commands: Sequence[str], *, as_json: bool) -> None:

@@ -47,7 +47,7 @@ class LocalPart:
         """Hold the data of a broker. One that is stopped, or of an earlier release, does not reply to the request."""
         directory = self.data.directory
         with suppress(OSError):  # the disk is full or read-only: `resume` finds out whether the data has changed
-            self._request = PauseRequest(directory)
+            self._request = None if self.data.is_backup else PauseRequest(directory)
         request, until_s = self._request, time.monotonic() + _REPLY_WAIT_S
         if request is not None and unfinished_checkpoint(directory) is not None:
             while request.is_waiting() and time.monotonic() < until_s:
@@ -86,11 +86,14 @@ class LocalPart:
     def store(self, moment: str) -> object:
         return self._store(self, moment)
 
-    def copy(self, folder: Path) -> None:
-        """Copy the data that is held to a new folder, and read all its records. Raises DATA_DAMAGED or STORAGE_FAILED."""
+    def copy(self, folder: Path) -> int:
+        """Copy the data that is held to a new folder, read all its records, and return the level that marks them.
+
+        Raises DATA_DAMAGED or STORAGE_FAILED.
+        """
         self.data.copy(folder)
         self.data.close()  # the server can use its free pages again
-        (check_copy if self.data.is_broker else check_rows)(folder)
+        return (check_copy if self.data.is_broker else check_rows)(folder)
 
     def close(self) -> None:
         self._end_request()

@@ -108,7 +108,10 @@ def _detach(data_dir: Path) -> int:
     """Run this command in the background. Returns its exit code, or OK once it is ready."""
     import subprocess  # noqa: PLC0415  # only for --detach
 
+    from mq9.backups import check_no_backup  # noqa: PLC0415
+
     arguments = [each for each in sys.argv[1:] if each not in {"--detach", "-d"}]
+    check_no_backup(data_dir)
     data_dir.mkdir(parents=True, exist_ok=True)
     with (data_dir / "up.log").open("ab") as log:
         start = log.tell()

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from broker_node.storage.directory import check_no_restore, make_directory, sync_directory
+from mq9.backups import check_no_backup
 from mq9.disk import sync_file
 from mq9.errors import error
 
@@ -206,6 +207,7 @@ def _disk_errors(path: Path) -> Iterator[None]:
 def lock(root: Path) -> IO[str]:
     """Lock the directory until the returned file is closed; create it if it does not exist.
     Raises INVALID_REQUEST if another process has locked it, and STORAGE_FAILED if it is not writable."""
+    check_no_backup(root)
     make_directory(root)
     check_no_restore(root)
     with _disk_errors(root / "lock"):

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from mq9 import settings as broker_settings
+from mq9.backups import check_no_backup
 from mq9.cli import container_token, output
 from mq9.cli.container_volumes import IMAGE_VALUES, VARIABLES, Volumes, check_writable, has_data, read_mounts
 from mq9.errors import Mq9Error, error
@@ -65,6 +66,7 @@ def _prepare_server(volumes: Volumes, arguments: list[str]) -> None:
         return
     directory = Path(settings.data_dir)
     if needs_token or role == "meta" or (settings.storage != "memory" and settings.weight):
+        check_no_backup(directory)
         check_writable(directory)
         if is_automatic and (warning := volumes.warning(role, directory)):
             output.note(f"mq9-entrypoint: warning: {warning}")

@@ -13,13 +13,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from mq9.backups import MANIFEST
 from mq9.errors import error
+from mq9.file_systems import own_entries
 
 VARIABLES: Final = {"broker": "MQ9_DATA_DIR", "meta": "MQ9_META_DATA_DIR"}  # by role
 # The values of these variables in the Dockerfile. The dot distinguishes them from the same paths that a user has set.
 IMAGE_VALUES: Final = {role: f"/var/lib/mq9/./{role}" for role in VARIABLES}
 TOKEN_FILE: Final = "client.token"  # noqa: S105  # the name of a file
-_NO_DATA: Final = ("lost+found", TOKEN_FILE)  # beginnings of names
 _DATA_FILES: Final = ("data.mdb", "cluster.json")  # of one process, and of workers
 _UNNAMED_VOLUME: Final = re.compile(r"/[0-9a-f]{64}/_data$")
 
@@ -51,7 +52,7 @@ class Volumes:
         candidates = {
             default: has_data(default, if_unreadable=True),
             mounted: has_data(mounted, if_unreadable=False),
-            self.data: is_direct and not os.path.lexists(self.data / "backup.json"),
+            self.data: is_direct and not os.path.lexists(self.data / MANIFEST),
         }
         used = [path for path, is_used in candidates.items() if is_used]
         if len(used) > 1:
@@ -79,7 +80,7 @@ class Volumes:
 def has_data(directory: Path, *, if_unreadable: bool) -> bool:
     """Whether a server has used this directory. One that has lost its data file still counts."""
     try:
-        return any(not path.name.startswith(_NO_DATA) for path in directory.iterdir())
+        return any(not path.name.startswith(TOKEN_FILE) for path in own_entries(directory))
     except PermissionError:
         return if_unreadable
     except OSError:

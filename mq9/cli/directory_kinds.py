@@ -43,7 +43,6 @@ def prepare_for_cluster(root: Path, access_file: str, *, has_brokers: bool) -> b
         return False
     if has_two_deployments(root):
         raise error("INVALID_REQUEST", reason=way_out(root))
-    server_data.check_no_backup(root)
     if not has_brokers:
         raise error("INVALID_REQUEST", reason=f"{root} has the data of a server, which needs a broker: use --nodes 1 or more")
     if has_workers:

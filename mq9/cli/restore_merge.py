@@ -25,13 +25,13 @@ from mq9.cli import output
 from mq9.cli.restore_checks import check_moments, find_losses
 from mq9.disk import sync_file
 from mq9.errors import Mq9Error, error
+from mq9.file_systems import own_entries
 from mq9.limits import SLOTS
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.settings import RESTORED_ACCESS_FILE
 
 _ACCESS_NOTE: Final = "access.path"  # tells a cluster that takes this data where the users are
 _RESULTS: Final = (DATA_FILE, RESTORED_ACCESS_FILE, _ACCESS_NOTE)
-_OF_FILE_SYSTEM: Final = frozenset({"lost+found"})
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class _Parts:
 
 def has_data(directory: Path) -> bool:
     """Whether a directory contains more than an interrupted restore leaves."""
-    names = {path.name for path in directory.iterdir()} - _OF_FILE_SYSTEM if directory.exists() else set()
+    names = {path.name for path in own_entries(directory)}
     return bool(names - {PARTIAL_FILE, *_RESULTS} if PARTIAL_FILE in names else names)
 
 

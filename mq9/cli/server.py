@@ -49,8 +49,10 @@ def _is_for_workers(settings: Settings) -> bool:
     if settings.node_id or settings.storage != "lmdb":
         return settings.workers > 1
     from broker_node.cluster.membership import server_data  # noqa: PLC0415  # --help does not need the store
+    from mq9.backups import check_no_backup  # noqa: PLC0415
 
     root = Path(settings.data_dir)
+    check_no_backup(root)
     server_data.check_not_copied(root)
     if not any((root / name).exists() for name in server_data.OF_PROCESSES):
         return settings.workers > 1

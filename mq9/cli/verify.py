@@ -17,13 +17,14 @@ app = click.Group()
 
 
 @command(app, "verify")
-def verify(directory: Annotated[Path, argument("Data directory of a stopped server.")], json: Json = False) -> None:
+def verify(directory: Annotated[Path, argument("Data directory of a stopped server, or a backup.")], json: Json = False) -> None:
     """Read all records of a data directory and list the damaged ones. Changes nothing.
-    Exits with 1 if there is damage."""
+    Exits with 1 if there is damage, or if a backup has changed."""
     import broker_node.storage.lmdb_store  # noqa: F401, PLC0415  # fails before the first result if the server packages are missing
     from broker_node.storage.verify import verify_directory  # noqa: PLC0415  # --help does not need the store
+    from mq9.cli.verify_backup import verify_backups  # noqa: PLC0415
 
-    report = verify_directory(directory)
+    report = verify_backups(directory) or verify_directory(directory)
     if json:
         output.json_line({
             "ok": report.ok, "rows": report.rows, "mailboxes": report.mailboxes,

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.storage.backup import MANIFEST
 from meta_service.disk import Disk
+from mq9.backups import MANIFEST
 from mq9.cli.cluster_status import meta_leader
 from mq9.testing.broker import InProcessBroker
 from tests.cli.conftest import COMMAND, TIMEOUT_S, Cli, environment

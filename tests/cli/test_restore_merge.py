@@ -16,10 +16,10 @@ import pytest
 
 import mq9
 from broker_node.installed import FOLDERS
-from broker_node.storage.backup import MANIFEST, STATUS
 from broker_node.storage.directory import PARTIAL_FILE
 from mq9 import s3
 from mq9.access.passwords import hash_password
+from mq9.backups import MANIFEST, STATUS
 from mq9.cli.cluster_files import load
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.cli.test_worker_conversion import BOXES, DOCUMENT, PASSWORD, SETTINGS, WAIT_S, fill, read, use

@@ -13,13 +13,13 @@ import pytest
 
 from meta_service import rules
 from meta_service.change import Refused
-from meta_service.disk import CONFIG, Disk
+from meta_service.disk import CONFIG, NODE, Disk, check_rows
 from meta_service.engine import ClusterDefaults, Engine, EngineOptions
-from meta_service.integrity import seal
+from meta_service.integrity import MARK_VERSION, read_tables, seal
 from meta_service.state import CONFIG_KEY
 from meta_service.transport import Identity
 from mq9.errors import Mq9Error
-from mq9.features import FEATURE_LEVEL
+from mq9.features import FEATURE_LEVEL, MARKED_DATA
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 from tests.meta.cluster import until
@@ -171,11 +171,27 @@ def test_data_of_a_newer_release_is_rejected(tmp_path: Path) -> None:
         Bench(tmp_path)
 
 
+@pytest.mark.parametrize(("level", "marked"), [(MARKED_DATA - 1, []), (MARKED_DATA, [b"applied", b"level"])])
+def test_data_is_marked_when_the_cluster_reaches_the_level(tmp_path: Path, level: int, marked: list[bytes]) -> None:
+    """Releases before 0.6 reject these rows. Before, a meta node can return to the release of its brokers."""
+    bench = Bench(tmp_path)
+    bench.do(found=pb.Found(cluster_id=b"id", slots=4, replication_factor=1, min_in_sync=1))
+    bench.do(register=register("a", feature_level=level))
+    bench.flush()
+    bench.disk.close()
+    tables, _ = read_tables(tmp_path / "data.mdb")
+    assert [key for key, row in tables[NODE].items() if row[0] > 1] == marked
+    assert check_rows(tmp_path) == (level if marked else 0)
+    bench = Bench(tmp_path)
+    assert (bench.state.applied, bench.state.view.config.feature_level) == (3, level)
+    bench.disk.close()
+
+
 def test_a_row_of_a_newer_version_is_rejected(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     row = bytearray(seal(CONFIG_KEY, b"value"))
-    row[0] += 1
+    row[0] = MARK_VERSION + 1
     disk.write().put(CONFIG_KEY, bytes(row), db=disk._tables[CONFIG])
-    with pytest.raises(Mq9Error, match="has version 2; this program reads up to 1: use a newer mq9"):
+    with pytest.raises(Mq9Error, match="has version 3; this program reads up to 2: use a newer mq9"):
         disk.get(CONFIG, CONFIG_KEY)
     disk.close()

@@ -1,7 +1,7 @@
 """Directories of every format open and hold the same rows as on the day when they were made.
 
 A fixture is the data file of a store with one row of every kind, and a text file of its rows. It is named
-after the format version and the number of tables. After a change of the format, or of a record, add a fixture
+after the format version, the number of tables and the level. After a change of the format, or of a record, add a fixture
 and keep the older ones: python -m tests.storage.test_formats
 """
 
@@ -26,11 +26,12 @@ from broker_node.storage.interface import TABLE_COUNT, Batch, Store, Table
 from broker_node.storage.layout import FORMAT_KEY
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.verify_child import check_directory
+from mq9.features import FEATURE_LEVEL
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.protocol.message import StoredMessage
 
 FIXTURES = Path(__file__).parent / "fixtures"
-CURRENT = f"v{FORMAT_VERSION}-{TABLE_COUNT}"
+CURRENT = f"v{FORMAT_VERSION}-{TABLE_COUNT}-{FEATURE_LEVEL}"
 FORMATS = sorted(path.stem for path in FIXTURES.glob("v*.json"))
 MAILBOX = layout.mailbox_id(b"box", 1)
 MESSAGE = StoredMessage(

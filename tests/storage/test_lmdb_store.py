@@ -21,6 +21,7 @@ from broker_node.storage.interface import TABLE_COUNT, Batch, Table
 from broker_node.storage.layout import FORMAT_KEY
 from mq9 import limits
 from mq9.errors import Mq9Error, StorageError
+from mq9.features import FEATURE_LEVEL
 from mq9.lmdb_format.lmdb_file import DATA_FILE, Ballast, check_file
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb, batch_of
@@ -106,6 +107,7 @@ def test_file_without_lmdb_data_is_rejected(open_lmdb: OpenLmdb, tmp_path: Path)
     [
         (Format(FORMAT_VERSION + 1, limits.SLOTS), "STORAGE_FAILED", "use a newer mq9"),
         (Format(FORMAT_VERSION, limits.SLOTS, TABLE_COUNT + 1), "STORAGE_FAILED", "use a newer mq9"),
+        (Format(FORMAT_VERSION, limits.SLOTS, TABLE_COUNT, FEATURE_LEVEL + 1), "STORAGE_FAILED", "use a newer mq9"),
         (Format(FORMAT_VERSION, 16), "STORAGE_FAILED", "made with 16 slots"),
         (None, "DATA_DAMAGED", "no format row"),
     ],

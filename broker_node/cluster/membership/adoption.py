@@ -22,6 +22,7 @@ from broker_node.storage.directory import locked_for_reading, make_directory
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.receipts import split_receipts
 from mq9.access.policy import Policy
+from mq9.backups import check_no_backup
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.meta.client import MetaClient
@@ -55,7 +56,7 @@ async def adopt(
         if _has_server_to_copy(settings) and not (Path(settings.server_dir) / server_data.COPIED_FILE).exists():
             _warn_not_copied(settings, "this broker already is a member of a cluster")
         return
-    server_data.check_no_backup(directory)
+    check_no_backup(directory)
     if server_data.has_processes(directory):
         _check_first(settings)
         view = await first_broker.current_view(client)
@@ -132,6 +133,7 @@ def _warn_not_copied(settings: Settings, reason: str) -> None:
 async def _copy_server(settings: Settings, client: MetaClient, merge_workers: MergeWorkers, show: Show) -> None:
     """The store appears in --data-dir when it is complete. Each attempt makes a new copy, because the server may have run."""
     source, directory = Path(settings.server_dir), Path(settings.data_dir)
+    check_no_backup(source)
     view = await first_broker.current_view(client)
     growth = first_broker.plan_growth(view, directory)
     if reason := first_broker.obstacle(view, settings.node_id, growth.disk_id):

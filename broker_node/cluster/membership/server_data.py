@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Final
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY
-from broker_node.storage.backup import MANIFEST
 from broker_node.storage.directory import ACKNOWLEDGED_FILE, LOCK_FILE, make_directory, sync_directory
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.journal import JOURNAL_FILE, decode_commit
@@ -171,14 +170,6 @@ def users_of(directory: Path, access_file: str) -> str:
 def mark_copied(directory: Path) -> None:
     """A cluster has this data now. Raises STORAGE_FAILED."""
     write_file(directory / COPIED_FILE, "A cluster has copied this data. `mq9 server` does not start while this file exists.\n")
-
-
-def check_no_backup(directory: Path) -> None:
-    """Raises INVALID_REQUEST for a backup: after a conversion, it could not be restored."""
-    if (directory / MANIFEST).exists():
-        command = f"mq9 restore --merge {shlex.quote(str(directory))} DIR"
-        reason = f"{directory} is a backup, which a conversion would destroy: run `{command}`, and start with --data-dir DIR"
-        raise error("INVALID_REQUEST", reason=f"{reason}. If a server has used this directory, delete its {MANIFEST} instead")
 
 
 def check_not_copied(directory: Path) -> None:

@@ -1,0 +1,68 @@
+"""`mq9 verify` for backups: compares each file with the manifest, and then reads its records. Changes nothing."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+from broker_node.storage.backup import parse_manifest
+from broker_node.storage.findings import Finding
+from broker_node.storage.format import meta_rows
+from broker_node.storage.verify import Report, verify_directory
+from meta_service.integrity import TABLE_NAMES, read_tables
+from mq9.backups import MANIFEST, backup_of, is_backup, parts_in
+from mq9.errors import Mq9Error, error
+from mq9.lmdb_format.lmdb_file import DATA_FILE
+
+
+def verify_backups(directory: Path) -> Report | None:
+    """The report for a backup, a part of one, or a folder of parts; None for other directories. Raises STORAGE_FAILED."""
+    folders = [directory] if backup_of(directory) else parts_in(directory)
+    if not folders:
+        return None
+    report = Report(directory.absolute())
+    for folder in folders:
+        try:
+            _verify_backup(folder.resolve(), report)
+        except OSError as failure:
+            raise error("STORAGE_FAILED", reason=f"{folder} cannot be read: {failure}") from failure
+        except Mq9Error as failure:
+            if failure.code != "DATA_DAMAGED":
+                raise
+            report.findings.append(Finding("backup", failure.text.removeprefix("damaged data: ")))
+    return report
+
+
+def _verify_backup(folder: Path, report: Report) -> None:
+    root = backup_of(folder) or folder
+    manifest = parse_manifest((root / MANIFEST).read_bytes(), str(root))
+    for name, file in manifest.files.items():
+        path = root / name
+        if not path.is_relative_to(folder):
+            continue
+        if not file.matches(path):
+            report.findings.append(Finding("backup", _change(path, root)))
+        if path.name == DATA_FILE and path.exists():
+            _add_records(path, report)
+
+
+def _change(path: Path, root: Path) -> str:
+    text = f"{path} {'has changed since the backup' if path.exists() else 'is missing'}, so `mq9 restore` rejects it"
+    if is_backup(path.parent):
+        return text
+    return f"{text}. A server has used this directory: to keep it as a data directory, delete {root / MANIFEST}"
+
+
+def _add_records(path: Path, report: Report) -> None:
+    """Raises DATA_DAMAGED for the file of a meta node, or if the file is of no known kind."""
+    if meta_rows(path):
+        part = verify_directory(path.parent)
+    else:
+        tables, _ = read_tables(path)
+        part = Report(path.parent, rows={name.decode(): len(rows) for name, rows in zip(TABLE_NAMES, tables, strict=True)})
+    rows = Counter(report.rows)
+    rows.update(part.rows)
+    report.rows = dict(rows)
+    report.findings += part.findings
+    report.findings_dropped += part.findings_dropped
+    report.mailboxes += part.mailboxes
