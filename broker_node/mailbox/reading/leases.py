@@ -9,6 +9,7 @@ FETCH is repeated (repeated_fetches.py).
     event                                 ordinary lease         lease with a fencing token
     the FETCH returns messages            in memory              in memory, then stored; for tasks, stored before the reply
     the connection closes                 ends                   ends after RECONNECT_S, or when it expires
+    a broker ends it, or loses its link   ends                   ends after RECONNECT_S
     the broker restarts                   ends                   the same
     the broker hands the shard over       becomes lasting        continues on the next leader (hand_over.py)
     the worker sends `working`            -                      starts again, for the connection of this request
@@ -219,6 +220,8 @@ class Leases:
         """The worker still processes the messages of this lease, perhaps over another connection."""
         lease.is_deserted = False
         if lease.owner != owner:
+            if _has_stored_end(group, lease):
+                self._store_held(mailbox, group, lease)  # the next leader must not use that end
             lease.former_owner = lease.owner or lease.former_owner
             group.move_lease(lease, owner)
             self.groups_of.setdefault(owner, _GroupsOf()).include(mailbox, group, owner)
@@ -384,10 +387,14 @@ class Leases:
         self._wake(mailbox)
 
     def detach(self, owner: ConnectionId) -> None:
-        """A connection is about to end because of a broker. Its lasting leases continue."""
+        """A connection is about to end because of a broker. Its lasting leases continue, and its worker has time to return."""
+        return_s = self.mailboxes.clock.monotonic_s() + RECONNECT_S
         for _, group in self.groups_of.get(owner, ()):
-            for lease in [each for each in group.leases.get(owner, ()) if each.lasting]:
-                group.move_lease(lease, NO_CONNECTION)
+            for lease in list(group.leases.get(owner, ())):
+                if lease.lasting:
+                    group.move_lease(lease, NO_CONNECTION)
+                elif lease.fence:
+                    lease.deadline_s = max(lease.deadline_s, return_s)  # `on_disconnected` sets the timer
 
     def on_disconnected(self, owner: ConnectionId) -> None:
         """A connection closed: its ordinary leases end, and the others wait for their worker."""
@@ -586,6 +593,12 @@ def _put(mailbox: Mailbox, group: Group, msg_id: int, stored: StoredDelivery) ->
     if not mailbox.is_removed:
         key = delivery_key(mailbox.id, group.group_id, msg_id)
         mailbox.backend.commit.batch.put(Table.DELIVERY, key, seal(key, msgspec.msgpack.encode(stored)))
+
+
+def _has_stored_end(group: Group, lease: Lease) -> bool:
+    """Whether the rows of a lease are still those of a hand-over."""
+    rows = (group.stored.get(delivery.msg_id) for delivery in lease.deliveries)
+    return any(row is not None and row.fence and row.due_ms for row in rows)
 
 
 def _end_by(lease: Lease, ends_ms: int) -> None:
