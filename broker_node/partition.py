@@ -53,7 +53,7 @@ from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscri
 from broker_node.v1.wire import new_push_subscription
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.features import ACCOUNTS, ARCHIVE, FORWARDED_RUNS, OWNER_TOKENS, TASKS
-from mq9.limits import PUSH_RETRY_S, SLOTS
+from mq9.limits import FORWARD_RETRY_S, PUSH_RETRY_S, SLOTS
 from mq9.protocol.message import Fetched, StoredMessage
 
 
@@ -107,7 +107,7 @@ class Partition:
         self.timers = self.mailboxes.timers
         self.reader = MessageReader(self.mailboxes)
         self.groups = GroupStore(self.reader)
-        self.fetcher = Fetcher(self.mailboxes, self.groups, hooks.call_soon, self)
+        self.fetcher = Fetcher(self.mailboxes, self.groups, self._call_when_served, self)
         self.archiver = Archiver(self.mailboxes, host.archive_pace)
         self.uploader = Uploader(self.archiver, host.objects) if host.objects is not None else None
         self.deleter = MessageDeleter(self.mailboxes, self.archiver, self.fetcher.on_room)
@@ -507,10 +507,20 @@ class Partition:
         wait_s = max(0.0, deadline_s - self.clock.monotonic_s())
         self._timer = self.hooks.call_later(wait_s, partial(self._timer_turns.run, self._run_timers))
 
+    def _call_when_served(self, call: Callable[[], None]) -> None:
+        """Call a function soon, but not while the lease of the broker waits for its renewal."""
+        if self._is_closed or self._owner.may_serve():
+            self.hooks.call_soon(call)
+        else:
+            self.hooks.call_later(FORWARD_RETRY_S, partial(self._call_when_served, call))
+
     def _run_timers(self) -> None:
         if self._is_closed:
             return  # while it has waited for its turn
         self._timer = None
+        if not self._owner.may_serve():
+            self.on_earlier_timer(self.clock.monotonic_s() + FORWARD_RETRY_S)
+            return
         self.timers.run_due(self.clock.monotonic_s(), self._timer_turns.has_time)
         deadline_s = self.timers.next_deadline_s()
         if deadline_s is not None:

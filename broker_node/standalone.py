@@ -130,6 +130,9 @@ class Standalone:
     def on_damaged(self, slot: int | None, failure: StorageError) -> None:
         """The component that read the record has logged it; there is no other copy."""
 
+    def may_serve(self) -> bool:
+        return True
+
     def has_intact_replica(self, slot: int | None) -> bool:
         return False
 

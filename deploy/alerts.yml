@@ -28,11 +28,11 @@ groups:
         annotations:
           summary: "no broker serves {{ $value }} slots, so their mailboxes cannot be used: see `mq9 cluster status`, and the log of its brokers"
       - alert: Mq9LeaseLost
-        expr: mq9_cluster_lease == 0
+        expr: mq9_cluster_lease == 0 or mq9_cluster_reaches_meta == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has no lease: it does not reach the meta nodes, or has too little processor time"
+          summary: "{{ $labels.instance }} has no lease from the meta nodes: it does not reach most of them, or has too little processor time"
       - alert: Mq9DamagedRecords
         expr: increase(mq9_damaged_records_total[1h]) > 0
         labels: { severity: critical }

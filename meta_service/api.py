@@ -152,7 +152,8 @@ class Api:
         self._forget_removed()
         brokers = self._cache.view.brokers
         self._heartbeats[request.node] = request
-        self._sessions.on_heartbeat(request.node, request.incarnation, self._clock.monotonic_s())
+        self._sessions.on_heartbeat(request.node, request.incarnation, self._clock.monotonic_s(), request.lease_ms / 1000)
+        self._sessions.balancer.cuts.on_heartbeat(request)
         if request.node not in brokers:
             self._removed_rev = -1  # it is removed, or this node has not applied its registration yet: look again
         elif not brokers[request.node].without_storage:  # many of them on one machine must not decide the time
@@ -293,7 +294,7 @@ class Api:
                 yield meta.HeartbeatReply(
                     seq=request.seq, term=self._engine.raft.term, rev=rev, changed_rev=self._cache.changed_rev,
                     renewed=self._has_session(request.node, request.incarnation),
-                    time_ms=times.broker_ms, real_ms=times.real_ms,
+                    time_ms=times.broker_ms, real_ms=times.real_ms, cut_from=self._sessions.balancer.cuts.of(request.node),
                 )  # fmt: skip
                 if self._is_closing:
                     return

@@ -6,8 +6,8 @@ The leading meta node has this work in memory. Each broker asks for its part of 
 Only brokers that have been in sync for some time get slots, so that a broker that restarts again and again attracts none. An
 operator can request the distribution at once.
 
-Changes that must happen, because a leader is drained or removed, take the same way. If the broker cannot hand a slot over, or
-does not do it in time, the caller proposes the change.
+Changes that must happen, because a leader is drained, removed or cut from other brokers, take the same way. If the broker cannot
+hand a slot over, or does not do it in time, the caller proposes the change.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from meta_service.change import View
+from meta_service.cuts import Cuts
 from meta_service.jobs import Jobs
 from meta_service.shapes import reshapes
 from mq9.meta.jobs import stalled_text
@@ -72,6 +73,7 @@ class Balancer:
 
     kept_changes: int = 0  # rises when a broker names other slots that it keeps, and when its disk fills or has room again
     jobs: Jobs = field(default_factory=Jobs)
+    cuts: Cuts = field(default_factory=Cuts)
     _members: dict[str, _Member] = field(default_factory=dict)
     _planned: dict[int, _HandOver] = field(default_factory=dict)
     _failed_until_s: dict[int, float] = field(default_factory=dict)  # slots that were not handed over in time
@@ -185,13 +187,15 @@ class Balancer:
             elif member.incarnation != broker.incarnation:
                 restarts = member.restarts + 1 if now_s - member.since_s < STABLE_S else 1
                 member = self._members[name] = _Member(broker.incarnation, now_s, now_s, restarts)
-            is_in_sync = name not in lagging and broker.state == meta.ALIVE
+            is_in_sync = name not in lagging and broker.state == meta.ALIVE and not self.cuts.of(name)
             member.in_sync_since_s = min(member.in_sync_since_s, now_s) if is_in_sync else math.inf
         for name in self._members.keys() - view.brokers.keys():
             del self._members[name]
 
     def _is_ready(self, name: str, now_s: float) -> bool:
         """Whether a broker may get shards."""
+        if self.cuts.of(name):
+            return False
         return now_s < self._requested_until_s or now_s >= self._members[name].in_sync_since_s + self._members[name].quiet_s
 
     def _wanted_leaders(self, view: View, plan: ShardPlan, now_s: float) -> list[tuple[meta.Slot, str]]:

@@ -21,6 +21,7 @@ from meta_service.sessions import Sessions
 from meta_service.watch_cache import WatchCache
 from mq9.clock import Clock
 from mq9.meta.shard_plan import ShardPlan
+from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -59,10 +60,21 @@ class Planner:
             for each in commands
             if not each.HasField("transfer") or not balancer.hand_over(view.slots[each.transfer.slot], each.transfer.to, now_s)
         ]
+        has_work = balancer.cuts.update(view, now_s) or has_work
+        commands += self._leave_cuts(view, now_s)
         commands += [pb.MetaCommand(transfer=each) for each in balancer.update(view, self._plan, now_s, has_changed=has_work)]
         if balancer.jobs.is_due(now_s, has_changed=has_work):
             balancer.jobs.update(Situation(view, self._plan, balancer.kept(view), balancer.full_brokers()), now_s)
         return commands[:PROPOSALS_PER_TURN_MAX]
+
+    def _leave_cuts(self, view: View, now_s: float) -> list[pb.MetaCommand]:
+        """Plan hand-overs to brokers that more brokers reach. Returns the changes with which the leaders do not help."""
+        cuts = self.balancer.cuts
+        return [
+            pb.MetaCommand(transfer=meta.TransferPrimary(slot=shard.slot, epoch=shard.epoch, ver=shard.ver, to=to))
+            for shard, to in cuts.hand_overs(view)
+            if not self.balancer.hand_over(shard, to, now_s) and cuts.is_lasting(now_s)
+        ]
 
 
 class Duties:
@@ -92,8 +104,11 @@ class Duties:
             log.warning("fencing %s: no heartbeat for %.1f s", broker.id, self._sessions.leases.session_s)
             self._propose(pb.MetaCommand(fence=pb.Fence(node=broker.id, incarnation=broker.incarnation)))
         for broker, hold_ms in self._sessions.suspected(brokers, now_s):
-            log.warning("demoting %s: other brokers lost the connection to it; deliveries wait %d ms", broker.id, hold_ms)
-            self._propose(pb.MetaCommand(depose=pb.Depose(node=broker.id, incarnation=broker.incarnation, hold_ms=hold_ms)))
+            self._demote(broker, hold_ms)
+
+    def _demote(self, broker: meta.Broker, hold_ms: int) -> None:
+        log.warning("demoting %s: other brokers lost the connection to it; deliveries wait %d ms", broker.id, hold_ms)
+        self._propose(pb.MetaCommand(depose=pb.Depose(node=broker.id, incarnation=broker.incarnation, hold_ms=hold_ms)))
 
     def _place_shards(self, group: TaskGroup) -> None:
         if self._in_flight or self._is_computing:  # the view does not show the results of commands in flight yet
@@ -105,8 +120,11 @@ class Duties:
             self._is_computing = True
             group.start_soon(self._compute, View(view.config, dict(view.brokers), dict(view.slots)), group)
             return
-        for command in self._planner.turn(view, rev, self._clock.monotonic_s()):
+        now_s = self._clock.monotonic_s()
+        for command in self._planner.turn(view, rev, now_s):
             self._propose(command)
+        for broker in self._sessions.balancer.cuts.stranded(view):
+            self._demote(broker, self._sessions.hold_ms(broker.id, now_s))
 
     async def _compute(self, view: View, group: TaskGroup) -> None:
         """For hundreds of new brokers, a plan takes seconds. The API must answer heartbeats meanwhile."""

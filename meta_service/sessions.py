@@ -13,7 +13,7 @@ was paused: heartbeats may wait in its sockets, so the time of the pause does no
 If other brokers have lost the connection to a broker and its heartbeats stop, the leader demotes it before
 its session ends: other brokers lead its slots, and hold deliveries until its lease must have ended. The
 broker keeps its session, because it may be alive. Its next renewal is valid only for a view that includes the
-demotion.
+demotion. A heartbeat can ask for a shorter lease; then the other brokers wait less.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from meta_service.balancer import Balancer
+from mq9.limits import CLOCK_RATES
 from mq9.v1 import meta_pb2 as meta
 
 REPORTERS_MIN: Final = 2  # brokers that must have lost the connection; all others, if there are fewer
 SILENT_HEARTBEATS: Final = 2  # missing heartbeats before the leader believes the reports
-CLOCK_RATES: Final = 1.1  # how much faster one clock may run than another one without overlapping deliveries
+PREPARE_MS: Final = 500  # it believes them half a heartbeat earlier if the lease ends in this time, which a new leader needs
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,7 @@ class Sessions:
         self.is_leader = is_leader
         self._counting_since_s: float | None = None  # None: no barrier has committed yet
         self._heartbeats: dict[str, tuple[int, float]] = {}  # broker -> incarnation, time
+        self._lease_ends_s: dict[str, float] = {}  # of the renewals that this node may have given
         self._checked_s: float | None = None
         self._proven_s = float("-inf")  # when the newest committed barrier was proposed
         self.balancer = Balancer()
@@ -68,8 +70,10 @@ class Sessions:
         if self._counting_since_s is None:
             self._counting_since_s = now_s
 
-    def on_heartbeat(self, broker: str, incarnation: int, now_s: float) -> None:
-        """A broker has sent a heartbeat or registered."""
+    def on_heartbeat(self, broker: str, incarnation: int, now_s: float, lease_s: float = 0.0) -> None:
+        """A broker has sent a heartbeat or registered. With `lease_s`, it asks for a shorter lease."""
+        end_s = now_s + (lease_s or self.leases.lease_s) * CLOCK_RATES
+        self._lease_ends_s[broker] = max(end_s, self._lease_ends_s.get(broker, end_s))
         if self._heartbeats.get(broker, (0, 0.0))[0] <= incarnation:
             self._heartbeats[broker] = (incarnation, now_s)
 
@@ -81,6 +85,7 @@ class Sessions:
     def keep_only(self, names: Collection[str]) -> None:
         """Forget the heartbeats of all other brokers, which the cluster does not have any more."""
         self._heartbeats = {name: each for name, each in self._heartbeats.items() if name in names}
+        self._lease_ends_s = {name: each for name, each in self._lease_ends_s.items() if name in names}
 
     def expired(self, brokers: Iterable[meta.Broker], now_s: float) -> list[meta.Broker]:
         """The brokers that must be fenced now. The caller must check several times within `pause_s`."""
@@ -110,11 +115,18 @@ class Sessions:
             silence_s = self._silence_s(suspect, now_s)
             if len(recent & others) < max(1, min(REPORTERS_MIN, len(others))):
                 continue
-            if silence_s >= SILENT_HEARTBEATS * self.leases.heartbeat_s:
+            hold_ms = self.hold_ms(name, now_s)
+            missing = SILENT_HEARTBEATS - 0.5 if hold_ms <= PREPARE_MS else SILENT_HEARTBEATS
+            if silence_s >= missing * self.leases.heartbeat_s:
                 del self._reports[name, incarnation]  # once is enough: the end of the session has the same effect
-                left_s = self.leases.lease_s * CLOCK_RATES - silence_s
-                suspects.append((suspect, max(1, math.ceil(left_s * 1000))))
+                suspects.append((suspect, hold_ms))
         return suspects
+
+    def hold_ms(self, broker: str, now_s: float) -> int:
+        """How long a broker may still serve without knowing of a command that is proposed now."""
+        since_s = now_s if self._counting_since_s is None else self._counting_since_s
+        end_s = max(since_s + self.leases.lease_s * CLOCK_RATES, self._lease_ends_s.get(broker, since_s))
+        return max(1, math.ceil((end_s - now_s) * 1000))
 
     def _silence_s(self, broker: meta.Broker, now_s: float) -> float:
         """How long the broker has sent no heartbeat, as far as this node can know. 0 while it must not act on

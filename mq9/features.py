@@ -67,6 +67,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    COPY_RATE: the configuration can limit the speed of copies. Meta nodes of level 6 would drop this field.
    LINE_COMMENTS: a line of the access document can end with a comment. Brokers of level 6 would reject or misread it.
    MARKED_DATA: meta nodes store the level in rows of a version that all earlier releases reject.
+   PROMISES: brokers renew the leases of each other. Brokers of level 6 would not reply, so short renewals could run out.
 """
 
 from __future__ import annotations
@@ -122,6 +123,7 @@ STORED_VIEWS: Final = 7
 COPY_RATE: Final = 7
 LINE_COMMENTS: Final = 7
 MARKED_DATA: Final = 7
+PROMISES: Final = 7
 RESTRICTED_FIELDS: Final = 6
 TENANTS: Final = 6
 MAILBOX_PATTERNS: Final = 6

@@ -24,9 +24,11 @@ from broker_node.cluster.membership import disk_identity
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.hand_overs import HandOvers
 from broker_node.cluster.membership.isolation import IsolationDetector
+from broker_node.cluster.membership.lost_links import LostLinks
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
 from broker_node.cluster.membership.shortages import Shortages
+from broker_node.cluster.membership.standstills import Standstills
 from broker_node.cluster.membership.view_check import ViewCheck
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
@@ -98,7 +100,9 @@ class ClusterNode:
         if broker.timekeeper is not None and broker.timekeeper.is_continued:
             self.session.time.resume(broker.timekeeper.doubt_ms)
         self.peers = PeerLinks(settings, self._identity, clock, self, certificates=self.session.certificates)
-        self._peer_statuses = PeerStatuses(self.session.lease_holds, clock)
+        self._peer_statuses = PeerStatuses(self.session.has_meta_lease, clock)
+        self._lost_links = LostLinks(settings.node_id)
+        self._standstills = Standstills(clock.monotonic_s)
         self.backlogs = self._peer_statuses.backlogs
         self._reported = broker.lag_reporter.backlog  # the latest one that the other brokers know
         self.isolation = IsolationDetector(self.session, self._peer_statuses, clock, events.on_isolation_changed)
@@ -120,6 +124,7 @@ class ClusterNode:
             "acks": self.replicator.on_acks,
             "copies": self.replicator.on_copies,
             "releases": self.replicator.on_releases,
+            "promises": self.replicator.promises.on_promises,
             "messages": self._interest.on_messages,
             "discovers": self._coordinator.on_requests,
             "discovered": self._coordinator.on_replies,
@@ -154,7 +159,8 @@ class ClusterNode:
         # Before this point the store must not change: the directory may belong to another cluster.
         self._is_started = True
         self.on_view_changed(meta.Delta(rev=self.session.rev, full=True, slots=self.session.slots.values()))
-        self.on_lease_changed(self.session.lease_holds())
+        self.on_lease_changed(self.session.lease_lasts())
+        self._standstills.start()
         self._hand_overs.start()
         self._tick()
 
@@ -175,6 +181,7 @@ class ClusterNode:
         await self._disconnect()
 
     async def _disconnect(self) -> None:
+        self._standstills.close()
         await self._hand_overs.close()
         await self.session.close()
         await self.peers.close()
@@ -228,12 +235,21 @@ class ClusterNode:
             self._pauses.tick()
         self.replicator.tick()
         self._peer_statuses.set_room(self.replicator.rooms.get(self.node, ENOUGH_ROOM))
-        self.isolation.update()
+        self._watch_failures()
         for slot, failure in self._broker.lag_reporter.step(self.router.partitions_here.slots):
             self.router.partitions_here.on_damaged(slot, failure)
         if self._broker.lag_reporter.backlog is not self._reported:
             self._reported = self._broker.lag_reporter.backlog
             self._peer_statuses.set_backlog(self._broker.report())
+
+    def _watch_failures(self) -> None:
+        """Exchange what this broker knows of lost links and of standstills."""
+        session, statuses, standstill = self.session, self._peer_statuses, self._standstills.share()
+        session.set_lost_brokers(self._lost_links.tick(session.incarnation, session.brokers.values(), statuses.received))
+        statuses.update(standstill)
+        storing = {name: share for name, share in statuses.standstills().items() if self.replicator.is_storing(name)}
+        self.replicator.slow_brokers.standstills = storing | {self.node: standstill}
+        self.isolation.update()
 
     def _commit_of(self, key: bytes) -> Commit | None:
         """Where the registry stages the row of an agent: with the slot that the key begins with."""
@@ -394,7 +410,7 @@ class ClusterNode:
         return None if link in self._peer_statuses.settled else link  # a request on it could end with an unknown outcome
 
     def shortage(self, slot: int | None = None) -> str:
-        return self._shortages.cause(slot) if self.session.lease_holds() else ""  # otherwise the view may be old
+        return self._shortages.cause(slot) if self.session.lease_lasts() else ""  # otherwise the view may be old
 
     def may_serve(self) -> bool:
         return self.session.lease_holds()
@@ -429,7 +445,7 @@ class ClusterNode:
             return f"this broker is not a member of the cluster any more: {self.session.failure.text}"
         if self.session.view_check.problem:
             return self.session.view_check.problem
-        if not self.session.lease_holds():
+        if not self.session.lease_lasts():
             redirected = ", and clients are sent to other brokers" if self.isolation.is_isolated else ""
             return f"the lease has ended: the meta service is out of reach, or has ended the session{redirected}"
         if self.isolation.is_isolated:
@@ -449,7 +465,8 @@ class ClusterNode:
             "node": self.node,
             "incarnation": session.incarnation,
             "peer_address": session.peer_address,
-            "lease": session.lease_holds(),
+            "lease": session.lease_lasts(),
+            "reaches_meta": session.has_meta_lease(),
             "cut_off": self.isolation.is_isolated,
             "clock_error_s": keeper.error_ms / 1000 if keeper is not None else 0.0,
             "rev": session.rev,

@@ -150,6 +150,9 @@ class ServedPartitions:
     def feature_level(self) -> int:
         return self._view.feature_level
 
+    def may_serve(self) -> bool:
+        return self._view.may_serve()
+
     def _leader_of(self, slot: int | None) -> SlotLeader | None:
         return next((leader for leader in self._leaders.values() if slot in leader.shard), None)
 

@@ -32,6 +32,9 @@ class PartitionOwner(Protocol):
     def feature_level(self) -> int:
         """The feature level of the cluster, see mq9/features.py."""
 
+    def may_serve(self) -> bool:
+        """Whether no other broker can have taken the open partitions over."""
+
     def on_public_change(self, mailbox: Mailbox, event: str) -> None:
         """A public mailbox was created or has expired."""
 

@@ -55,6 +55,7 @@ TRAFFIC: Final = {
 # field of `ClusterNode.stats` -> (metric, description)
 CLUSTER: Final = {
     "lease": ("mq9_cluster_lease", "1 while the broker has a valid lease, 0 while it may not serve any slot."),
+    "reaches_meta": ("mq9_cluster_reaches_meta", "1 while the meta service renews the lease. At 0, other brokers may do that."),
     "cut_off": ("mq9_cluster_cut_off", "1 while the broker is isolated, and sends its clients to brokers that can serve slots."),
     "clock_error_s": (
         "mq9_cluster_clock_error_seconds",

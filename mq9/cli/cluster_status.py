@@ -68,6 +68,13 @@ class ClusterStatus:
         return sorted(node for node, heartbeat in self.heartbeats.items() if heartbeat.disk_full and node in running)
 
     @property
+    def cuts(self) -> list[str]:
+        """The pairs of running brokers that have lost each other."""
+        running = {broker.id for broker in self.view.brokers if broker.state != meta.FENCED}
+        lost = {(node, other) for node, each in self.heartbeats.items() if node in running for other in each.lost_brokers}
+        return [f"{node} and {other}" for node, other in sorted(lost) if node < other and (other, node) in lost]
+
+    @property
     def other_clusters(self) -> list[PeerStatus]:
         """The peers, with the sums of the running brokers."""
         running = {broker.id for broker in self.view.brokers if broker.state != meta.FENCED}
@@ -94,6 +101,7 @@ class ClusterStatus:
             f"slots without a leader wait for the data of {', '.join(awaited)}: start these brokers, {ELECT}": awaited,
             f"the disk of {', '.join(full)} is full: add space, or delete messages": full,
             f"no heartbeat from {', '.join(fenced)}: start the broker again, or remove it with `mq9 cluster forget`": fenced,
+            f"no link between {', '.join(self.cuts)}: check the network": self.cuts,
             f"meta nodes do not answer: {', '.join(unreachable)}": unreachable,
             f"{len(slots.under_replicated)} slots have a replica that is not in sync": slots.under_replicated,
             waiting: waiting,

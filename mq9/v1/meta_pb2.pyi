@@ -274,7 +274,7 @@ class GroupLag(_message.Message):
     def __init__(self, mailbox: _Optional[int] = ..., address: _Optional[str] = ..., group: _Optional[str] = ..., lag: _Optional[int] = ..., oldest_age_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters")
+    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
@@ -287,6 +287,8 @@ class HeartbeatRequest(_message.Message):
     TIME_DOUBT_MS_FIELD_NUMBER: _ClassVar[int]
     DISK_FULL_FIELD_NUMBER: _ClassVar[int]
     OTHER_CLUSTERS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    LOST_BROKERS_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     seq: int
@@ -299,7 +301,9 @@ class HeartbeatRequest(_message.Message):
     time_doubt_ms: int
     disk_full: bool
     other_clusters: _containers.RepeatedCompositeFieldContainer[OtherCluster]
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ...) -> None: ...
+    lease_ms: int
+    lost_brokers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OtherCluster(_message.Message):
     __slots__ = ("name", "connected", "links", "release", "waiting_messages", "waiting_bytes", "oldest_s", "sent", "refused", "expired", "received", "problem")
@@ -330,7 +334,7 @@ class OtherCluster(_message.Message):
     def __init__(self, name: _Optional[str] = ..., connected: _Optional[bool] = ..., links: _Optional[int] = ..., release: _Optional[str] = ..., waiting_messages: _Optional[int] = ..., waiting_bytes: _Optional[int] = ..., oldest_s: _Optional[float] = ..., sent: _Optional[int] = ..., refused: _Optional[int] = ..., expired: _Optional[int] = ..., received: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("seq", "term", "rev", "renewed", "changed_rev", "time_ms", "real_ms")
+    __slots__ = ("seq", "term", "rev", "renewed", "changed_rev", "time_ms", "real_ms", "cut_from")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     REV_FIELD_NUMBER: _ClassVar[int]
@@ -338,6 +342,7 @@ class HeartbeatReply(_message.Message):
     CHANGED_REV_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     REAL_MS_FIELD_NUMBER: _ClassVar[int]
+    CUT_FROM_FIELD_NUMBER: _ClassVar[int]
     seq: int
     term: int
     rev: int
@@ -345,7 +350,8 @@ class HeartbeatReply(_message.Message):
     changed_rev: int
     time_ms: int
     real_ms: int
-    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., rev: _Optional[int] = ..., renewed: _Optional[bool] = ..., changed_rev: _Optional[int] = ..., time_ms: _Optional[int] = ..., real_ms: _Optional[int] = ...) -> None: ...
+    cut_from: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., rev: _Optional[int] = ..., renewed: _Optional[bool] = ..., changed_rev: _Optional[int] = ..., time_ms: _Optional[int] = ..., real_ms: _Optional[int] = ..., cut_from: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("from_rev", "cluster_id")

@@ -17,7 +17,7 @@ IN_RESERVE: Room
 NO_ROOM: Room
 
 class PeerBatch(_message.Message):
-    __slots__ = ("hello", "interests", "appends", "acks", "copies", "gone", "forwards", "replies", "messages", "subs", "credits", "discovers", "discovered", "pushes", "standings", "releases")
+    __slots__ = ("hello", "interests", "appends", "acks", "copies", "gone", "forwards", "replies", "messages", "subs", "credits", "discovers", "discovered", "pushes", "standings", "releases", "promises")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     INTERESTS_FIELD_NUMBER: _ClassVar[int]
     APPENDS_FIELD_NUMBER: _ClassVar[int]
@@ -34,6 +34,7 @@ class PeerBatch(_message.Message):
     PUSHES_FIELD_NUMBER: _ClassVar[int]
     STANDINGS_FIELD_NUMBER: _ClassVar[int]
     RELEASES_FIELD_NUMBER: _ClassVar[int]
+    PROMISES_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     interests: _containers.RepeatedCompositeFieldContainer[Interest]
     appends: _containers.RepeatedCompositeFieldContainer[Append]
@@ -50,7 +51,8 @@ class PeerBatch(_message.Message):
     pushes: _containers.RepeatedCompositeFieldContainer[Pushed]
     standings: _containers.RepeatedCompositeFieldContainer[Standing]
     releases: _containers.RepeatedCompositeFieldContainer[Release]
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., interests: _Optional[_Iterable[_Union[Interest, _Mapping]]] = ..., appends: _Optional[_Iterable[_Union[Append, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[AppendAck, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[CopyRows, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[ClientGone, _Mapping]]] = ..., forwards: _Optional[_Iterable[bytes]] = ..., replies: _Optional[_Iterable[bytes]] = ..., messages: _Optional[_Iterable[_Union[CoreMessage, _Mapping]]] = ..., subs: _Optional[_Iterable[_Union[RemoteSub, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[PushCredit, _Mapping]]] = ..., discovers: _Optional[_Iterable[_Union[Discover, _Mapping]]] = ..., discovered: _Optional[_Iterable[_Union[Discovered, _Mapping]]] = ..., pushes: _Optional[_Iterable[_Union[Pushed, _Mapping]]] = ..., standings: _Optional[_Iterable[_Union[Standing, _Mapping]]] = ..., releases: _Optional[_Iterable[_Union[Release, _Mapping]]] = ...) -> None: ...
+    promises: _containers.RepeatedCompositeFieldContainer[Promise]
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., interests: _Optional[_Iterable[_Union[Interest, _Mapping]]] = ..., appends: _Optional[_Iterable[_Union[Append, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[AppendAck, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[CopyRows, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[ClientGone, _Mapping]]] = ..., forwards: _Optional[_Iterable[bytes]] = ..., replies: _Optional[_Iterable[bytes]] = ..., messages: _Optional[_Iterable[_Union[CoreMessage, _Mapping]]] = ..., subs: _Optional[_Iterable[_Union[RemoteSub, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[PushCredit, _Mapping]]] = ..., discovers: _Optional[_Iterable[_Union[Discover, _Mapping]]] = ..., discovered: _Optional[_Iterable[_Union[Discovered, _Mapping]]] = ..., pushes: _Optional[_Iterable[_Union[Pushed, _Mapping]]] = ..., standings: _Optional[_Iterable[_Union[Standing, _Mapping]]] = ..., releases: _Optional[_Iterable[_Union[Release, _Mapping]]] = ..., promises: _Optional[_Iterable[_Union[Promise, _Mapping]]] = ...) -> None: ...
 
 class PeerHello(_message.Message):
     __slots__ = ("node", "incarnation", "cluster_id", "version", "min_version")
@@ -67,7 +69,7 @@ class PeerHello(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., min_version: _Optional[int] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping", "room")
+    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping", "room", "standstill")
     class Stage(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SERVES: _ClassVar[Standing.Stage]
@@ -86,6 +88,7 @@ class Standing(_message.Message):
     MOMENT_FIELD_NUMBER: _ClassVar[int]
     IS_STOPPING_FIELD_NUMBER: _ClassVar[int]
     ROOM_FIELD_NUMBER: _ClassVar[int]
+    STANDSTILL_FIELD_NUMBER: _ClassVar[int]
     lease: bool
     stage: Standing.Stage
     backlog: bytes
@@ -94,7 +97,8 @@ class Standing(_message.Message):
     moment: bytes
     is_stopping: bool
     room: Room
-    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ..., room: _Optional[_Union[Room, str]] = ...) -> None: ...
+    standstill: float
+    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ..., room: _Optional[_Union[Room, str]] = ..., standstill: _Optional[float] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("offset", "history", "log_start", "needs_snapshot", "knows_spans", "copy", "part")
@@ -243,6 +247,20 @@ class Release(_message.Message):
     offset: int
     is_confirmed: bool
     def __init__(self, slot: _Optional[int] = ..., ver: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ..., is_confirmed: _Optional[bool] = ...) -> None: ...
+
+class Promise(_message.Message):
+    __slots__ = ("asked_s", "length_s", "run", "rev", "is_given")
+    ASKED_S_FIELD_NUMBER: _ClassVar[int]
+    LENGTH_S_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    REV_FIELD_NUMBER: _ClassVar[int]
+    IS_GIVEN_FIELD_NUMBER: _ClassVar[int]
+    asked_s: float
+    length_s: float
+    run: int
+    rev: int
+    is_given: bool
+    def __init__(self, asked_s: _Optional[float] = ..., length_s: _Optional[float] = ..., run: _Optional[int] = ..., rev: _Optional[int] = ..., is_given: _Optional[bool] = ...) -> None: ...
 
 class ClientGone(_message.Message):
     __slots__ = ("client",)

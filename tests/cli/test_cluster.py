@@ -574,6 +574,14 @@ def test_status_names_brokers_that_cannot_use_the_archive() -> None:
     assert status.problems() == ["b1 cannot use the archive: see the log of the broker"]
 
 
+def test_status_names_brokers_that_have_lost_each_other() -> None:
+    lost = {"b0": ["b1", "b2"], "b1": ["b0"], "b2": []}
+    brokers = [meta.Broker(id=name, state=meta.ALIVE) for name in lost]
+    heartbeats = {name: meta.HeartbeatRequest(lost_brokers=others) for name, others in lost.items()}
+    status = ClusterStatus(meta.Delta(brokers=brokers), summary(meta.ClusterConfig(), [], []), [], heartbeats)
+    assert status.problems() == ["no link between b0 and b1: check the network"]
+
+
 def test_status_names_brokers_with_a_full_disk() -> None:
     brokers = [meta.Broker(id="b0", state=meta.ALIVE), meta.Broker(id="b1", state=meta.ALIVE)]
     heartbeats = {"b0": meta.HeartbeatRequest(), "b1": meta.HeartbeatRequest(disk_full=True)}

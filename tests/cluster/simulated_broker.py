@@ -95,6 +95,9 @@ class Session:
         self.node = broker.name
         self.lease = Lease(broker.clock.monotonic_s)
         self.lease_holds = self.lease.holds
+        self.has_meta_lease = self.lease.is_from_meta
+        self.is_renewal_late = lambda: broker.world.has_promises and self.lease.is_late()
+        self.on_promised = broker.on_promised
         self.reregister = broker.reregister
         self.request_isr = broker.request_isr
         self.report_positions = broker.report_positions
@@ -234,6 +237,10 @@ class Broker:
         self.end_lease()
         self.world.later(lambda: self.run(lambda: self.world._register(self)))
 
+    def on_promised(self, asked_s: float, length_s: float) -> None:
+        self.session.lease.on_promised(asked_s, length_s)
+        self.world.at(self.clock.monotonic_s(), lambda: self.run(self.update_lease))
+
     def end_lease(self) -> None:
         self.session.lease.end()
         self.update_lease()
@@ -242,7 +249,7 @@ class Broker:
         """As in `BrokerSession`."""
         lease = self.session.lease
         lease.update()
-        holds = lease.holds()
+        holds = lease.lasts()
         if holds and lease.until_s != self._lease_timer_s:
             self._lease_timer_s = lease.until_s
             self.world.at(lease.until_s, lambda: self.run(self.update_lease))
@@ -344,5 +351,7 @@ class Broker:
             self.replicator.on_acks(link, [message])
         elif kind == "standings":
             self.replicator.on_room(link.node, message.room)
+        elif kind == "promises":
+            self.replicator.promises.on_promises(link, [message])
         elif kind == "releases":
             self.replicator.on_releases(link, [message])

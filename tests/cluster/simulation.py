@@ -24,11 +24,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 from google.protobuf.message import Message
 
+from broker_node.cluster.membership.lease import short_lease_s
 from broker_node.cluster.replication import leader, slot_log, snapshot
 from broker_node.cluster.replication.shard_logs import stored_shards
 from broker_node.cluster.replication.slot_log import SLOT_TABLES
@@ -59,6 +60,8 @@ ALL = 1 << 40
 @dataclass
 class World:
     """The whole cluster, and what its clients have done."""
+
+    has_promises: ClassVar[bool] = False  # their messages would double the time of a schedule; failovers.py has them
 
     seed: int
     replicas: int = REPLICAS
@@ -240,7 +243,7 @@ class World:
         for key in [key for key in self.links if name in key]:
             self.close_link(key)
         session.rev = self.rev
-        session.lease.begin(session.incarnation, LEASE_S)
+        session.lease.begin(session.incarnation, LEASE_S, short_lease_s(LEASE_S, HEARTBEAT_S))
         broker.replicator.on_slots_changed(list(self.view.slots.values()))
         session.lease.on_applied(session.rev)
         self._dial(broker)
@@ -264,16 +267,20 @@ class World:
         is_renewed = known.incarnation == incarnation and known.state != meta.FENCED
         if is_renewed:
             self.heartbeat_s[broker.name] = self.now_s
-        rev = self.changed_rev
+        rev, length_s = self.changed_rev, self.renewal_s(broker, incarnation)
 
         def on_reply() -> None:
             if is_renewed:
-                broker.session.lease.on_renewed(incarnation, sent_s, rev)
+                broker.session.lease.on_renewed(incarnation, sent_s, rev, length_s)
                 broker.run(broker.update_lease)
             else:
                 broker.run(lambda: self._register(broker) if broker.session.incarnation == incarnation else None)
 
         self.at(max(self.now_s + self.random.choice(self.reply_s), broker.paused_until_s), on_reply)
+
+    def renewal_s(self, broker: Broker, incarnation: int) -> float:
+        """The length of the renewal for a heartbeat that arrives now."""
+        return LEASE_S
 
     def kill(self, name: str) -> None:
         broker = self.brokers.pop(name, None)

@@ -33,6 +33,15 @@ class StubSession:
     def lease_holds(self) -> bool:
         return True
 
+    def has_meta_lease(self) -> bool:
+        return True
+
+    def is_renewal_late(self) -> bool:
+        return False
+
+    def on_promised(self, asked_s: float, length_s: float) -> None:
+        """The lease is always valid."""
+
     def reregister(self) -> None:
         self.reregistrations += 1
 

@@ -126,15 +126,32 @@ async def check_redirect(cluster: Cluster, network: Network, name: str, unreacha
         assert (await request(client, f"MSG.SEND.{box}", b"again"))["msg_id"] == 21
 
 
-@pytest.mark.parametrize(("step_s", "is_isolated"), [(0.1, True), (60.0, False)])
-def test_busy_event_loop_does_not_isolate_a_broker(tmp_path: Path, step_s: float, is_isolated: bool) -> None:
-    """While a broker starts, its event loop can be busy for seconds. Its links open after that."""
-    clock = ManualClock()
+def lonely_session(tmp_path: Path, clock: ManualClock) -> BrokerSession:
+    """That of broker `a`, which has no link to `b` and `c`."""
     settings = Settings(data_dir=str(tmp_path), node_id="a", meta="127.0.0.1:1")
     events: Any = None
     session = BrokerSession(settings, clock, b"a", LagReporter(MemoryStore(), clock), events)
     session.brokers = {name: meta.Broker(id=name, state=meta.ALIVE) for name in "abc"}
     session._lease.begin(1, 2.5)
+    return session
+
+
+@pytest.mark.parametrize(("cut_from", "is_isolated"), [("", False), ("b", False), ("bc", True)])
+def test_broker_is_isolated_at_once_if_the_lost_brokers_run(tmp_path: Path, cut_from: str, is_isolated: bool) -> None:
+    clock = ManualClock()
+    session = lonely_session(tmp_path, clock)
+    session._lease.on_renewed(1, clock.monotonic_s(), 0)
+    session.cut_from = set(cut_from)
+    detector = IsolationDetector(session, PeerStatuses(session.has_meta_lease, clock), clock, lambda _: None)
+    detector.update()
+    assert detector.is_isolated is is_isolated
+
+
+@pytest.mark.parametrize(("step_s", "is_isolated"), [(0.1, True), (60.0, False)])
+def test_busy_event_loop_does_not_isolate_a_broker(tmp_path: Path, step_s: float, is_isolated: bool) -> None:
+    """While a broker starts, its event loop can be busy for seconds. Its links open after that."""
+    clock = ManualClock()
+    session = lonely_session(tmp_path, clock)
     detector = IsolationDetector(session, PeerStatuses(session.lease_holds, clock), clock, lambda _: None)
     for _ in range(3 if step_s > 1 else 60):
         clock.advance(step_s)
@@ -174,15 +191,18 @@ def assert_undisturbed(*clients: RawClient) -> None:
 
 @pytest.mark.slow
 async def test_clients_stay_while_the_meta_service_is_down(tmp_path: Path) -> None:
-    """No other broker could serve them, and core NATS still works."""
+    """The brokers serve them by the promises of each other."""
     async with Cluster(tmp_path) as cluster:
         pairs = [(broker.raw(), broker.raw()) for broker in cluster.brokers.values()]
-        for _ in range(2):
+        for number in range(2):
             cluster.kill(*cluster.metas.names)
             await pause(AFTER_PATIENCE_S)
             for name in cluster.names:
                 page = await stats(cluster, name)
-                assert (page["lease"], page["cut_off"]) == (False, False), page
+                assert (page["reaches_meta"], page["cut_off"]) == (False, False), page
+                async with connected([cluster.brokers[name].url]) as client:
+                    await create(client, f"{name}.box{number}")
+                    assert (await request(client, f"MSG.SEND.{name}.box{number}", b"x", "id"))["msg_id"] == 1
             await asyncio.to_thread(
                 cluster.start, *cluster.metas.names
             )  # the leases of the brokers become valid one after the other

@@ -258,12 +258,16 @@ async def test_slots_of_a_killed_broker_move(nodes: BrokerProcesses) -> None:
 
 @pytest.mark.slow
 async def test_broker_without_a_lease_is_unhealthy_and_serves_nothing(nodes: BrokerProcesses) -> None:
-    a, *_ = await nodes.start("a", "b", "c")
+    a, b, _ = await nodes.start("a", "b", "c")
     await nodes.wait_until_served()
     nodes.meta.processes["n0"].signal(signal.SIGSTOP)
+    await until("a lease by promises", in_thread(lambda: not cluster(a)["reaches_meta"] and cluster(a)["lease"]))
+    b.process.signal(signal.SIGSTOP)
     await until("the lease to end", in_thread(lambda: page(a, "/healthz")[0] == 503))
     assert "lease" in page(a, "/healthz")[1]["error"]
     assert cluster(a)["slots_served"] == 0
+    b.process.signal(signal.SIGCONT)
+    await until("new promises", in_thread(lambda: page(a, "/healthz")[0] == 200))
     nodes.meta.processes["n0"].signal(signal.SIGCONT)
     await nodes.wait_until_served()
     assert page(a, "/healthz")[0] == 200

@@ -154,7 +154,7 @@ def test_old_leader_without_the_newest_changes_does_not_serve(reply_s: float, la
     serve_alone(reply_s, lag_s)
 
 
-Renew = Callable[[Lease, int, float, int], None]
+Renew = Callable[[Lease, int, float, int, float], None]
 
 
 def check_that_two_serve(renew: Renew, reply_s: float) -> None:
@@ -167,12 +167,12 @@ def check_that_two_serve(renew: Renew, reply_s: float) -> None:
 
 def test_lease_without_the_newest_changes_is_detected() -> None:
     on_renewed = Lease.on_renewed
-    check_that_two_serve(lambda lease, incarnation, sent_s, _: on_renewed(lease, incarnation, sent_s, 0), 0.01)
+    check_that_two_serve(lambda lease, incarnation, sent_s, *_: on_renewed(lease, incarnation, sent_s, 0), 0.01)
 
 
 def test_lease_that_begins_with_the_reply_is_detected() -> None:
     on_renewed = Lease.on_renewed
-    check_that_two_serve(lambda lease, incarnation, _, rev: on_renewed(lease, incarnation, lease._now_s(), rev), 1.5)
+    check_that_two_serve(lambda lease, incarnation, _, rev, __: on_renewed(lease, incarnation, lease._now_s(), rev), 1.5)
 
 
 # --- A slow disk ------------------------------------------------------------------------------------------------------

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from broker_node.cluster.membership.standstills import WINDOW_S, Standstills
 from broker_node.cluster.replication.slow_brokers import PENALTY_S_MIN, SLOW_PERIODS, SlowBrokers
+from mq9.testing.clock import ManualClock
 
 NEEDED = 2
 
@@ -57,3 +59,32 @@ def test_broker_that_is_slow_again_has_a_longer_penalty() -> None:
     assert brokers.run(1, a=0.01, b=0.01, c=1.5) == {"c"}
     assert brokers.run(2 * PENALTY_S_MIN - 1) == {"c"}, "it has nothing to do"
     assert not brokers.run(1)
+
+
+@pytest.mark.parametrize(
+    ("shares", "slow"),
+    [((0.7, 0.0, 0.1), {"a"}), ((0.0, 0.0, 0.4), {"c"}), ((0.3, 0.0, 0.0), set()), ((0.7, 0.7, 0.0), set()), ((0.7,), set())],
+)
+def test_broker_that_stands_still_is_slow_if_enough_others_run(shares: tuple[float, ...], slow: set[str]) -> None:
+    """Its changes are fast, because they are measured while it runs."""
+    brokers = Measured()
+    brokers.standstills = dict(zip("abc", shares, strict=False))
+    assert not brokers.run(SLOW_PERIODS - 1, a=0.01, b=0.01, c=0.01)
+    assert brokers.run(1, a=0.01, b=0.01, c=0.01) == slow
+    assert brokers.run(3 * PENALTY_S_MIN) == slow
+    brokers.standstills = dict.fromkeys("abc", 0.0)
+    assert not brokers.run(PENALTY_S_MIN)
+
+
+@pytest.mark.parametrize(
+    ("length_s", "count", "share"), [(1.5, 4, 0.7), (0.3, 20, 0.7), (3.0, 2, 1.0), (3.0, 1, 0.0), (0.075, 100, 0.0)]
+)
+def test_share_has_the_repeated_standstills_that_clients_notice(length_s: float, count: int, share: float) -> None:
+    clock = ManualClock()
+    standstills = Standstills(clock.monotonic_s)
+    for _ in range(count):
+        clock.advance(length_s / 0.75)
+        standstills.add(length_s)
+    assert standstills.share() == pytest.approx(share, abs=0.11)
+    clock.advance(WINDOW_S)
+    assert not standstills.share()

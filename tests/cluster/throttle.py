@@ -20,7 +20,8 @@ PERIOD_S: Final = 0.1
 class Throttle:
     """Pauses and continues the processes on a thread. `shares`: the part of each period in which a process runs."""
 
-    def __init__(self, shares: Mapping[int, float]) -> None:
+    def __init__(self, shares: Mapping[int, float], period_s: float = PERIOD_S) -> None:
+        self._period_s = period_s
         self.shares = dict(shares)
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="throttle", daemon=True)
@@ -39,9 +40,9 @@ class Throttle:
             self._signal(self.shares, signal.SIGCONT)
             begun_s = time.monotonic()
             for pid, share in sorted(self.shares.items(), key=lambda each: each[1]):
-                self._ended.wait(max(0.0, begun_s + share * PERIOD_S - time.monotonic()))
+                self._ended.wait(max(0.0, begun_s + share * self._period_s - time.monotonic()))
                 self._signal([pid], signal.SIGSTOP)
-            self._ended.wait(max(0.0, begun_s + PERIOD_S - time.monotonic()))
+            self._ended.wait(max(0.0, begun_s + self._period_s - time.monotonic()))
 
     @staticmethod
     def _signal(pids: Mapping[int, float] | list[int], number: signal.Signals) -> None:

@@ -225,11 +225,11 @@ def test_draining_broker_keeps_its_clients_but_gets_no_new_ones(balancer: Balanc
 @pytest.mark.slow
 @pytest.mark.anyio
 async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, tmp_path: Path) -> None:
-    """The broker still accepts connections, but it has lost its meta service. The two other brokers are not
+    """The broker still runs, but it has lost the rest of its cluster. The two other servers are not
     in a cluster, so they remain healthy."""
     _program("haproxy")
     one_replica = {"replication_factor": 1, "min_in_sync": 1}
-    async with Cluster(tmp_path, metas=1, brokers=1, meta_settings=one_replica, server_name="leased") as cluster:
+    async with Cluster(tmp_path, metas=1, brokers=2, meta_settings=one_replica, server_name="leased") as cluster:
         others = [
             await asyncio.to_thread(start_server, server_name=name, embedding="none", monitor_port=0)
             for name in ("second", "third")
@@ -255,10 +255,12 @@ async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, 
                 return await asyncio.to_thread(broker_names) == {"second", "third"}
 
             await until("clients connect to all three brokers", all_used, DEADLINE_S)
+            cluster.pause("b1")
             cluster.pause("n0")
             await until("no client connects to the broker without a lease", only_healthy_used, DEADLINE_S)
-            cluster.brokers["b0"].raw()  # the broker itself still accepts connections
+            assert await cluster.varz("b0")  # the broker itself still runs
             assert await only_healthy_used()
+            cluster.resume("b1")
             cluster.resume("n0")
             await until("clients connect to all three brokers again", all_used, DEADLINE_S)
 

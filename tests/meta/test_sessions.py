@@ -344,6 +344,27 @@ def test_a_silent_broker_that_two_others_lost_is_demoted() -> None:
     assert suspect("b", "c", brokers=FOUR, silent_s=3.5) == [("a", 1)]
 
 
+@pytest.mark.parametrize(("leases_s", "demoted_s", "end_s"), [((1.1, 1.1), 0.8, 1.21), ((0.0, 1.1), 1.0, 2.25)])
+def test_successor_waits_for_the_longest_renewal(leases_s: tuple[float, float], demoted_s: float, end_s: float) -> None:
+    sessions = Sessions(LEASES)
+    run_until_expired(sessions, 0.0, 50.0)
+    for sent_s, lease_s in zip((49.5, 50.0), leases_s, strict=True):
+        sessions.on_heartbeat("a", 3, sent_s, lease_s)
+    for reporter in "bc":
+        sessions.on_report(reporter, "a", 3, 50.0)
+    sessions.on_barrier(50.7, 50.7)
+    assert not sessions.suspected(FOUR, 50.0 + demoted_s - 0.1)
+    [(_, hold_ms)] = sessions.suspected(FOUR, 50.0 + demoted_s)
+    assert demoted_s + hold_ms / 1000 == pytest.approx(end_s, abs=0.002)
+
+
+def test_new_leader_assumes_that_its_predecessor_has_given_a_whole_lease() -> None:
+    sessions = Sessions(LEASES)
+    sessions.on_barrier(50.0, 50.0)
+    sessions.on_heartbeat("a", 3, 50.0, 1.1)
+    assert sessions.hold_ms("a", 51.0) >= 1750
+
+
 def test_a_broker_with_too_few_reports_is_not_demoted() -> None:
     assert suspect("b", brokers=FOUR, silent_s=1.2) == [], "one of three others"
     assert suspect("b", "b", "a", brokers=FOUR, silent_s=1.2) == [], "the same one twice, and the broker itself"

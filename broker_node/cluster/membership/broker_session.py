@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import shutil
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -28,7 +29,7 @@ from broker_node.cluster.membership.cluster_time import ClusterTime
 from broker_node.cluster.membership.first_broker import check_view
 from broker_node.cluster.membership.heartbeats import HeartbeatThread
 from broker_node.cluster.membership.isr_client import IsrClient
-from broker_node.cluster.membership.lease import Lease
+from broker_node.cluster.membership.lease import Lease, short_lease_s
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
 from broker_node.cluster.membership.view_check import ViewCheck
 from broker_node.cluster.membership.without_storage import check_cluster_level
@@ -37,7 +38,7 @@ from broker_node.cluster.transport.tasks import uncancelled
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, UnavailableError, error
-from mq9.features import FEATURE_LEVEL
+from mq9.features import FEATURE_LEVEL, PROMISES
 from mq9.limits import SLOTS
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.versions import is_behind, known_view
@@ -109,9 +110,14 @@ class BrokerSession:
         self._registered_s = float("-inf")
         self._lease = Lease(clock.monotonic_s)
         self._had_lease = False
+        self.lease_lasts = self._lease.lasts
+        self.has_meta_lease = self._lease.is_from_meta
+        self.is_renewal_late = self._lease.is_late
+        self._lost_brokers: list[str] = []
+        self.cut_from: set[str] = set()  # running brokers that have lost this one, as it has lost them
         self._must_reregister = False
         self._is_registering = False
-        self._wake_heartbeat = asyncio.Event()  # the session has ended
+        self._wake_heartbeat = asyncio.Event()  # the session has ended, or the heartbeat has urgent news
         self._times: deque[tuple[float, float, int, int]] = deque()  # in replies to heartbeats; see `ClusterTime.observe`
         self._is_elsewhere = False  # the meta service belongs to another cluster
         self._lease_timer: asyncio.TimerHandle | None = None
@@ -191,6 +197,12 @@ class BrokerSession:
             return
         if self._is_running() and known.incarnation == incarnation and known.state != meta.FENCED:
             self._start(self._report(node, incarnation))
+
+    def set_lost_brokers(self, names: list[str]) -> None:
+        """This broker lacks a link to these ones. If they say the same, the meta service selects other leaders."""
+        if names != self._lost_brokers and not self.without_storage:
+            self._lost_brokers = names
+            self._wake_heartbeat.set()
 
     def _start(self, request: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(request)
@@ -299,7 +311,7 @@ class BrokerSession:
         )  # fmt: skip
         self.incarnation, self.has_lost_data = reply.incarnation, False
         self._heartbeat_s, self._registered_s = reply.heartbeat_ms / 1000, self._clock.monotonic_s()
-        self._lease.begin(reply.incarnation, reply.lease_ms / 1000)
+        self._lease.begin(reply.incarnation, reply.lease_ms / 1000, short_lease_s(reply.lease_ms / 1000, self._heartbeat_s))
         log.info("registered as %s, incarnation %d", self.node, self.incarnation)
 
     async def _send_heartbeats(self) -> None:
@@ -323,7 +335,7 @@ class BrokerSession:
             node=self.node, incarnation=self.incarnation, offsets_waiting=self._offset_reporter.waiting,
             free_bytes=0 if self.without_storage else shutil.disk_usage(self._settings.data_dir).free,
             groups=[meta.GroupLag(**each._asdict()) for each in self._lag_reporter.worst()],
-            archive_fails=self._has_archive_problem(), disk_full=self._lag_reporter.is_disk_full,
+            archive_fails=self._has_archive_problem(), disk_full=self._lag_reporter.is_disk_full, lost_brokers=self._lost_brokers,
             other_clusters=[meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()],
         )  # fmt: skip
 
@@ -331,16 +343,19 @@ class BrokerSession:
         """A heartbeat is about to be sent. Runs on the heartbeat thread."""
         time = self.time
         request.clock_ms, request.time_ms, request.time_doubt_ms = time.clock_ms(), time.time_ms(), time.doubt_ms
+        if self.feature_level >= PROMISES:
+            request.lease_ms = round(self._lease.next_length_s() * 1000)
 
     def _on_reply(self, request: meta.HeartbeatRequest, sent_s: float, reply: meta.HeartbeatReply) -> None:
         """The meta service has replied to a heartbeat. Runs on the heartbeat thread."""
         self._times.append((sent_s, self._clock.monotonic_s(), reply.time_ms, reply.real_ms))
         if reply.renewed:
-            self._lease.on_renewed(request.incarnation, sent_s, reply.changed_rev)
+            self._lease.on_renewed(request.incarnation, sent_s, reply.changed_rev, request.lease_ms / 1000 or math.inf)
         with suppress(RuntimeError):  # the event loop has closed
             self._loop.call_soon_threadsafe(self._process_reply, request, reply)
 
     def _process_reply(self, request: meta.HeartbeatRequest, reply: meta.HeartbeatReply) -> None:
+        self.cut_from = set(reply.cut_from)
         if reply.renewed:
             self._update_lease()
         elif request.incarnation == self.incarnation:
@@ -385,6 +400,11 @@ class BrokerSession:
         """Whether this broker may serve: no other broker can have become the leader of its slots."""
         return self._lease.holds()
 
+    def on_promised(self, asked_s: float, length_s: float) -> None:
+        """See `Lease.on_promised`."""
+        self._lease.on_promised(asked_s, length_s)
+        self._loop.call_soon(self._update_lease)  # not at once: the shards may not know the newest view yet
+
     def _end_lease(self) -> None:
         self._lease.end()
         self._update_lease()
@@ -394,7 +414,7 @@ class BrokerSession:
         self._lease.update()
         while self._times:  # before the broker serves its slots
             self.time.observe(*self._times.popleft())
-        holds = self.lease_holds()
+        holds = self._lease.lasts()
         if self._lease_timer is not None:
             self._lease_timer.cancel()
             self._lease_timer = None

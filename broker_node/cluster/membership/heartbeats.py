@@ -58,8 +58,9 @@ class HeartbeatThread:
         self._thread = threading.Thread(target=self._run, name="mq9-heartbeat", daemon=True)
 
     def update(self, request: meta.HeartbeatRequest, interval_s: float, timeout_s: float) -> None:
-        """The event loop runs, and the next heartbeats have this content. A changed incarnation is sent at once."""
-        is_new = self._request is None or self._request.incarnation != request.incarnation
+        """The event loop runs, and the next heartbeats have this content. Another incarnation or lost broker is sent at once."""
+        before = self._request
+        is_new = before is None or (before.incarnation, before.lost_brokers) != (request.incarnation, request.lost_brokers)
         self._interval_s, self._timeout_s = interval_s, timeout_s
         self._updated_s = self._worked_s = self._now_s()
         self._request = request

@@ -1,14 +1,13 @@
 """Whether this broker is isolated while others serve: then its clients should move (docs/decisions/0010).
 
 A broker that is connected to less than half of the living brokers cannot commit changes, and cannot forward requests to most
-mailboxes, even if its lease is valid.
+mailboxes, even if its lease is valid. It is isolated at once if the meta service says that the others run.
 
-A broker without a valid lease serves nothing. If the reason is that the whole meta service is down, no other
-broker can serve either. Then clients should stay, because their core NATS messages still work. Brokers
-therefore exchange the state of their leases. This broker is isolated if its lease has been invalid for some
-time, and during all of this time
+A broker that cannot reach the meta service soon loses its session. But if the whole meta service is down, no other
+broker is better, and clients should stay. Brokers therefore tell each other whether they have a lease from the meta
+service. This broker is isolated if it has had none for some time, and during all of this time
 
-- a connected broker had a valid lease, or
+- a connected broker had one, or
 - the connected brokers and this one were at most half of all living brokers: the meta service may be with the
   others.
 
@@ -52,12 +51,16 @@ class IsolationDetector:
 
     def update(self) -> None:
         """Check the conditions: called at every tick, and when the lease changes."""
-        has_lease, (others, connected) = self._session.lease_holds(), self._count_others()
+        has_lease, (others, connected) = self._session.has_meta_lease(), self._count_others()
+        is_connected = 2 * (self._itself + connected) >= self._itself + others
+        is_as_good_as_others = has_lease or (self._session.lease_lasts() and not self._may_others_serve())
         now_s = self._clock.monotonic_s()
         passed_s, self._updated_s = min(now_s - self._updated_s, STEP_S_MAX), now_s
-        if has_lease and 2 * (self._itself + connected) >= self._itself + others:
+        if is_as_good_as_others and is_connected:
             self._true_s = 0.0
             self._set_isolated(False)
+        elif has_lease and 2 * len(self._session.cut_from) > self._itself + others:
+            self._set_isolated(True)
         elif not has_lease and not self._may_others_serve():
             self._true_s = 0.0  # an isolated broker stays isolated: clients that have moved do not return for this
         else:
@@ -83,7 +86,7 @@ class IsolationDetector:
             return
         self.is_isolated = is_isolated
         if is_isolated:
-            reason = "reaches too few other brokers" if self._session.lease_holds() else "has no valid lease"
+            reason = "reaches too few other brokers" if self._session.has_meta_lease() else "has no valid lease"
             log.warning("this broker is isolated: it %s, and other brokers may serve", reason)
         else:
             log.info("this broker is not isolated any more")

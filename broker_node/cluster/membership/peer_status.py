@@ -1,5 +1,5 @@
 """The status that brokers send each other: whether the lease is valid, how far a broker has stopped, its backlog, the room on
-its disk, and the addresses of its other listeners.
+its disk, its standstills, and the addresses of its other listeners.
 
 A broker sends its status when a link opens and when the status changes. Messages on a link keep their order.
 So a broker that receives a status has also received everything that was sent before it.
@@ -37,6 +37,8 @@ class PeerStatuses:
         self._is_stopping = False
         self._backlog = b""
         self._room = ENOUGH_ROOM
+        self._standstill = 0.0
+        self._had_lease = False  # in the last status for all
         self.addresses: dict[str, Any] = {}  # by field of `Standing`; this and the next one are set before the first link opens
         self.websocket_address = ""
         self.moment = b""  # of the backup, if this is the first start after a restore
@@ -69,13 +71,15 @@ class PeerStatuses:
 
     def broadcast(self) -> None:
         """The lease or the stage of this broker has changed."""
+        self._had_lease = self._lease_holds()
         for link in self.received:
             self._send(link)
 
     def _send(self, link: Link) -> None:
         status = Standing(
             lease=self._lease_holds(), stage=self._stage, backlog=self._backlog, is_stopping=self._is_stopping,
-            websocket_address=self.websocket_address, moment=self.moment, room=self._room, **self.addresses,
+            websocket_address=self.websocket_address, moment=self.moment, room=self._room, standstill=self._standstill,
+            **self.addresses,
         )  # fmt: skip
         link.send("standings", status)
 
@@ -84,6 +88,16 @@ class PeerStatuses:
         if room != self._room:
             self._room = room
             self.broadcast()
+
+    def update(self, standstill: float) -> None:
+        """Send the state of the lease and the share of standstills, if one of them has changed."""
+        if (standstill, self._lease_holds()) != (self._standstill, self._had_lease):
+            self._standstill = standstill
+            self.broadcast()
+
+    def standstills(self) -> dict[str, float]:
+        """The share of standstills of each connected broker."""
+        return {link.node: status.standstill for link, status in self.received.items()}
 
     def addresses_in(self, field: str) -> dict[str, str]:
         """The addresses of the other brokers in a field of `Standing`, by name."""

@@ -35,6 +35,15 @@ class Session(Protocol):
     def lease_holds(self) -> bool:
         """Whether this broker may serve now. `Replicator.on_lease_changed` runs later if the event loop is busy."""
 
+    def has_meta_lease(self) -> bool:
+        """Whether the meta service has renewed the lease, and not only the other brokers."""
+
+    def is_renewal_late(self) -> bool:
+        """Whether the lease may soon need the promises of the other brokers."""
+
+    def on_promised(self, asked_s: float, length_s: float) -> None:
+        """All other brokers have given a promise for which this one asked at `asked_s`."""
+
     def reregister(self) -> None:
         """Give up all shards that this broker leads, and register as a new incarnation."""
 

@@ -108,6 +108,7 @@ class Leader:
         self.isr_change_sent_s = 0.0
         self.is_ended = False
         self.is_closed = False  # for a hand-over, a split or a merge: the shard is not served
+        self.promised_until_s = -math.inf  # a former leader may rely so long on a promise of this broker (promises.py)
         self.damage: StorageError | None = None  # the first record of the shard that could not be read
         self.numbers = count(1)  # of probes and snapshots
         self.snapshots = SnapshotSender(self)
@@ -493,12 +494,14 @@ class Leader:
     def _expand_isr(self, replica: Replica) -> None:
         """Add a replica that has the first entry of the epoch and every entry that may be committed.
 
-        This does not wait for the rest of the set: an unreachable member can only be replaced in this way.
+        This does not wait for the rest of the set: an unreachable member can only be replaced in this way. It waits for
+        the promises of this broker, because a new member could become the leader, and may have promised nothing.
         """
         if (
             not self._is_dispensable(replica.node)
             and replica.match_offset >= max(self.epoch_start_offset, self.replicated_offset)
             and self.host.registered_incarnation(replica.node) == replica.incarnation
+            and self.host.now_s() >= self.promised_until_s
         ):
             self._request_isr([*self.view.isr, replica.node])
 

@@ -18,7 +18,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cached_property
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
@@ -28,6 +28,7 @@ from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.position_reporter import PositionReporter
+from broker_node.cluster.replication.promises import Promises
 from broker_node.cluster.replication.releases import Releases, may_release
 from broker_node.cluster.replication.room import room_in
 from broker_node.cluster.replication.shard_logs import ShardLogs
@@ -70,6 +71,14 @@ class Partitions(Protocol):
     def drop_memory(self, shard: range) -> None: ...
 
 
+class _FormerLeader(NamedTuple):
+    """A broker that may not know yet that it has lost a shard."""
+
+    incarnation: int
+    lease_until_s: float  # by the meta service
+    promised_until_s: float  # by this broker
+
+
 @holds(for_requests="uncommitted_bytes")
 class Replicator:
     """All shards of this broker. It is the `Host` of its leaders and followers."""
@@ -82,6 +91,7 @@ class Replicator:
         self.uncommitted_bytes = 0
         self.copied_bytes = 0  # of rows in the snapshots that this broker has sent
         self.slow_brokers = SlowBrokers(session.node)
+        self.promises = Promises(session, self.now_s)
         self.rooms: dict[str, peer.Room] = {}
         self.leaders: dict[int, Leader] = {}
         self.followers: dict[int, Follower] = {}
@@ -97,7 +107,7 @@ class Replicator:
         self._to_recheck: set[int] = set()  # shards whose change could not be processed yet; every tick tries again
         self._reported_unleadable: set[int] = set()
         self._primaries: dict[int, tuple[int, str]] = {}  # shard -> newest epoch, and its primary
-        self._former_leaders: dict[int, dict[str, tuple[int, float]]] = {}  # shard -> name -> incarnation, may serve until
+        self._former_leaders: dict[int, dict[str, _FormerLeader]] = {}  # by shard and name
         self._next_hand_over_s = 0.0
         self._left_out_periods = 0
         self._alone_periods = 0
@@ -127,6 +137,10 @@ class Replicator:
     def registered_incarnation(self, node: str) -> int:
         broker = self.session.brokers.get(node)
         return broker.incarnation if broker is not None and broker.state != meta.FENCED else 0
+
+    def is_storing(self, node: str) -> bool:
+        """Whether a broker has a session, and storage."""
+        return bool(self.registered_incarnation(node)) and not self.session.brokers[node].without_storage
 
     def min_in_sync(self) -> int:
         assert self.session.config is not None, "the state of the cluster contains its configuration"
@@ -220,16 +234,17 @@ class Replicator:
     def _may_others_serve(self, leader: Leader) -> bool:
         """Whether a former leader of the shard may not know yet that it has been replaced.
 
-        It knows when it has stored an entry of the new epoch, and when its session has ended. At the latest,
-        its lease has ended, which was valid when the new epoch began.
+        It knows when it has stored an entry of the new epoch. Otherwise, the promise of this broker must have ended, and
+        also its session, or the lease that it had when the new epoch began.
         """
         former = self._former_leaders.get(leader.slot, {})
-        for node, (incarnation, until_s) in list(former.items()):
+        for node, (incarnation, lease_until_s, promised_until_s) in list(former.items()):
             replica = leader.replicas.get(node)
             has_new_epoch = (
                 replica is not None and replica.incarnation == incarnation and replica.match_offset >= leader.epoch_start_offset
             )
-            if self.now_s() >= until_s or has_new_epoch or (incarnation and self.registered_incarnation(node) != incarnation):
+            has_lease = self.now_s() < lease_until_s and (not incarnation or self.registered_incarnation(node) == incarnation)
+            if has_new_epoch or not (has_lease or self.now_s() < promised_until_s):
                 del former[node]
         return bool(former)
 
@@ -263,15 +278,14 @@ class Replicator:
         others cannot reach. If the next leader cannot commit either, it does the same, and the shard returns.
         """
         others = [node for node in slot.isr if node != self.session.node and self.registered_incarnation(node)]
-        if self._has_lease and others and self.now_s() >= self._next_hand_over_s:
+        if self.session.has_meta_lease() and others and self.now_s() >= self._next_hand_over_s:
             self._next_hand_over_s = self.now_s() + HAND_OVER_INTERVAL_S
             log.warning("slot %d: %s; this broker gives up its slots, and %s can lead", slot.slot, reason, " or ".join(others))
             self.session.reregister()
 
     def _hand_over_if_alone(self) -> None:
         """Give up all shards if this broker reaches the meta service, but no other broker: their clients need these shards."""
-        storing = [name for name, broker in self.session.brokers.items() if not broker.without_storage]
-        others = [name for name in storing if name != self.session.node and self.registered_incarnation(name)]
+        others = [name for name in self.session.brokers if name != self.session.node and self.is_storing(name)]
         is_alone = bool(others) and not any(map(self.link_incarnation, others))
         self._alone_periods = self._alone_periods + 1 if is_alone else 0
         if self._alone_periods > ALONE_PERIODS_MAX:
@@ -347,6 +361,7 @@ class Replicator:
         session, self._store_view_s = self.session, math.inf
         assert session.config is not None, "the state of the cluster contains its configuration"
         known = known_view(session.config, session.brokers.values(), session.slots.values())
+        self.promises.on_view_changed(known)
         if self._stored_view.stage(self.commit.batch, known):
             self.commit.then(ignore)
 
@@ -407,9 +422,11 @@ class Replicator:
         former = self._former_leaders.setdefault(slot.slot, {})
         if primary and primary != self.session.node:
             broker = self.session.brokers.get(primary)
-            former[primary] = (broker.incarnation if broker is not None else 0, until_s)
+            incarnation = broker.incarnation if broker is not None else 0
+            former[primary] = _FormerLeader(incarnation, until_s, self.promises.given_until_s(primary))
         if slot.epoch > epoch + 1:
-            former[""] = (0, until_s)  # this broker missed an epoch, and does not know its leader
+            # This broker missed an epoch, and does not know its leader.
+            former[""] = _FormerLeader(0, until_s, self.promises.given_until_s(""))
 
     def _log(self, slot: int) -> SlotLog:
         return self._logs.by_slot[slot]
@@ -449,6 +466,8 @@ class Replicator:
             return
         del self.followers[number]
         leader = self.leaders[number] = Leader(self, slot, follower.log)
+        former = self._former_leaders.get(number, {}).values()
+        leader.promised_until_s = max((each.promised_until_s for each in former), default=-math.inf)
         leader.begin()
 
     def _on_released(self, follower: Follower) -> None:
@@ -551,6 +570,7 @@ class Replicator:
         if self.now_s() >= self._store_view_s:
             self._store_view()
         self._run_repairs()
+        self.promises.tick(self._links)
         if self.leaders and self.slow_brokers.update(self.now_s(), self.min_in_sync()):
             self._hand_over_if_alone()
             self._hand_over_if_slow()

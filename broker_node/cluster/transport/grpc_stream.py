@@ -11,8 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import struct
+import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, cast
 from urllib.parse import quote, unquote
 
@@ -46,6 +49,12 @@ _PREFACE_BYTES: Final = 24  # what a client sends before its first frame
 _MESSAGE: Final = struct.Struct(">BI")  # whether it is compressed, and its length
 
 KEEPALIVE_S: Final = limits.PEER_KEEPALIVE_MS / 1000
+_CHECKS_PER_KEEPALIVE: Final = 4
+_SILENT_CHECKS_MAX: Final = 10
+_TCP_INFO: Final = struct.Struct("=2xBB52xI")  # of Linux: retransmissions, probes, and ms since the last acknowledgement
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
+_RETRANSMISSIONS_MAX: Final = 2  # in a local network, the next one is sent after 1.4 s
+_UNACKNOWLEDGED_MS_MAX: Final = 1400
 _WINDOW_BYTES: Final = 16 * 1024 * 1024  # that the other end may send before it needs an update
 _WINDOW_BYTES_FIRST: Final = 65_535  # of each connection and each stream, until the other end changes it
 _UNKNOWN_BYTES_MAX: Final = 64 * 1024  # a client may send this much before it is known
@@ -287,20 +296,40 @@ class GrpcStream(asyncio.Protocol):
         self._on_closed(reason)
 
     def _check_alive(self) -> None:
-        """Send a ping, and close the connection if nothing has arrived since the ping before the last one."""
+        """Send a ping if nothing has arrived since the last check. Close the connection after a long silence."""
         if self._reason:
             return
         self._silent_checks += 1
-        if self._silent_checks > 2:
-            self._fail("it does not reply to pings")
-            self.abort()
-            return
-        self._http2.ping(bytes(8))
-        self._write_control()
+        if self._silent_checks > 1:
+            if self._silent_checks > _SILENT_CHECKS_MAX or self._is_network_cut():
+                self._fail("it does not reply to pings")
+                self._reset()
+                return
+            self._http2.ping(bytes(8))
+            self._write_control()
         self._schedule_check()
 
+    def _reset(self) -> None:
+        """If packets still arrive at the other end, a reset tells it at once. A FIN would wait behind unacknowledged data."""
+        if (connection := self._transport.get_extra_info("socket")) is not None:
+            with suppress(OSError):  # the socket has closed
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+        self.abort()
+
+    def _is_network_cut(self) -> bool:
+        """Whether the other machine acknowledges no packets. It does that also while its process is busy or stopped."""
+        connection = self._transport.get_extra_info("socket")
+        if sys.platform != "linux" or connection is None:
+            return False
+        try:
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            retransmissions, probes, unacknowledged_ms = _TCP_INFO.unpack(info)
+        except (OSError, struct.error):  # the socket has closed, or a sandbox does not have these figures
+            return False
+        return bool(max(retransmissions, probes) > _RETRANSMISSIONS_MAX and unacknowledged_ms >= _UNACKNOWLEDGED_MS_MAX)
+
     def _schedule_check(self) -> None:
-        self._keepalive = asyncio.get_running_loop().call_later(self._keepalive_s, self._check_alive)
+        self._keepalive = asyncio.get_running_loop().call_later(self._keepalive_s / _CHECKS_PER_KEEPALIVE, self._check_alive)
 
     # --- Output ---------------------------------------------------------------------------------------------------
 

@@ -1,0 +1,90 @@
+"""Renews the lease of this broker by promises of the other brokers, while the meta service does not reply (decision 0107).
+
+A broker whose heartbeats are late asks all others. One that has exactly the same view promises: "for this time, I will not serve
+a shard that I take over from you". Only a replica can take a shard over, so the broker may serve until the first promise ends.
+
+As with heartbeats, the broker that asks counts from its question, and the other one from the arrival.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from broker_node.cluster.replication.host import Session
+from broker_node.cluster.view import PeerLink
+from mq9.features import PROMISES
+from mq9.limits import CLOCK_RATES
+from mq9.meta.shards import shards_in
+from mq9.v1 import meta_pb2 as meta
+from mq9.v1 import peer_pb2 as peer
+
+# An election by logs can select a broker that has promised nothing. It waits longer than this (`elections.COMPARE_WAIT_MS`).
+PROMISE_S: Final = 1.8
+QUESTIONS_PER_PROMISE: Final = 8
+
+
+class Promises:
+    """The promises that this broker has got, and those that it has given."""
+
+    def __init__(self, session: Session, now_s: Callable[[], float]) -> None:
+        self._session = session
+        self._now_s = now_s
+        self._version: meta.ViewVersion | None = None  # of the view; None: not all brokers know promises
+        self._asked_s = -math.inf
+        self._got: dict[tuple[str, int], float] = {}  # each needed broker and its incarnation -> time of the question
+        self._given_until_s: dict[str, float] = {}
+
+    @property
+    def _length_s(self) -> float:
+        return min(PROMISE_S, self._session.lease_s)
+
+    def on_view_changed(self, known: meta.KnownView | None) -> None:
+        """Call this before the shards learn of the change."""
+        self._version = known.version if known is not None and known.config.feature_level >= PROMISES else None
+        self._got = {each: self._got.get(each, -math.inf) for each in self._needed()}
+        now_s = self._now_s()
+        self._given_until_s = {name: until_s for name, until_s in self._given_until_s.items() if now_s < until_s}
+        self._renew()
+
+    def _needed(self) -> list[tuple[str, int]]:
+        """All running brokers, because each could change the rights of users; and all that could take a shard over."""
+        session = self._session
+        own = (shard for shard in shards_in(session.slots.values()) if shard.primary == session.node)
+        holders = {name for shard in own for name in (*shard.isr, *shard.eligible)}
+        others = (broker for broker in session.brokers.values() if broker.id != session.node)
+        return [(broker.id, broker.incarnation) for broker in others if broker.state != meta.FENCED or broker.id in holders]
+
+    def tick(self, links: Mapping[str, PeerLink]) -> None:
+        """Ask the other brokers, if that is necessary."""
+        now_s = self._now_s()
+        is_due = now_s >= self._asked_s + self._length_s / QUESTIONS_PER_PROMISE
+        if self._version is None or not is_due or not self._session.is_renewal_late():
+            return
+        self._asked_s, version = now_s, self._version
+        question = peer.Promise(asked_s=now_s, length_s=self._length_s, run=version.run, rev=version.rev)
+        for link in links.values():
+            link.send("promises", question)
+        self._renew()
+
+    def on_promises(self, link: PeerLink, messages: Iterable[peer.Promise]) -> None:
+        """Another broker asks for a promise, or gives one."""
+        sender, version = (link.node, link.incarnation), self._version
+        for message in messages:
+            if message.is_given and sender in self._got:
+                self._got[sender] = max(self._got[sender], message.asked_s)
+                self._renew()
+            elif not message.is_given and version is not None and (message.run, message.rev) == (version.run, version.rev):
+                until_s = self._now_s() + message.length_s * CLOCK_RATES
+                self._given_until_s[link.node] = max(until_s, self.given_until_s(link.node))
+                link.send("promises", peer.Promise(asked_s=message.asked_s, is_given=True))
+
+    def _renew(self) -> None:
+        self._session.on_promised(min(self._got.values(), default=self._asked_s), self._length_s)
+
+    def given_until_s(self, node: str) -> float:
+        """Until when this broker must not serve a shard that it takes over from `node`. An empty name: from any broker."""
+        if not node:
+            return max(self._given_until_s.values(), default=-math.inf)
+        return self._given_until_s.get(node, -math.inf)

@@ -1,0 +1,165 @@
+"""Short leases, promises and standstills in the simulated cluster, whose clock makes times exact."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import pytest
+
+from broker_node.cluster.membership.lease import Lease
+from broker_node.cluster.replication.promises import PROMISE_S, Promises
+from meta_service import rules
+from meta_service.elections import COMPARE_WAIT_MS
+from mq9.limits import CLOCK_RATES
+from mq9.v1 import meta_pb2 as meta
+from mq9.v1 import raft_pb2 as raft
+from tests.cluster import failovers
+from tests.cluster.failovers import FailoverWorld
+from tests.cluster.simulated_broker import InvariantError
+from tests.cluster.simulation import NODES
+from tests.fuzz.seeds import seeds
+
+
+def started() -> FailoverWorld:
+    """Broker `a` leads slot 0."""
+    world = FailoverWorld(1)
+    world.reply_s = (0.01,)
+    world.run(4)
+    return world
+
+
+def serving(world: FailoverWorld, slot: int = 0) -> list[str]:
+    return [name for name, broker in world.brokers.items() if slot in broker.partitions and broker.session.lease_holds()]
+
+
+def time_until(world: FailoverWorld, is_reached: Callable[[], bool]) -> float:
+    begun_s = world.now_s
+    while not is_reached():
+        world.run(world.now_s + 0.05)
+        world.check_one_serves(0)
+        assert world.now_s < begun_s + 20
+    return world.now_s - begun_s
+
+
+def is_written(world: FailoverWorld, name: str) -> bool:
+    count = len(world.written)
+    world.brokers[name].partitions[0].write()
+    world.run(world.now_s + 0.5)
+    return len(world.written) > count
+
+
+@pytest.mark.parametrize("part", seeds(0, slow=2, long=50))
+def test_no_schedule_has_two_leaders(part: int) -> None:
+    for seed in range(4 * part, 4 * part + 4):
+        failovers.run(seed)
+
+
+# --- Short leases -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fault", [FailoverWorld.kill, FailoverWorld.isolate])
+def test_successor_serves_soon_after_the_connections_have_closed(fault: Callable[[FailoverWorld, str], None]) -> None:
+    world = started()
+    world.run(world.now_s + 0.1)  # just after a heartbeat
+    fault(world, "a")
+    assert time_until(world, lambda: serving(world) == ["b"]) < 1.4
+
+
+def test_broker_that_serves_longer_than_it_has_asked_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    on_renewed = Lease.on_renewed
+    monkeypatch.setattr(Lease, "on_renewed", lambda *arguments: on_renewed(*arguments[:4]))
+    world = started()
+    world.isolate("a")
+    with pytest.raises(InvariantError, match="is served by"):
+        world.run(world.now_s + 3)
+
+
+def test_pause_of_the_whole_machine_closes_no_partition() -> None:
+    world = started()
+    for broker in world.brokers.values():
+        broker.busy_until_s = broker.paused_until_s = world.now_s + 1.5
+    world.run(world.now_s + 2)
+    assert serving(world) == ["a"]
+    assert not world.counts
+
+
+# --- Promises ---------------------------------------------------------------------------------------------------------
+
+
+def without_meta() -> FailoverWorld:
+    world = started()
+    world.is_meta_down = True
+    world.run(world.now_s + 5)
+    return world
+
+
+def test_cluster_serves_without_the_meta_service_and_after_its_return() -> None:
+    world = without_meta()
+    assert not world.brokers["a"].session.has_meta_lease()
+    assert is_written(world, "a")
+    world.heal()
+    world.run(world.now_s + 3)
+    assert is_written(world, "a")
+    assert "paused" not in world.counts
+
+
+def test_cluster_stops_without_the_meta_service_and_one_broker() -> None:
+    """Broker `d` is no replica of the slot. But it may reach the meta service, and revoke rights there."""
+    world = without_meta()
+    world.partition("a", "d")
+    assert time_until(world, lambda: not serving(world)) <= PROMISE_S + 0.05
+
+
+def test_broker_with_older_rights_gets_no_promise() -> None:
+    world = started()
+    world.partition("a", "meta")
+    world.command(rules.configure, meta.Configure(rebalance=False))
+    assert time_until(world, lambda: not serving(world)) < 1.2
+
+
+def test_brokers_of_an_older_release_are_not_asked() -> None:
+    world = started()
+    world.view.config.feature_level = 6
+    world.command(rules.configure, meta.Configure())
+    world.run(world.now_s + 1)
+    world.is_meta_down = True
+    world.run(world.now_s + 3)
+    assert not serving(world)
+
+
+def replace_leader_that_has_promises() -> None:
+    """The meta service ends the session of `a`, which knows nothing of it."""
+    world = started()
+    world.partition("a", "meta")
+    time_until(world, lambda: not world.brokers["a"].session.has_meta_lease())
+    assert serving(world) == ["a"]
+    world.isolate("a")
+    world.command(rules.fence, raft.Fence(node="a", incarnation=world.brokers["a"].session.incarnation))
+    time_until(world, lambda: serving(world) == ["b"])
+
+
+def test_successor_keeps_its_promise() -> None:
+    replace_leader_that_has_promises()
+
+
+def test_broken_promise_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Promises, "given_until_s", lambda *_: -math.inf)
+    with pytest.raises(InvariantError, match="is served by"):
+        replace_leader_that_has_promises()
+
+
+def test_election_by_logs_waits_longer_than_a_promise() -> None:
+    assert PROMISE_S * CLOCK_RATES < COMPARE_WAIT_MS / 1000
+
+
+# --- Standstills ------------------------------------------------------------------------------------------------------
+
+
+def test_leader_that_stands_still_gives_up_without_any_write() -> None:
+    world = started()
+    for broker in world.brokers.values():
+        broker.replicator.slow_brokers.standstills = {**dict.fromkeys(NODES, 0.0), "a": 0.7}
+    assert time_until(world, lambda: serving(world) == ["b"]) < 4
+    world.run(world.now_s + 12)
+    assert not any("a" in slot.isr for slot in world.view.slots.values())
