@@ -24,6 +24,7 @@ from mq9 import limits
 from mq9.errors import error
 from mq9.networks import parse_networks
 from mq9.peers import parse_peers
+from mq9.service_links import is_service_link
 from mq9.text_files import lines_of, read_text, without_line_break
 
 NO_ADDRESS: Final = "none.invalid:4222"  # for --client-advertise none; brokers name no host in .invalid to their clients
@@ -54,7 +55,10 @@ def load(kind: type[T], prefix: str, ranges: Ranges, flags: Mapping[str, Any], e
     """
     fields = {field.name: field for field in dataclasses.fields(kind)}  # type: ignore[arg-type]  # a dataclass
     given = _read_file(config) if config else {}
-    given.update((name, environ[prefix + name.upper()]) for name in fields if prefix + name.upper() in environ)
+    for name in fields:
+        variable = prefix + name.upper()
+        if variable in environ and not is_service_link(variable, environ[variable]):
+            given[name] = environ[variable]
     given.update((name, value) for name, value in flags.items() if value is not None)
     if unknown := sorted(given.keys() - fields.keys()):
         where = f"settings file {config}: " if config else ""

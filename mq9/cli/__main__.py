@@ -9,6 +9,7 @@ import sys
 
 from mq9 import __version__, process_one
 from mq9.cli.secrets import restart_without_secrets
+from mq9.service_links import remove_service_links
 
 SERVERS = ("server", "broker", "meta")
 OWN_PACKAGES = ("mq9", "broker_node", "meta_service")
@@ -24,6 +25,7 @@ def main() -> None:
     if arguments and arguments[0] in SERVERS and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # at once, because click would turn Ctrl-C into exit code 1
     process_one.hold_signals()
+    remove_service_links()
     restart_without_secrets(arguments)
     process_one.start_program()
     # Imported late, because the lines above need neither click nor the table of commands.

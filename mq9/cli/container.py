@@ -18,6 +18,7 @@ from mq9.backups import check_no_backup
 from mq9.cli import container_token, output
 from mq9.cli.container_volumes import IMAGE_VALUES, VARIABLES, Volumes, check_writable, has_data, read_mounts
 from mq9.errors import Mq9Error, error
+from mq9.service_links import remove_service_links
 
 _ROLES: Final = {"server": "broker", "broker": "broker", "meta": "meta"}  # by command
 _READERS: Final = ("backup", "verify", "repair")  # their first argument is an existing data directory
@@ -25,6 +26,7 @@ _READERS: Final = ("backup", "verify", "repair")  # their first argument is an e
 
 def main(arguments: list[str]) -> None:
     """Replace this process by `mq9`. Exit with 1 if the volumes are not usable."""
+    remove_service_links()
     volumes, command = Volumes(read_mounts()), arguments[0] if arguments else ""
     try:
         if command == "token":

@@ -183,3 +183,10 @@ def test_contradicting_cluster_settings_are_rejected(values: dict[str, str], rea
 )
 def test_authenticated_brokers_may_use_other_interfaces(values: dict[str, str]) -> None:
     assert resolve({**MEMBER, **values}, {}).node_id == "b1"
+
+
+def test_variables_of_kubernetes_services_are_no_settings() -> None:
+    links = {"MQ9_PORT": "tcp://10.0.0.7:4222", "MQ9_MQTT_PORT": "tcp://[fd00::7]:1883", "MQ9_SERVICE_HOST": "10.0.0.7"}
+    assert resolve({}, links) == Settings()
+    with pytest.raises(RequestError, match="--port must be a whole number"):
+        resolve({}, {"MQ9_PORT": "nats://10.0.0.7:4222"})

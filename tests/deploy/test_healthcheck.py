@@ -56,6 +56,13 @@ def test_failure_has_a_reason(reply: bytes | None, expected: str) -> None:
     assert (code, reason.startswith("mq9-healthcheck: broker: "), reason.endswith(expected)) == (1, True, True), reason
 
 
+def test_variable_of_a_kubernetes_service_is_no_port() -> None:
+    """The address is not valid, so the check reports its port without a connection."""
+    env = {"MQ9_MONITOR_PORT": "tcp://10.0.0.7:80", "MQ9_MONITOR_HOST": "::1::"}
+    done = subprocess.run([HEALTHCHECK, "broker"], env=env, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert "cannot connect to [::1::]:8222" in done.stderr
+
+
 @pytest.mark.parametrize(("argument", "expected"), [("server", "usage: "), ("broker", "the monitoring port is -1")])
 def test_wrong_use_is_not_healthy(argument: str, expected: str) -> None:
     env = {"MQ9_MONITOR_PORT": "-1"}

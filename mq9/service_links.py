@@ -1,0 +1,20 @@
+"""Kubernetes gives each container variables for the Services of its namespace, such as MQ9_PORT=tcp://10.0.0.7:4222 for a Service
+named mq9, and MQ9_META_PORT for mq9-meta. They are no settings. Its other variables have names that mq9 does not use."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+_SCHEMES: Final = ("tcp://", "udp://", "sctp://")
+
+
+def is_service_link(name: str, value: str) -> bool:
+    """Whether Kubernetes has set this variable, although it has the name of a setting."""
+    return name.startswith("MQ9_") and name.endswith("_PORT") and value.startswith(_SCHEMES)
+
+
+def remove_service_links() -> None:
+    """Call this before the command line reads its options from the environment."""
+    for name in [name for name, value in os.environ.items() if is_service_link(name, value)]:
+        del os.environ[name]
