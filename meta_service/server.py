@@ -21,7 +21,7 @@ from meta_service.engine import TICK_S, ClusterDefaults, Engine, EngineOptions
 from meta_service.growth import raise_replication
 from meta_service.repair import open_or_repair
 from meta_service.sessions import Leases, Sessions
-from meta_service.settings import MetaSettings, parse_members
+from meta_service.settings import ENV_PREFIX, MetaSettings, parse_members
 from meta_service.state import Changed
 from meta_service.transport import Identity
 from meta_service.watch_cache import WatchCache
@@ -107,7 +107,7 @@ class Server:
             settings = self.settings
             with naming_port_user(settings.monitor_host, settings.monitor_port, "--monitor-port"):
                 self.monitor_port = await self._monitor.start(
-                    settings.monitor_host, settings.monitor_port, settings.monitor_allowed_hosts
+                    settings.monitor_host, settings.monitor_port, settings.monitor_allowed_hosts, ENV_PREFIX
                 )
         self.raft_port = await asyncio.to_thread(self.engine.start)
         await self._grpc.start()

@@ -8,8 +8,9 @@ replaces the one that has been idle longest, so that idle peers cannot block `/h
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import msgspec
 from aiohttp import web
@@ -18,7 +19,12 @@ from prometheus_client.exposition import choose_encoder
 
 from mq9.limits import MONITOR_CONNECTIONS_MAX, MONITOR_REQUEST_S
 from mq9.monitor.queries import BadQuery
-from mq9.settings import is_own_host, split_list, url_host
+from mq9.settings import ENV_PREFIX, is_own_host, split_list, url_host
+
+log = logging.getLogger("mq9.monitor")
+
+_LOGGED_HOSTS_MAX: Final = 20  # a web page can send any number of names
+_HOST_CHARS_MAX: Final = 253  # of a name in the DNS
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -84,9 +90,15 @@ class MonitorServer:
         self._listener: asyncio.Server | None = None
         self.guards: dict[_Guard, None] = {}  # the connections; the one that has been idle longest is the first
         self._hosts: list[str] = []
+        self._setting = ""
+        self._logged_hosts: set[str] = set()
 
-    async def start(self, host: str, port: int, allowed_hosts: str) -> int:
-        """Listen, and return the port. Raises OSError. `allowed_hosts`: see the setting `monitor_allowed_hosts`."""
+    async def start(self, host: str, port: int, allowed_hosts: str, env_prefix: str = ENV_PREFIX) -> int:
+        """Listen, and return the port. Raises OSError.
+
+        `allowed_hosts`: see the setting `monitor_allowed_hosts`. `env_prefix` begins the name of its variable.
+        """
+        self._setting = f"--monitor-allowed-hosts ({env_prefix}MONITOR_ALLOWED_HOSTS)"
         self._hosts = split_list(f"{host},{allowed_hosts}".lower())
         app = web.Application(middlewares=[self._middleware])
         app.add_routes(self._routes)
@@ -117,13 +129,22 @@ class MonitorServer:
             if host is None or is_own_host(url_host(f"//{host}"), self._hosts):
                 response = await handler(request)
             else:
-                response = json_page({"error": "the host name of this URL is not in --monitor-allowed-hosts"}, status=403)
+                response = self._refuse(url_host(f"//{host}")[:_HOST_CHARS_MAX])
         except BadQuery as problem:
             response = json_page({"error": str(problem)}, status=400)
         except ConnectionError:  # while the body arrives; no client reads this reply
             response = json_page({"error": "the connection has ended"}, status=400)
         response.headers["Cache-Control"] = "no-store"
         response.headers["X-Content-Type-Options"] = "nosniff"
+        return response
+
+    def _refuse(self, name: str) -> web.Response:
+        """Prometheus shows only the status line, so this line names the setting too."""
+        if name not in self._logged_hosts and len(self._logged_hosts) < _LOGGED_HOSTS_MAX:
+            self._logged_hosts.add(name)
+            log.warning("refused a monitoring request for the host name %r. To permit it, add it to %s", name, self._setting)
+        response = json_page({"error": f"the host name of this URL is not in {self._setting}"})
+        response.set_status(403, f"Forbidden: add the host name to {self._setting}")
         return response
 
 

@@ -332,6 +332,18 @@ def test_pages_reject_unknown_host_names(host: Host, name: str, status: int) -> 
     assert (actual, b"server_id" in body) == (status, status == 200)
 
 
+def test_refused_host_name_is_explained(monitored: Hosted, caplog: pytest.LogCaptureFixture) -> None:
+    """Prometheus shows only the status line."""
+    setting = "--monitor-allowed-hosts (MQ9_MONITOR_ALLOWED_HOSTS)"
+    for _ in range(2):
+        with socket.create_connection((HOST, monitored.server.monitor_port), 10) as scraper, scraper.makefile() as reply:
+            scraper.sendall(b"GET /metrics HTTP/1.0\r\nHost: mq9.prod.svc:8222\r\n\r\n")
+            status, rest = reply.readline(), reply.read()
+            assert (" 403 " in status, setting in status, setting in rest) == (True, True, True)
+    [line] = [text for text in caplog.messages if setting in text]
+    assert "'mq9.prod.svc'" in line
+
+
 def test_load_balancer_needs_no_host_name(monitored: Hosted) -> None:
     """HAProxy sends such requests."""
     with socket.create_connection((HOST, monitored.server.monitor_port), 10) as balancer:
