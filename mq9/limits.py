@@ -296,6 +296,7 @@ SCHEDULE_EVERY_S_MIN: Final = 1  #: each run is a commit that no client waits fo
 SCHEDULE_AHEAD_S_MAX: Final = 3650 * 86_400  #: ten years, for `every` and `at`; more is a wrong unit
 SCHEDULE_LATE_S: Final = 60  # a later run counts as missed; a restart or a change of the leader takes less
 SCHEDULE_CATCH_UP_MAX: Final = 1000  #: missed times in a row that `missed: all` runs: an hourly schedule for 41 days
+SCHEDULE_SET_BACK_S_MAX: Final = 7 * 86_400  #: if the clock goes back by more, schedules continue from the new time
 SCHEDULE_RETRY_S_MAX: Final = 60  # pause before a run that has stored nothing is tried again; each attempt writes a row
 
 # --- Webhooks -------------------------------------------------------------------------------------------------

@@ -60,27 +60,27 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Cal
     return True
 
 
-def find_reservation(request: Request, address: bytes, create: Callable[[MailboxOwner | None], None]) -> None:
+def find_reservation(request: Request, address: bytes, create: Callable[[bool, MailboxOwner | None], None]) -> None:
     """Call `create` with the owner of a new mailbox: the agent that has registered its address, if there is one.
 
-    The request fails if the address is a name, such as `support-triage`, that leads to the mailbox of an agent.
+    Its first argument says whether the address is a name, such as `support-triage`, that leads to another mailbox.
     """
     partition, name = request.partition, address.decode("utf-8", "replace")
+    is_agent_name = False
 
     def on_owner(owner: MailboxOwner | None) -> None:
         try:
             partition.check_open()
-            create(owner)
+            create(is_agent_name, owner)
         except Mq9Error as failure:
             request.fail(failure)
 
     resume = on_owner if partition.audit is None else partition.audit.bind(on_owner)
 
     def on_resolved(found: str) -> None:
-        if found in ("", name):
-            request.broker.agents.find_mailbox_owner(name, resume)
-        else:
-            request.fail(error("MAILBOX_EXISTS", name=f"{name} (the name of an agent)"))
+        nonlocal is_agent_name
+        is_agent_name = found not in ("", name)
+        request.broker.agents.find_mailbox_owner(name, resume)
 
     if address_of(name) == name:
         on_resolved(name)

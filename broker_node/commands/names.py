@@ -25,7 +25,7 @@ class Uses(msgspec.Struct, array_like=True):
     """The mailbox and the agent that have one text as address and as name. Brokers send it: append fields with defaults."""
 
     order: int | None = None  # grows with the time at which the mailbox was created; None: there is no mailbox
-    is_implicit: bool = False  # the broker has created it, and no client
+    is_implicit: bool = False  # the broker has created it, or a client after an agent had this name
     agent: str = ""  # see Definition
     registered: tuple[int, str] | None = None  # since when the agent has its address, and this address
 
@@ -39,7 +39,7 @@ def uses_of(text: str, mailboxes: Mailboxes, registry: Registry) -> Uses:
     if mailbox is None:
         return Uses(registered=registered)
     definition = mailbox.definition
-    is_implicit = definition.is_provisional or definition.desc == "dead letters"
+    is_implicit = definition.is_provisional or definition.is_agent_name or definition.desc == "dead letters"
     return Uses(order_at(definition.created_ms), is_implicit, definition.agent, registered)
 
 

@@ -26,6 +26,7 @@ _ROW: Final = struct.Struct(">QqQ16s")
 SAVE_S: Final = 60.0  # after a restart of the machine, broker time is at most this much earlier than it was
 WARN_S: Final = 3600.0  # between two warnings about the same wrong clock
 WRONG_MS: Final = 5000  # more than a clock that is synchronized ever differs
+_LONG_STOP_MS: Final = 7 * 86_400_000  # a wrong clock is then as likely as such a long stop
 _MOVED_MS: Final = 100  # broker time has moved by this much since it was saved, so it must be saved again
 
 
@@ -94,6 +95,12 @@ class Timekeeper:
         else:
             time_ms = max(saved.time_ms, clock.machine_ms() - saved.shift_ms)
             self.doubt_ms = time_ms - saved.time_ms
+            if self.doubt_ms > _LONG_STOP_MS and not self._is_member:
+                log.warning(
+                    "by the clock of this machine, the server was stopped for %d days. Messages expire and schedules run "
+                    "accordingly. If the clock is wrong, correct it",
+                    self.doubt_ms // 86_400_000,
+                )
         clock.move((time_ms - clock.wall_ms()) / 1000)
         clock.shift_ms = saved.shift_ms
         self.is_continued = True

@@ -132,6 +132,13 @@ async def find_agent(client: CommandClient, address: str, failure: Mq9Error, use
     return own.get(address) != used
 
 
+async def knows_agent(client: CommandClient, text: str) -> bool:
+    """Whether the client can use the text for the mailbox of an agent: as its name, or as its address with the key."""
+    if not looks_like_address(text):
+        await resolve(client, text)
+    return text in client.own_mailboxes or await open_with_key(client, text)
+
+
 async def open_with_key(client: CommandClient, address: str) -> bool:
     """Let a client read the mailbox of an agent that it does not run. Returns whether it belongs to the key of this user."""
     key = known_key()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 import msgspec
 
 from mq9.client.ack_ids import AckIds
-from mq9.client.agent_addresses import Names, find_agent, finds_agent, looks_like_address, open_with_key, resolve
+from mq9.client.agent_addresses import Names, find_agent, finds_agent, knows_agent, looks_like_address, resolve
 from mq9.client.connection import Connection, ConnectOptions, server_list
 from mq9.client.message import AgentAddress, Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
 from mq9.client.objects import ObjectStore
@@ -250,11 +250,15 @@ class CommandClient:
         try:
             reply = await self._connection.call(attempts, subject("MAILBOX.CREATE"), body, reply_fields)
         except AlreadyExists as failure:
-            if name and options.get("exist_ok") and (name in self.own_mailboxes or await open_with_key(self, name)):
+            if name and options.get("exist_ok") and await knows_agent(self, name):
                 return Mailbox(name)  # of an agent
             if attempts.responses_lost:
                 failure.add_note("The response of an earlier attempt was lost; that attempt may have created the mailbox.")
             raise
+        if name and reply.get("is_agent_name"):
+            if name in self.names.resolved:
+                return Mailbox(name)  # this client already uses the text for the agent
+            self.own_mailboxes.setdefault(reply["mail_address"].partition("~")[0], reply["mail_address"])
         return Mailbox(
             reply["mail_address"],
             is_new=bool(reply.get("is_new", True)),

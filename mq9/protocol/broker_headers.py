@@ -1,4 +1,7 @@
-"""The one list of the headers that only a broker writes. `admit` removes them from each message that it stores for a sender."""
+"""The one list of the headers that only a broker writes. `admit` removes them from each message that it stores for a sender.
+
+Programs pass some other headers of the broker on, so a sender can write those. The broker replaces them where it writes its own.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,7 @@ from typing import Final
 # Without `mq9-`, as regular expressions.
 NAMES: Final = (
     # Where the message comes from, and what came before it. A sender can ask for a context with the same name.
-    "from", "to", "original-id", "copied-from", "republished-by", "dead-letter-[!-9;-~]*", "schedule", "due", "context",
-    # An answer that the broker has given at the deadline of a question.
-    "default",
+    "from", "to", "original-id", "copied-from", "republished-by", "dead-letter-[!-9;-~]*", "scheduled", "context",
     # A task continues after a wait, or is the clean-up of another one.
     "continued", "cleanup",
     # One delivery.
@@ -18,11 +19,18 @@ NAMES: Final = (
     # An option that must not apply again if the recipient passes the message on.
     "imported",
 )  # fmt: skip
-# With `Nats-`: what a server adds to the messages of a stream. In other mailboxes, these names have no meaning.
+# In the messages of tasks too: an answer that the broker has given at the deadline of a question.
+OF_TASKS: Final = ("default",)
+# With `Nats-`: clients of a stream take these for orders of the server. In other mailboxes, these names have no meaning.
 OF_STREAMS: Final = (
-    "Stream", "Subject", "Sequence", "Time-Stamp", "Last-Sequence", "Num-Pending", "UpTo-Sequence", "Msg-Size", "Stream-Source",
     "Marker-Reason", "Pin-Id", "Last-Consumer", "Last-Stream", "Consumer-Stalled", "Pending-Messages", "Pending-Bytes",
 )  # fmt: skip
+# A sender can write the next ones. The broker has written those of a run if the message has mq9-scheduled.
+OF_RUNS: Final = ("schedule", "due")
+# With `Nats-`. The broker has written them in the reply to a DIRECT.GET, and if the message has mq9-republished-by.
+OF_PLACES: Final = ("Stream", "Subject", "Sequence", "Time-Stamp", "Last-Sequence", "Num-Pending", "UpTo-Sequence")
+# The same for a message without its payload, and for one with mq9-copied-from.
+SIZE, SOURCE = "Msg-Size", "Stream-Source"
 # Options of a sender, which the broker checks or replaces. It reads them only without odd spaces, and so must the recipient.
 _REPLACED: Final = rb"(?:task|msg-id|priority|files)"
 
@@ -32,7 +40,23 @@ _ODD_END: Final = rb"%b[ \t]*+%b" % (_REPLACED, _SPACE)
 _NAME: Final = rb"(?:%b|%b)" % ("|".join(NAMES).encode(), _ODD_END)
 LINES: Final = re.compile(rb"(?i)\r\n(?:%b*+mq9-%b|%b++mq9-%b)%b*+:[^\r\n]*" % (_SPACE, _NAME, _SPACE, _REPLACED, _SPACE))
 # Also finds mq9-object, whose lines need the same care. It is fast, because it begins with no letter.
-may_have: Final = re.compile(rb"(?i)9-(?:dead-letter-|(?:%b|object|(?<!\r\nmq9-)%b)%b*+:)" % (_NAME, _REPLACED, _SPACE)).search
-_STREAM_NAME: Final = rb"(?:%b)%b*+:" % ("|".join(OF_STREAMS).encode(), _SPACE)
-STREAM_LINES: Final = re.compile(rb"(?i)\r\n%b*+Nats-%b[^\r\n]*" % (_SPACE, _STREAM_NAME))
-may_have_stream_lines: Final = re.compile(rb"(?i)-(?<=Nats-)%b" % _STREAM_NAME).search
+# The names that a sender can write count too, because no such line may hide behind a single CR or LF.
+_OTHERS: Final = "|".join(("object", *OF_TASKS, *OF_RUNS)).encode()
+may_have: Final = re.compile(
+    rb"(?i)9-(?:dead-letter-|(?:%b|%b|(?<!\r\nmq9-)%b)%b*+:)" % (_NAME, _OTHERS, _REPLACED, _SPACE)
+).search
+_STREAM_NAMES: Final = "|".join((*OF_STREAMS, *OF_PLACES, SIZE, SOURCE)).encode()
+may_have_stream_lines: Final = re.compile(rb"(?i)-(?<=Nats-)(?:%b)%b*+:" % (_STREAM_NAMES, _SPACE)).search
+
+
+def _lines(prefix: str, *names: str) -> re.Pattern[bytes]:
+    """Finds the lines with these names in every spelling."""
+    return re.compile(rb"(?i)\r\n%b*+%b(?:%b)%b*+:[^\r\n]*" % (_SPACE, prefix.encode(), "|".join(names).encode(), _SPACE))
+
+
+TASK_LINES: Final = _lines("mq9-", *OF_TASKS)
+RUN_LINES: Final = _lines("mq9-", *OF_RUNS, "scheduled")
+STREAM_LINES: Final = _lines("Nats-", *OF_STREAMS)
+PLACE_LINES: Final = _lines("Nats-", *OF_PLACES)
+SIZE_LINES: Final = _lines("Nats-", SIZE)
+SOURCE_LINES: Final = _lines("Nats-", SOURCE)

@@ -53,6 +53,17 @@ async def test_names(client: Any, box: str, form: str) -> None:
     await agent.close()
 
 
+async def test_mailbox_with_the_name_of_an_agent(client: Any) -> None:
+    """A9: a public mailbox with the name of an agent is separate, and its client then means the mailbox."""
+    name = f"triage-{secrets.token_hex(4)}"
+    agent = await client.agent(name)
+    await client.mailbox_create(name, public=True)
+    task = await client.submit(name, "for the mailbox")
+    assert task.id.startswith(f"{name}/")
+    await client.mailbox_remove(name)
+    await agent.close()
+
+
 async def test_limits_of_an_agent(client: Any) -> None:
     """A10: each start sets the limits that it names, and keeps the others."""
     name = f"limited{secrets.token_hex(4)}"

@@ -216,11 +216,15 @@ func (c *commands) MailboxCreate(ctx context.Context, name string, options Mailb
 		IsNew       bool   `json:"is_new"`
 		TTL         int64  `json:"ttl"`
 		ExpiresAt   int64  `json:"expires_at"`
+		IsAgentName bool   `json:"is_agent_name"`
 	}{IsNew: true}
 	if err := c.call(ctx, 0, "", body, &reply, "MAILBOX.CREATE"); err != nil {
 		return nil, err
 	}
 	address := reply.MailAddress
+	if reply.IsAgentName && c.names.isUnknown(address) {
+		c.names.set(address, address)
+	}
 	ttl := time.Duration(reply.TTL) * time.Second
 	return &Mailbox{address, publicAddress(address), reply.IsNew, ttl, moment(reply.ExpiresAt)}, nil
 }

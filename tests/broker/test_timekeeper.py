@@ -67,6 +67,16 @@ class Process:
         return round(self.machine.real_s - self.clock.wall_ms() / 1000)
 
 
+@pytest.mark.parametrize(("error_s", "is_reported"), [(400 * DAY_S, True), (DAY_S, False)])
+def test_boot_with_a_clock_far_ahead_is_reported(error_s: int, is_reported: bool, caplog: pytest.LogCaptureFixture) -> None:
+    machine = Machine()
+    machine.start().run()
+    machine.restart()
+    machine.error_s = error_s
+    machine.start()
+    assert ("stopped for 400 days" in caplog.text, bool(caplog.text)) == (is_reported, is_reported)
+
+
 @pytest.mark.parametrize("error_s", ERRORS)
 def test_clock_is_corrected_while_broker_runs(error_s: int, caplog: pytest.LogCaptureFixture) -> None:
     machine = Machine()

@@ -147,6 +147,25 @@ async def test_other_programs_of_the_user_read_the_mail_by_address(
         assert (await client.mailbox_info(me.address)).messages == 0
 
 
+async def test_mailbox_can_have_the_name_of_an_agent(client: mq9.Client, shared_server: ServerProcess, name: str) -> None:
+    """As in release 0.4, it is a separate mailbox. Other programs still reach the agent by its name."""
+    name = name.lower().replace(" ", "-")
+    async with client.agent(name) as me, mq9.connect(shared_server.url) as other:
+        assert (await client.mailbox_create(name, public=True)).is_new
+        await client.send(name, "for the mailbox")
+        await other.send(name, "for the agent")
+        await other.send(await other.mailbox_create(name, public=True), "also for the agent")
+        assert [message.text for message in await client.query(name)] == ["for the mailbox"]
+        assert [message.text for message in await client.query(me.address)] == ["for the agent", "also for the agent"]
+        await client.mailbox_remove(name)
+
+
+async def test_name_that_is_no_address_exists(client: mq9.Client, name: str) -> None:
+    async with client.agent(name) as me:
+        await client.send(await client.mailbox_create(name, exist_ok=True), "for the agent")
+        assert (await me.receive()).text == "for the agent"
+
+
 async def test_agent_has_the_address_of_earlier_releases_too(client: mq9.Client, shared_server: ServerProcess, name: str) -> None:
     """They made it from the Latin letters and digits of the name."""
     earlier = name.lower().replace(" ", ".")

@@ -60,6 +60,21 @@ def test_later_client_cannot_divert_a_name(scene: Scene, way: str) -> None:
     assert resolve(other) == ADDRESS
 
 
+@pytest.mark.parametrize("option", ["exist_ok", "public"])
+def test_mailbox_with_the_name_of_an_agent_takes_no_mail(scene: Scene, option: str) -> None:
+    create(scene.host.client(), ADDRESS, agent=NAME)
+    scene.host.advance(0.01)
+    other = scene.host.client()
+    replies = [other.command("MAILBOX.CREATE", {"name": NAME, option: True}) for _ in range(2)]
+    assert [(each["mail_address"], each["is_new"], each["is_agent_name"]) for each in replies] == [
+        (NAME, True, True),
+        (NAME, False, True),
+    ]
+    other.send(NAME, b"for the mailbox")
+    assert [other.command(f"MAILBOX.INFO.{each}")["messages"] for each in (NAME, ADDRESS)] == [1, 0]
+    assert resolve(other) == ADDRESS
+
+
 def test_name_leads_to_a_chosen_mailbox(scene: Scene) -> None:
     register(scene.host, scene.host.client(), name=NAME, mailbox="chosen")
     scene.host.advance(0.01)

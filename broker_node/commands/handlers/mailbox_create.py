@@ -19,6 +19,7 @@ from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
+from mq9.features import AGENT_NAME_AS_ADDRESS
 from mq9.protocol.address import check_address, check_public_address, check_token, hash_token, new_secret
 from mq9.protocol.agent_names import clean_name
 from mq9.protocol.requests import CreateRequest, create_decoder, decode
@@ -37,14 +38,18 @@ def handle(request: Request) -> None:
         request.event.target = address
     mailbox = None if body.name is None else partition.mailboxes.lookup(address)
     if body.name is None or (mailbox is not None and not mailbox.definition.is_provisional):
-        _create(request, body, address, token, None)
+        _create(request, body, address, token, False, None)
     else:
         find_reservation(request, address, partial(_create, request, body, address, token))
 
 
-def _create(request: Request, body: CreateRequest, address: bytes, token: bytes, reservation: MailboxOwner | None) -> None:
-    """Create the mailbox, or open an existing one. `reservation`: the agent that has registered the address of a new one."""
+def _create(
+    request: Request, body: CreateRequest, address: bytes, token: bytes, is_agent_name: bool, reservation: MailboxOwner | None
+) -> None:
+    """Create the mailbox, or open an existing one. The last two arguments are those of `find_reservation`."""
     partition = request.partition
+    if is_agent_name:
+        _check_agent_name(request, body, address)
     mailbox = partition.mailboxes.lookup(address)
     owner_hash, agent = hash_token(token), _agent(body)
     present = mailbox.definition if mailbox is not None else reservation
@@ -54,12 +59,13 @@ def _create(request: Request, body: CreateRequest, address: bytes, token: bytes,
             raise error("MAILBOX_EXISTS", name=address.decode())
         owner_hash = present.owner_hash or owner_hash
     elif body.name is not None:  # earlier releases have stored agents with other addresses
-        check_public_address(address) if body.public else check_address(address, partition.settings.naming)
+        _check_new_address(request, body, address)
     is_new = mailbox is None or mailbox.definition.is_provisional
 
     def definition() -> Definition:
         is_owner = bool(token) and hmac.compare_digest(hash_token(token), owner_hash)
-        return with_options(_definition(request, body, owner_hash), request, body, address, is_owner=is_owner)
+        plain = msgspec.structs.replace(_definition(request, body, owner_hash), is_agent_name=is_agent_name)
+        return with_options(plain, request, body, address, is_owner=is_owner)
 
     def on_durable(failure: Mq9Error | None) -> None:
         assert mailbox is not None
@@ -80,6 +86,24 @@ def _create(request: Request, body: CreateRequest, address: bytes, token: bytes,
         on_durable(None)
 
 
+def _check_agent_name(request: Request, body: CreateRequest, address: bytes) -> None:
+    """The name of an agent counts as an existing mailbox, unless a separate one is possible (decision 0085)."""
+    exists = error("MAILBOX_EXISTS", name=f"{address.decode()} (the name of an agent)")
+    if not (body.exist_ok or request.is_v1) or request.partition.feature_level < AGENT_NAME_AS_ADDRESS:
+        raise exists
+    try:
+        _check_new_address(request, body, address)
+    except Mq9Error:
+        raise exists from None
+
+
+def _check_new_address(request: Request, body: CreateRequest, address: bytes) -> None:
+    if body.public:
+        check_public_address(address)
+    else:
+        check_address(address, request.partition.settings.naming)
+
+
 def _reply(request: Request, mailbox: Mailbox, token: bytes, *, is_new: bool) -> bytes:
     definition = mailbox.definition
     has_token = bool(token) and mailbox.is_owner(hash_token(token))
@@ -92,6 +116,8 @@ def _reply(request: Request, mailbox: Mailbox, token: bytes, *, is_new: bool) ->
         "ttl": definition.ttl_s,
         "expires_at": shown_ms(request.partition.clock, definition.expires_ms) // 1000,
     }
+    if definition.is_agent_name:
+        reply["is_agent_name"] = True
     return msgspec.json.encode(reply)
 
 

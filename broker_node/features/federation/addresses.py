@@ -19,7 +19,8 @@ from mq9.errors import error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.peers import ClusterNames
 from mq9.protocol.address import check_public_address
-from mq9.protocol.headers import SendOptions, header_dict, with_lines
+from mq9.protocol.broker_headers import TASK_LINES
+from mq9.protocol.headers import SendOptions, header_dict, with_lines, without_lines
 from mq9.protocol.requests import SendItem, decode, sends_decoder
 
 _WITH_CLUSTER: Final = re.compile(rb"([^~]*)(~[^~@]*)?@([a-z0-9-]+)(~[^~@]*)?").fullmatch
@@ -116,6 +117,6 @@ def arriving_header(names: ClusterNames, header: bytes, sender: str, peer: str) 
         if not is_block or len(header) > HEADERS_BYTES_MAX + _BROKER_LINES_BYTES:
             raise error("INVALID_REQUEST", reason="the header block is not valid, or too large")
         copy_lines = b"".join([line + b"\r\n" for line in _COPY_LINES.findall(header)])
-        header = foreign_header(header)
+        header = without_lines(foreign_header(header), TASK_LINES)
         header = _normalized_header(names, header, b"") if b"@" in header else header
     return with_lines(header, copy_lines + f"mq9-from: {sender}@{peer}\r\n".encode()), bool(copy_lines)

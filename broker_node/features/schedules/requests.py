@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from broker_node.commands.request import Request
+from broker_node.features.schedules.corrections import clock_problem
 from broker_node.features.schedules.store import Schedule
 from broker_node.mailbox.model import Mailbox
 from mq9.clock import Clock, shown_ms
@@ -60,11 +61,11 @@ def next_ms(schedule: Schedule, clock: Clock) -> int:
 
 def describe(name: bytes, schedule: Schedule, clock: Clock) -> dict[str, object]:
     """A schedule as clients get it."""
-    times = schedule.times
+    times, problem = schedule.times, schedule.problem or clock_problem(schedule, clock.real_ms())
     return {
         "name": name.decode(), "cron": schedule.text, "every": _seconds(times.every_ms), "at": _seconds(times.at_ms),
         "timezone": times.zone, "missed": schedule.missed, "paused": schedule.is_paused, "next_ms": next_ms(schedule, clock),
-        "last_ms": schedule.last_ms, "runs": schedule.runs, "problem": schedule.problem,
+        "last_ms": schedule.last_ms, "runs": schedule.runs, "problem": problem,
     }  # fmt: skip
 
 

@@ -17,6 +17,7 @@ from broker_node.access.stops import Activity
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
 from broker_node.extension import PartitionPart
+from broker_node.features.schedules.corrections import SET_BACK_MS_MAX, corrected, returned
 from broker_node.features.schedules.places import OwnTimers, SchedulePlaces
 from broker_node.features.schedules.requests import describe
 from broker_node.features.schedules.store import (
@@ -81,12 +82,14 @@ class Schedules(PartitionPart):
         self.store = ScheduleStore(self._mailboxes, self._places, self._on_changed)
         shard = self._mailboxes.durable.shard
         self._owner = _FIRST_OWNER - (shard.start if shard else 0)
+        self._correction_owner = self._owner + _FIRST_OWNER  # rounds do not wait for its scans
         self._earliest: dict[Queue, int] = {}  # no entry of the queue is earlier. Empty queues are missing
         self._timer: Timer | None = None
         self._timer_s = 0.0
         self._is_running = False  # a round has begun, and is not durable yet
         self._is_closed = False
         self._last_failure = ""
+        self._checked_ms = self._clock.real_ms()  # the latest real time since the last search for wrong times
         try:
             for queue in (*stored_queues(self._mailboxes.durable), *stored_queues(self._mailboxes.memory)):
                 self._read_earliest(queue)
@@ -98,11 +101,14 @@ class Schedules(PartitionPart):
 
     def start(self) -> None:
         self._mailboxes.scans.run(self._owner, self.store.count_stored(), self._report)
+        if stored := [each for each in (self._mailboxes.durable, self._mailboxes.memory) if any(stored_queues(each))]:
+            self._mailboxes.scans.run(self._correction_owner, self._correct(stored), self._report)
 
     def close(self) -> None:
         """Run nothing any more."""
         self._is_closed = True
         self._mailboxes.scans.drop(self._owner)
+        self._mailboxes.scans.drop(self._correction_owner)
         self._own_timers.close()
         self.store.close()
 
@@ -126,7 +132,7 @@ class Schedules(PartitionPart):
         if self._mailboxes.stops.reason(RUNS, mailbox.address, name.decode()):  # the new author has the rights
             new = replace(new, retry_ms=0, problem="")
         if old is None or old.times != times:
-            new = replace(new, times=times, next_ms=0, retry_ms=0, late_runs=0, problem="")
+            new = replace(new, times=times, next_ms=0, retry_ms=0, late_runs=0, left_ms=0, problem="")
             new = replace(new, next_ms=times.at_ms or self._from_now(mailbox, new))
             if not new.next_ms:
                 raise error("INVALID_REQUEST", reason=f"cron {wanted.text!r}: it never runs in the zone {times.zone}")
@@ -152,6 +158,7 @@ class Schedules(PartitionPart):
         new = replace(old, is_paused=is_paused, retry_ms=0, late_runs=0)
         if not is_paused and 0 < old.next_ms <= self._now_ms(mailbox, old):
             new = replace(new, next_ms=self._from_now(mailbox, old))
+        new = corrected(new, self._clock.real_ms())
         self.store.change(mailbox, name, old, new)
         self._mailboxes.stops.forget(RUNS, mailbox.address, name.decode())
         return new
@@ -177,9 +184,38 @@ class Schedules(PartitionPart):
         return queue_of(mailbox.backend, mailbox.id, schedule.times).now_ms(self._clock)
 
     def _from_now(self, mailbox: Mailbox, schedule: Schedule) -> int:
-        """The first time in the future. If somebody has set the clock back, it is also after the latest run."""
+        """The first time in the future. If somebody has set the clock back a little, it is also after the latest run."""
         now_ms, times = self._now_ms(mailbox, schedule), schedule.times
-        return times.after(max(now_ms, schedule.last_ms) if times.cron else now_ms, schedule.next_ms or now_ms)
+        is_after_last = times.cron and now_ms < schedule.last_ms <= now_ms + SET_BACK_MS_MAX
+        return times.after(schedule.last_ms if is_after_last else now_ms, schedule.next_ms or now_ms)
+
+    # --- A clock that was set back --------------------------------------------------------------------------------
+
+    def _watch_clock(self) -> None:
+        now_ms = self._clock.real_ms()
+        if now_ms < self._checked_ms - _LATE_MS:
+            self._checked_ms = now_ms
+            backends = [self._mailboxes.durable, self._mailboxes.memory]
+            self._mailboxes.scans.run(self._correction_owner, self._correct(backends), self._report)
+        self._checked_ms = max(self._checked_ms, now_ms)
+
+    def _correct(self, backends: list[StorageBackend]) -> Scan:
+        """Let the schedules continue that have got their next time from a clock that was far ahead."""
+        count = 0
+        for backend in backends:
+            for mailbox_id, name, stored in self.store.stored(backend):
+                now_ms = self._clock.real_ms()
+                is_wrong = stored is not None and corrected(stored, now_ms) != stored
+                mailbox = self._mailboxes.by_mailbox_id(backend, mailbox_id) if is_wrong else None
+                if mailbox is not None and (old := self.store.find(mailbox, name)) is not None:
+                    self.store.change(mailbox, name, old, corrected(old, now_ms))
+                    backend.commit.then(ignore_result)
+                    count += 1
+                is_near = stored is None or 0 < stored.next_ms <= now_ms + SET_BACK_MS_MAX
+                yield 1 if is_near else _ROWS_PER_RUN
+        if count:
+            days = SET_BACK_MS_MAX // 86_400_000
+            log.warning("the clock was set back by more than %d days: %d schedules continue from the new time", days, count)
 
     # --- The timer ------------------------------------------------------------------------------------------------
 
@@ -230,6 +266,7 @@ class Schedules(PartitionPart):
 
     def _on_timer(self) -> None:
         self._timer = None
+        self._watch_clock()
         waits_ms = self._waits_ms()
         due = sorted((queue for queue, wait_ms in waits_ms.items() if wait_ms <= 0), key=waits_ms.__getitem__)
         if not due:
@@ -304,6 +341,8 @@ class Schedules(PartitionPart):
 
     def _run(self, mailbox: Mailbox, name: bytes, schedule: Schedule, now_ms: int) -> tuple[Schedule, int]:
         """Run or skip one time. Returns the schedule after that, and the size of its message."""
+        if schedule.left_ms and (continued := returned(schedule, now_ms)) is not None:
+            return continued, 0
         times, due_ms = schedule.times, schedule.next_ms
         failed_ms = due_ms if schedule.retry_ms else NEVER_MS
         catches_up = schedule.missed == "all" and schedule.late_runs < SCHEDULE_CATCH_UP_MAX
@@ -360,7 +399,7 @@ class Schedules(PartitionPart):
         offer = Offer(RUN, mailbox, mailbox.address, message.header, b"", message.payload, message.author)
         offer.is_owner = message.is_owner
         new = admit(self._mailboxes, offer)
-        header = with_lines(new.header, b"mq9-schedule: %b\r\nmq9-due: %d\r\n" % (name, due_ms))
+        header = with_lines(new.header, b"mq9-schedule: %b\r\nmq9-due: %d\r\nmq9-scheduled: true\r\n" % (name, due_ms))
         self._sends.send(mailbox, replace(new, header=header), done)
 
     def _resume(self, address: bytes, name: bytes) -> None:

@@ -38,6 +38,7 @@ Missed = Literal["once", "all", "skip"]
 
 _COUNT, _SCHEDULE, _MESSAGE, _ACCOUNT = b"\0", b"\1", b"\2", b"\3"
 _PREFIX_BYTES: Final = 9  # of all keys
+_STEP_ROWS: Final = 100
 _ENTRY: Final = struct.Struct(">QQ")  # time_ms and mailbox in the key of a queue
 
 
@@ -83,6 +84,7 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
     late_runs: int = 0  # since `next_ms` was last in the future
     problem: str = ""
     account: str = ""  # whose share it takes; empty: the operator, or an earlier release, has set it
+    left_ms: int = 0  # the times up to this one had run when the clock was set back far: see corrections.py
 
     @property
     def wake_ms(self) -> int:
@@ -280,6 +282,22 @@ class ScheduleStore:
                 self._recount(backend, keys[0])
                 start = max(keys[0] + b"\0", keys[0][:8] + _ACCOUNT)
                 yield 2
+
+    def stored(self, backend: StorageBackend) -> Iterator[tuple[int, bytes, Schedule | None]]:
+        """(mailbox id, name, schedule) of all stored schedules. None stands for a damaged one."""
+        start, stop = shard_range(backend.shard)
+        while keys := backend.store.keys(Table.SCHEDULE, start, stop, 1):
+            mailbox_id = unpack_u64(keys[0][:8])
+            prefix, following = mailbox_range(mailbox_id)
+            is_queue = not mailbox_id % (1 << SEQUENCE_BITS)
+            first = max(start, prefix + _SCHEDULE)
+            rows = [] if is_queue else backend.store.scan(Table.SCHEDULE, first, prefix + _MESSAGE, _STEP_ROWS)
+            start = rows[-1][0] + b"\0" if len(rows) == _STEP_ROWS else following
+            for key, row in rows:
+                schedule = None
+                with suppress(StorageError):  # a request reports the damage
+                    schedule = _schedules.decode(unseal(key, row))
+                yield mailbox_id, key[_PREFIX_BYTES:], schedule
 
     def _recount(self, backend: StorageBackend, key: bytes) -> None:
         """If this is the row of an account, use its latest value for the places of the broker."""

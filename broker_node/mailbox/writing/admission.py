@@ -38,7 +38,7 @@ from mq9.access.principal import Author
 from mq9.errors import Mq9Error, error
 from mq9.policy.checks import Action, Finding
 from mq9.policy.marks import quarantine_header, tagged
-from mq9.protocol.broker_headers import STREAM_LINES, may_have_stream_lines
+from mq9.protocol.broker_headers import STREAM_LINES, TASK_LINES, may_have_stream_lines
 from mq9.protocol.headers import (
     IN_ARCHIVE,
     IN_MEMORY,
@@ -297,7 +297,7 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
     if header and origin.permits is not None:
         offer.options = options = origin.parse(header)
         if options.needs_cleaning and not origin.is_clean:
-            offer.header = cleaned(header)
+            offer.header = without_lines(cleaned(header), TASK_LINES) if options.task else cleaned(header)
         if options.files and options.task != NEW_TASK:
             raise error("INVALID_HEADER", name="mq9-files", reason="only for a message with `mq9-task: new`, and for a result")
         if options.storage == IN_ARCHIVE and origin.is_for_source and offer.source.definition.memory:

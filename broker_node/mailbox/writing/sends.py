@@ -44,6 +44,7 @@ from broker_node.storage.object_rows import Link, message_link_key
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
 from mq9.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.address import new_secret
+from mq9.protocol.broker_headers import RUN_LINES
 from mq9.protocol.headers import (
     NEW_TASK,
     SendOptions,
@@ -59,7 +60,6 @@ from mq9.protocol.headers import (
 from mq9.protocol.priority import NORMAL
 
 _DELAY_LINES: Final = re.compile(rb"(?i)\r\nmq9-delay[ \t]*:[^\r\n]*")
-_RUN_LINES: Final = re.compile(rb"(?<=\r\n)mq9-(?:schedule|due): [^\r\n]*\r\n")
 # What `Sends.open_task` can handle.
 is_simple_task: Final = has_only(
     "task", "start_within_ms", "tier", "tags", "idempotency_id", "needs_cleaning", "capability", "storage", "attempts"
@@ -334,7 +334,7 @@ class Sends:
     # --- ACK and TASK.UPDATE --------------------------------------------------------------------------------------
 
     def keep_headers(self, mailbox: Mailbox, msg_id: int, sends: tuple[Transfer, ...]) -> tuple[Transfer, ...]:
-        """If an ACK returns this dead letter unchanged to its origin, it keeps its context, mq9-schedule and mq9-due.
+        """If an ACK returns this dead letter unchanged to its origin, it keeps its context, and the headers of a run.
 
         Raises INVALID_REQUEST for that of a clean-up task: as an ordinary task, it would repeat the work that it should undo.
         """
@@ -349,14 +349,14 @@ class Sends:
         if is_returned and "mq9-cleanup" in headers:
             task = headers.get("mq9-dead-letter-task", "")
             raise error("INVALID_REQUEST", reason=f"the dead letter is that of the clean-up task {task}; retry this task instead")
-        context, lines = context_in(letter.header), b"".join(_RUN_LINES.findall(letter.header))
+        context, lines = context_in(letter.header), b"".join([line[2:] + b"\r\n" for line in RUN_LINES.findall(letter.header)])
         if not (context or lines):
             return sends
         same = origin, letter.payload, stored_options(letter.header).session
         for index, each in enumerate(sends):
             if (each.address, each.payload, stored_options(each.header).session) == same:
-                header = with_context(each.header, context) if context else with_lines(each.header, lines)  # a run has no context
-                returned = replace(each, header=header)
+                header = with_lines(without_lines(each.header, RUN_LINES), lines) if lines else each.header
+                returned = replace(each, header=with_context(header, context) if context else header)
                 return (*sends[:index], returned, *sends[index + 1 :])
         return sends
 

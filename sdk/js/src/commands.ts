@@ -312,6 +312,7 @@ export class CommandClient {
     });
     try {
       const reply = await this.#request(attempts, subject("MAILBOX.CREATE"), body, replyFields);
+      if (reply.is_agent_name) this.names.useAsAddress(reply.mail_address);
       return new Mailbox(reply.mail_address, reply.is_new ?? true, (reply.ttl ?? 0) * 1000, (reply.expires_at ?? 0) * 1000);
     } catch (failure) {
       if (!(failure instanceof AlreadyExists && attempts.responsesLost)) throw failure;

@@ -20,6 +20,11 @@ export class Names {
     return this.#addresses.get(text) ?? text;
   }
 
+  /** The text means a mailbox of this client, unless the client has used it for an agent. */
+  useAsAddress(text: string): void {
+    this.#addresses.set(text, this.known(text));
+  }
+
   /** Whether the text can be a name, and the broker has not said what it means. */
   isUnknown(text: string): boolean {
     return !NO_NAME.test(text) && (this.lookups.has(text) || !this.#addresses.has(text));

@@ -220,6 +220,9 @@ impl Client {
         });
         let reply = self.call("MAILBOX.CREATE", &[], fields).await?;
         let address = text(&reply["mail_address"]);
+        if reply["is_agent_name"].as_bool() == Some(true) {
+            self.use_as_address(&address);
+        }
         Ok(Mailbox {
             send_address: public_address(&address).into(),
             address,

@@ -28,6 +28,12 @@ impl Client {
         names.get(text).and_then(|lookup| lookup.get()?.clone().ok()).unwrap_or_else(|| text.into())
     }
 
+    /// The text means a mailbox of this client, unless the client has used it for an agent.
+    pub(crate) fn use_as_address(&self, text: &str) {
+        let known = Arc::new(OnceCell::new_with(Some(Ok(text.to_string()))));
+        self.core.names.lock().unwrap().entry(text.into()).or_insert(known);
+    }
+
     /// The address for a text. One that looks like an ordinary address costs no request.
     pub(crate) async fn resolve(&self, text: &str) -> Result<String, Error> {
         if text.bytes().all(|each| matches!(each, b'a'..=b'z' | b'0'..=b'9' | b'.')) || !may_be_name(text) {

@@ -408,3 +408,17 @@ def test_schedule_in_memory_continues_after_a_merge_and_a_split() -> None:
         cluster.advance(2.1)
         assert client.command("MAILBOX.INFO.box")["messages"] == runs
     cluster.close()
+
+
+def test_passed_on_run_keeps_its_headers_without_the_proof(site: Site) -> None:
+    site.set(name="nightly", every=1, message={"headers": {"MQ9-Scheduled": "forged"}})
+    site.broker.advance(1)
+    [run] = site.messages()
+    site.client.send("box", b"", schedule="nightly", due=run["headers"]["mq9-due"], scheduled="true", default="own")
+    names = ("mq9-schedule", "mq9-due", "mq9-scheduled", "mq9-default", "MQ9-Scheduled")
+    assert [[each["headers"].get(name) for name in names] for each in site.messages()] == [
+        ["nightly", f"{START_S + 1}000", "true", None, None],
+        ["nightly", f"{START_S + 1}000", None, "own", None],
+    ]
+    site.client.send("box", b"", task="new", default="forged")
+    assert "mq9-default" not in site.messages()[-1]["headers"]

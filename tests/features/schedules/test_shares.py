@@ -105,7 +105,14 @@ def test_dead_letter_returns_as_the_same_run(is_cluster: bool, payload: str, nam
         office.host.advance(1.1)
         [run], ack = take(office), {"group_name": "g", "msg_id": 1}
         good(office.boss.command("MSG.ACK.box", {**ack, "fence": run["fence"], "outcome": "dead"}))
-        sends = [{"to": "box", "payload": payload, "headers": {"mq9-schedule": "forged", "mq9-due": "1", "a": "b"}}]
+        sends = [
+            {
+                "to": "box",
+                "payload": payload,
+                "headers": {"mq9-schedule": "forged", "mq9-due": "1", "mq9-scheduled": "true", "a": "b"},
+            }
+        ]
         good(office.boss.command("MSG.ACK.dead", {**ack, "fence": take(office, "dead")[0]["fence"], "sends": sends}))
         headers = take(office)[0]["headers"]
-        assert (headers.get("mq9-schedule"), headers.get("mq9-due")) == (name, name and run["headers"]["mq9-due"])
+        expected = (name, run["headers"]["mq9-due"], "true") if name else ("forged", "1", None)
+        assert (headers["mq9-schedule"], headers["mq9-due"], headers.get("mq9-scheduled")) == expected

@@ -29,6 +29,24 @@ def stored(js: JsClient) -> list[tuple[str, bytes]]:
     return [(each["subject"], base64.b64decode(each.get("data", ""))) for each in found if each]
 
 
+@pytest.mark.parametrize("pattern", ["@every 10s", "*/10 * * * * *"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_schedule_continues_after_a_clock_that_was_far_ahead(js: JsClient, pattern: str, restarts: bool) -> None:
+    create(js, allow_msg_schedules=True, allow_rollup_hdrs=True)
+    js.put("s.plan", b"x", EVERY | {"Nats-Schedule": pattern})
+    js.put("s.once", b"x", {"Nats-Schedule": "@at 2040-01-01T00:00:00Z", "Nats-Schedule-Target": "s.late"})
+    broker = js.broker
+    broker.clock.shift_ms = 400 * 86_400_000
+    broker.advance(11)
+    before = len(stored(js))
+    broker.clock.shift_ms = 0
+    if restarts:
+        broker.restart()
+    broker.advance(35)
+    subjects = [subject for subject, _ in stored(JsClient(broker))[before:]]
+    assert subjects in (["s.out"] * 2, ["s.out"] * 3)
+
+
 def part(number: int, commit: str = "", batch: str = "b") -> dict[str, object]:
     return {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": number} | ({"Nats-Batch-Commit": commit} if commit else {})
 

@@ -128,10 +128,21 @@ def test_a_rollup_does_not_empty_the_next_stream(scene: Scene, way: str) -> None
 def test_a_publisher_writes_no_header_of_the_broker(scene: Scene) -> None:
     eve = user(scene)
     create(eve, "S", subjects=["s.>"], **BATCHES)
-    for name in (b"Nats-Marker-Reason", b"nats-stream-source", b" Nats-Sequence ", b"Nats-Scheduler", b"nats-scheduler"):
+    for name in (b"Nats-Marker-Reason", b"nats-pin-id", b" Nats-Last-Consumer ", b"Nats-Scheduler", b"nats-scheduler"):
         publish_on_each_way(eve, "s.x", name + b": forged\r\n")
     publish_on_each_way(eve, "s.x", status=b" 409 forged")
     assert [b"forged" in header_of(eve, "S", seq) for seq, _ in stored(eve, "S")] == [False] * 24
+
+
+@pytest.mark.parametrize("name", [b"Nats-Sequence", b"nats-stream", b" Nats-Subject ", b"Nats-Time-Stamp", b"Nats-Msg-Size"])
+def test_a_publisher_keeps_the_place_of_a_copy(js: JsClient, name: bytes) -> None:
+    """Where the broker writes such a header, a client finds only that of the broker."""
+    create(js, "S", subjects=["s.>"], republish={"src": "s.>", "dest": "t.>", "headers_only": True}, **BATCHES)
+    create(js, "T", subjects=["t.>"])
+    publish_on_each_way(js, "s.x", name + b": own\r\n")
+    assert [name + b": own" in header_of(js, "S", seq) for seq, _ in stored(js, "S")] == [True] * 6
+    assert b"mq9-republished-by" not in header_of(js, "S", 1)
+    assert (b"mq9-republished-by: S" in header_of(js, "T", 1), b"own" in header_of(js, "T", 1)) == (True, False)
 
 
 def test_a_transform_makes_no_header_line_and_no_request(js: JsClient) -> None:

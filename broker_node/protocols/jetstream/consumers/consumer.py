@@ -25,6 +25,7 @@ from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.consumers.turns import STEP_S, Work, finish, finish_later
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.protocols.jetstream.streams.advisories import advise
+from broker_node.protocols.jetstream.streams.stream_headers import with_size
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import CONSUMER_SAVE_S, CONSUMER_UNACKED_MAX, CONSUMER_WAITING_MAX
@@ -426,7 +427,7 @@ class Consumer:
         )
         header, payload = message.header, message.payload
         if self.config.headers_only:
-            header, payload = (header[:-2] or b"NATS/1.0\r\n") + b"Nats-Msg-Size: %d\r\n\r\n" % len(payload), b""
+            header, payload = with_size(header, payload), b""
         if not self.sender.send(message.reply, reply, header, payload, now_s):
             return
         if is_new:

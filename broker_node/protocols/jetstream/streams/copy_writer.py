@@ -22,6 +22,7 @@ from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import matches
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_SUBJECT_BYTES_MAX
+from mq9.protocol.broker_headers import SOURCE_LINES
 from mq9.protocol.headers import SendOptions, with_lines, without_lines
 from mq9.protocol.message import StoredMessage
 
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 _PASSED: Final = re.compile(rb"\r\nmq9-copied-from:([^\r\n]*)")
 _TAGS: Final = re.compile(rb"\r\nmq9-tags:([^\r\n]*)")
-_OF_ORIGIN: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|Nats-Stream-Source:|mq9-copied-from:)[^\r\n]*")
+_OF_ORIGIN: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|mq9-copied-from:)[^\r\n]*")
 
 # copies.py checks that the author of the stream may read the origin.
 COPY: Final = Origin(name="a copy of a stream", permits=None, grant=None, policy="passed on", is_clean=True)
@@ -104,7 +105,8 @@ class CopyWriter:
             return None
         lines = self._source_line % (original.seq, original.subject)
         lines += b"mq9-copied-from: %b\r\n" % b" ".join([*passed, self._origin])
-        return replace(new, header=with_lines(without_lines(new.header, _OF_ORIGIN), lines))
+        header = without_lines(without_lines(new.header, _OF_ORIGIN), SOURCE_LINES)
+        return replace(new, header=with_lines(header, lines))
 
     def _message(self, original: Original, subject: bytes, new: NewMessage, ttl: bytes) -> StoredMessage:
         stream, ttl_s = self._stream, 0

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from broker_node.access.stops import Activity
 from broker_node.protocols.jetstream.streams.config import Republish
 from broker_node.protocols.jetstream.streams.rights import Permit, to_republish
-from broker_node.protocols.jetstream.streams.stream_headers import with_place
+from broker_node.protocols.jetstream.streams.stream_headers import with_place, with_size
 from broker_node.protocols.jetstream.streams.stream_writer import Step
 from broker_node.pubsub.publisher import Terms
 from mq9.limits import STREAM_COPY_HOPS_MAX
@@ -49,10 +49,8 @@ class Republisher:
         if not to or not self._is_permitted(to):
             return
         more = b"Nats-Last-Sequence: %d\r\n" % step.previous
-        if self._is_headers_only:
-            more += b"Nats-Msg-Size: %d\r\n" % len(message.payload)
         header = with_place(message, stream.name, step.seq, stream.time_of(message.create_ms), more)
-        payload = b"" if self._is_headers_only else message.payload
+        header, payload = (with_size(header, message.payload), b"") if self._is_headers_only else (header, message.payload)
         stream.host.publish(Publish(to, b"", header, payload), Terms(path=[*passed, name]))
 
     def _is_permitted(self, to: bytes) -> bool:

@@ -5,8 +5,10 @@ A schedule ends with its message, or when its subject gets a later one. Decision
 
 from __future__ import annotations
 
+import logging
 import re
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -32,12 +34,22 @@ from broker_node.storage.layout import stream_schedule_key
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.errors import Mq9Error, error
-from mq9.limits import SCANS_S, SCHEDULE_RETRY_S_MAX, STREAM_STEP_BYTES, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
+from mq9.limits import (
+    SCANS_S,
+    SCHEDULE_LATE_S,
+    SCHEDULE_RETRY_S_MAX,
+    SCHEDULE_SET_BACK_S_MAX,
+    STREAM_STEP_BYTES,
+    STREAM_STEP_ROWS,
+    STREAM_SUBJECT_BYTES_MAX,
+)
 from mq9.protocol.headers import with_lines, without_lines
 from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
+
+log = logging.getLogger("mq9.schedules")
 
 _ORDER_LINES: Final = re.compile(rb"\r\nNats-(?:Schedule|Expected-|Batch-|Msg-Id:|TTL:|Rollup:)[^\r\n]*")
 _RUN_LINES: Final = re.compile(rb"(?i)[\r\n][^!-~\r\n]*+Nats-Schedule(?:r|-Next)[^!-~\r\n]*+:")
@@ -71,6 +83,9 @@ class Scheduler:
         self._unloaded = range(0)  # the rows of these sequences are only in the store
         self._pauses_s: dict[int, int] = {}  # of those whose last run has failed; the audit log has their problem
         self._timer: Timer | None = None
+        self._checked_ms: int | None = None  # the latest real time since the last search for wrong times
+        self._suspects: list[int] = []  # sequences whose next time may come from a clock that was far ahead
+        self._has_warned = False
         self.load()
 
     def load(self) -> None:
@@ -94,8 +109,9 @@ class Scheduler:
         """Forget all schedules. Their rows stay."""
         for account, count in self._places.items():
             self._stream.host.schedule_places.add(account, -count)
-        for each in (self._places, self._schedules, self._queue, self._pauses_s):
+        for each in (self._places, self._schedules, self._queue, self._pauses_s, self._suspects):
             each.clear()
+        self._checked_ms = None
         self._unloaded = range(0)
         self._watch()
 
@@ -242,6 +258,8 @@ class Scheduler:
         if not backend.is_writable:
             self._watch(1.0)
             return 0
+        if self._has_suspects(now_ms):
+            return self._correct_step(now_ms)
         now_s = self._partition.clock.monotonic_s
         enough_bytes, end_s = backend.commit.staged_bytes + STREAM_STEP_BYTES, now_s() + SCANS_S
         while self._queue and self._queue[0][0] <= now_ms and runs < _STEP_RUNS and backend.commit.staged_bytes < enough_bytes:
@@ -256,6 +274,35 @@ class Scheduler:
         else:
             self._watch(0.001)
         return runs * _RUN_WORK
+
+    def _has_suspects(self, now_ms: int) -> bool:
+        """After the start, and after the clock was set back, all times in the far future are checked (decision 0117)."""
+        if self._checked_ms is None or now_ms < self._checked_ms - 1000 * SCHEDULE_LATE_S:
+            self._suspects = [seq for _, seq in self._queue.irange((now_ms + 1000 * SCHEDULE_SET_BACK_S_MAX, 0))]
+            self._checked_ms, self._has_warned = now_ms, False
+        self._checked_ms = max(self._checked_ms, now_ms)
+        return bool(self._suspects)
+
+    def _correct_step(self, now_ms: int) -> int:
+        step = [self._suspects.pop() for _ in range(min(len(self._suspects), _STEP_RUNS))]
+        if sum(self._correct(seq, now_ms) for seq in step):
+            self._stream.writer.commit(ignore_result)
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning("the clock was set back far: the schedules of the stream %s continue from now", self._stream.name)
+        self._timer = self._partition.timers.at(self._partition.clock.monotonic_s(), self._on_timer)
+        return len(step) * _RUN_WORK
+
+    def _correct(self, seq: int, now_ms: int) -> bool:
+        """Let a schedule continue from now, if it would leave out a time in the far future. Returns whether it would."""
+        schedule, far_ms = self._schedules.get(seq), now_ms + 1000 * SCHEDULE_SET_BACK_S_MAX
+        with suppress(Mq9Error):  # its run reports a damaged message, or a wrong pattern
+            if schedule is not None and (entry := self._stream.writer.find(seq)) is not None:
+                options = options_in(entry.message.header)
+                if next_ms(options, far_ms, far_ms) < schedule.due_ms:
+                    self._set(seq, _Schedule(next_ms(options, now_ms, now_ms), schedule.author))
+                    return True
+        return False
 
     def _resume(self, seq: int) -> None:
         if seq in self._schedules:

@@ -7,13 +7,13 @@ from typing import Final
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.subjects import is_literal
+from mq9.protocol.broker_headers import PLACE_LINES, SIZE_LINES, may_have_stream_lines
 from mq9.protocol.headers import with_lines, without_lines
 from mq9.protocol.message import StoredMessage
 
 NEVER: Final = -1  # a time to live: not even `max_age` removes the message
 
 _OPTION: Final = re.compile(rb"\r\n(Nats-[A-Za-z-]{1,60}):([^\r\n]*)")
-_PLACE_LINES: Final = re.compile(rb"\r\nNats-(?:Stream|Subject|Sequence|Time-Stamp|Num-Pending|Last-Sequence):[^\r\n]*")
 _ROLLUP_LINES: Final = re.compile(rb"\r\nNats-Rollup:[^\r\n]*")
 _DURATION_PART: Final = re.compile(rb"([0-9]{1,19}(?:\.[0-9]{0,19})?|\.[0-9]{1,19})(ns|us|\xc2\xb5s|ms|s|m|h)")
 _UNITS_S: Final = {b"ns": 1e-9, b"us": 1e-6, b"\xc2\xb5s": 1e-6, b"ms": 1e-3, b"s": 1, b"m": 60, b"h": 3600}
@@ -86,10 +86,17 @@ def marker_header(ttl_s: int) -> bytes:
     return b"NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: %b\r\nNats-Rollup: sub\r\n\r\n" % duration
 
 
+def with_size(header: bytes, payload: bytes) -> bytes:
+    """The headers of a message that is sent without its payload."""
+    if may_have_stream_lines(header):
+        header = without_lines(header, SIZE_LINES)
+    return with_lines(header, b"Nats-Msg-Size: %d\r\n" % len(payload))
+
+
 def with_place(message: StoredMessage, stream: str, seq: int, time: str, more: bytes) -> bytes:
     """The headers of a message, with those that say where it is stored, and `more` lines."""
     header = message.header
-    if b"Nats-" in header and _PLACE_LINES.search(header):  # it is a copy, and clients would read the old place
-        header = without_lines(header, _PLACE_LINES)
+    if may_have_stream_lines(header):  # it is a copy, and clients would read the old place
+        header = without_lines(header, PLACE_LINES)
     lines = b"Nats-Stream: %b\r\nNats-Subject: %b\r\nNats-Sequence: %d\r\nNats-Time-Stamp: %b\r\n%b"
     return with_lines(header, lines % (stream.encode(), message.reply, seq, time.encode(), more))

@@ -62,6 +62,10 @@ public sealed partial class Mq9Client
         body["agent"] = options.Agent;
         var reply = await CallAsync(new("MAILBOX.CREATE", body), WireJson.Default.MailboxReply, cancellationToken)
             .ConfigureAwait(false);
+        if (reply is { IsAgentName: true, MailAddress: { } address })
+        {
+            _addresses.TryAdd(address, address); // unless this client has used the text for the agent
+        }
         return reply.ToMailbox();
     }
 

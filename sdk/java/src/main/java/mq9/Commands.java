@@ -201,6 +201,9 @@ public class Commands {
         body.putAll(options.fields);
         Fields reply = call("MAILBOX.CREATE", names.inFields(body));
         String address = reply.text("mail_address");
+        if (reply.flag("is_agent_name")) {
+            names.useAsAddress(address);
+        }
         boolean isNew = !reply.has("is_new") || reply.flag("is_new");
         Duration ttl = Duration.ofSeconds(reply.number("ttl"));
         return new Mailbox(address, Wire.publicAddress(address), isNew, ttl, reply.time("expires_at"));

@@ -27,6 +27,11 @@ final class Names {
         return addresses.getOrDefault(text, text);
     }
 
+    /** The text means a mailbox of this client, unless the client has used it for an agent. */
+    void useAsAddress(String text) {
+        addresses.putIfAbsent(text, text);
+    }
+
     /** The address for a text. A text that looks like an address costs no request. */
     String resolve(String text) {
         return isPlain(text) ? known(text) : verify(text);

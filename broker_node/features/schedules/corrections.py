@@ -1,0 +1,59 @@
+"""What happens to a schedule when the real time goes back (decision 0117). Pure logic; all times are real times."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker_node.features.schedules.store import Schedule
+from mq9.limits import SCHEDULE_LATE_S, SCHEDULE_SET_BACK_S_MAX
+
+SET_BACK_MS_MAX: Final = SCHEDULE_SET_BACK_S_MAX * 1000
+
+
+def corrected(schedule: Schedule, now_ms: int) -> Schedule:
+    """The schedule continues from now, if it has got its next time from a clock that was far ahead."""
+    times, far_ms = schedule.times, now_ms + SET_BACK_MS_MAX
+    if not times.is_real:
+        return schedule
+    if schedule.retry_ms > far_ms:
+        schedule = replace(schedule, retry_ms=0, problem="")
+    if not _leaves_out(schedule, far_ms):
+        return schedule
+    next_ms = times.after(now_ms, 0)
+    if next_ms == schedule.last_ms:  # this time has run early
+        next_ms = times.after(next_ms, 0)
+    if next_ms == schedule.next_ms:
+        return schedule
+    return replace(schedule, next_ms=next_ms, late_runs=0, left_ms=max(schedule.left_ms, _left_of(schedule)))
+
+
+def _leaves_out(schedule: Schedule, after_ms: int) -> bool:
+    """Whether it has a time after `after_ms` at which it will not run."""
+    if 0 < schedule.next_ms <= after_ms:
+        return False
+    first_ms = schedule.times.after(after_ms, 0)
+    return first_ms != 0 and not 0 < schedule.next_ms <= first_ms
+
+
+def _left_of(schedule: Schedule) -> int:
+    """The time up to which the schedule has run or has skipped everything."""
+    return schedule.next_ms - 1 if schedule.next_ms else max(schedule.last_ms, schedule.times.at_ms)
+
+
+def returned(schedule: Schedule, now_ms: int) -> Schedule | None:
+    """The schedule as it was before `corrected`, if the clock has jumped forward to that time again."""
+    is_late = now_ms - schedule.next_ms > SCHEDULE_LATE_S * 1000
+    if not (is_late and schedule.next_ms <= schedule.left_ms):
+        return None
+    next_ms = schedule.times.after(schedule.left_ms, 0)
+    has_returned = not 0 < schedule.times.after(now_ms, 0) <= schedule.left_ms
+    return replace(schedule, next_ms=next_ms, retry_ms=0, late_runs=0, left_ms=0) if has_returned else None
+
+
+def clock_problem(schedule: Schedule, now_ms: int) -> str:
+    """Why the schedule waits longer than its times say; empty if it does not."""
+    if schedule.is_paused or not schedule.times.is_real or not _leaves_out(schedule, now_ms + SCHEDULE_LATE_S * 1000):
+        return ""
+    return "the clock was set back, so some times have passed before. To run them again, remove the schedule and set it again"
