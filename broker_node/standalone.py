@@ -139,6 +139,9 @@ class Standalone:
     def count_mailboxes(self) -> int:
         return self.only_partition.mailboxes.count()
 
+    def is_name_of_agent(self, address: str) -> bool:
+        return self.agents.leads_elsewhere(address)
+
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner) -> None:
         self.agents.find_mailbox_owner(address, done)
 

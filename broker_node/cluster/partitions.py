@@ -173,6 +173,9 @@ class ServedPartitions:
     def count_mailboxes(self) -> int:
         return sum(partition.mailboxes.count() for partition in self._partitions.values())
 
+    def is_name_of_agent(self, address: str) -> bool:
+        return self._broker.registry.leads_elsewhere(address)
+
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner) -> None:
         self._broker.agents.find_mailbox_owner(address, done)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -10,6 +11,7 @@ import msgspec
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.registry.agents import order_at
 from broker_node.registry.clients import MailboxOwner
+from broker_node.registry.records import Hold
 from broker_node.registry.registry import Registry
 from mq9.access.tenants import with_prefix
 from mq9.errors import Mq9Error
@@ -28,6 +30,12 @@ class Uses(msgspec.Struct, array_like=True):
     is_implicit: bool = False  # the broker has created it, or a client after an agent had this name
     agent: str = ""  # see Definition
     registered: tuple[int, str] | None = None  # since when the agent has its address, and this address
+    held: tuple[int, str, int] | None = None  # the same for a stopped agent, and when it has stopped
+
+    def claims(self, text: str) -> list[tuple[int, str]]:
+        """The addresses to which the text could lead, each with its time."""
+        of_mailbox = [] if self.order is None else [(self.order, text)]
+        return of_mailbox if self.registered is None else [*of_mailbox, self.registered]
 
 
 OnUses = Callable[[Uses | Mq9Error], None]
@@ -36,11 +44,58 @@ OnUses = Callable[[Uses | Mq9Error], None]
 def uses_of(text: str, mailboxes: Mailboxes, registry: Registry) -> Uses:
     """On the leader of the slot of the text, which has both the mailbox and the agent."""
     mailbox, registered = mailboxes.lookup(text.encode()), registry.mailbox_of(text)
+    hold = registry.hold_of(text)
+    held = (hold.order, hold.mailbox, hold.since_ms) if hold is not None else None
     if mailbox is None:
-        return Uses(registered=registered)
+        return Uses(registered=registered, held=held)
     definition = mailbox.definition
     is_implicit = definition.is_provisional or definition.is_agent_name or definition.desc == "dead letters"
-    return Uses(order_at(definition.created_ms), is_implicit, definition.agent, registered)
+    return Uses(order_at(definition.created_ms), is_implicit, definition.agent, registered, held)
+
+
+def _existed_at(mailbox: Uses, time_ms: int) -> bool:
+    """A later mailbox with the same address may belong to another client."""
+    return mailbox.order is not None and mailbox.order <= order_at(time_ms)
+
+
+def _if_still_held(
+    broker: Broker, name: Uses, done: Callable[[list[tuple[int, str]]], None], fail: Callable[[Mq9Error], None]
+) -> None:
+    """`done` gets the claim of a stopped agent, if its mailbox still exists."""
+    if name.held is None:
+        done([])
+        return
+    order, address, since_ms = name.held
+
+    def on_mailbox(uses: Uses | Mq9Error) -> None:
+        if isinstance(uses, Mq9Error):
+            fail(uses)
+        else:
+            done([(order, address)] if _existed_at(uses, since_ms) else [])
+
+    broker.look_up(address, on_mailbox)
+
+
+def release_if_unused(broker: Broker, hold: Hold, done: Callable[[Mq9Error | None], None]) -> None:
+    """Release the name of a stopped agent if its mailbox is gone."""
+
+    def on_mailbox(uses: Uses | Mq9Error) -> None:
+        failure = uses if isinstance(uses, Mq9Error) else None
+        try:
+            if isinstance(uses, Uses) and not _existed_at(uses, hold.since_ms):
+                broker.registry.release(hold)
+        except Mq9Error as raised:
+            failure = raised
+        done(failure)
+
+    broker.look_up(hold.mailbox, on_mailbox)
+
+
+def release_unused_names(broker: Broker) -> None:
+    """Check some held names. Call it a few times a second."""
+    for hold in broker.registry.held.take_due(broker.clock.wall_ms()):
+        with suppress(Mq9Error):  # the next check follows later
+            release_if_unused(broker, hold, lambda _failure: None)
 
 
 def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callable[[Mq9Error], None], prefix: str = "") -> None:
@@ -57,11 +112,12 @@ def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callab
         elif uses.order is not None and not uses.is_implicit:
             done(name)
         else:
-            if uses.order is not None:
-                claims.append((uses.order, name))
-            if uses.registered is not None:
-                claims.append(uses.registered)
-            broker.look_up(hashed, on_hashed)
+            claims.extend(uses.claims(name))
+            _if_still_held(broker, uses, on_held, fail)
+
+    def on_held(held: list[tuple[int, str]]) -> None:
+        claims.extend(held)
+        broker.look_up(hashed, on_hashed)
 
     def on_hashed(uses: Uses | Mq9Error) -> None:
         if isinstance(uses, Mq9Error):

@@ -47,6 +47,9 @@ class PartitionOwner(Protocol):
     def count_mailboxes(self) -> int:
         """Mailboxes in all partitions of the broker."""
 
+    def is_name_of_agent(self, address: str) -> bool:
+        """Whether the callers of an agent use this text, and reach a mailbox with another address."""
+
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner) -> None:
         """Who owns the mailbox of an agent, which does not exist yet; None if no agent has this mailbox."""
 

@@ -57,6 +57,8 @@ class Registrant(NamedTuple):
     may_create: bool = True
     is_granted: bool = False  # a grant for the address in the body, or for the one made from the name, replaces the owner token
     signing_keys: tuple[str, ...] = ()  # the proofs of access/trust.py
+    is_user: bool = False  # it has logged in; otherwise its account is its network
+    has_grant: Callable[[str], bool] = lambda _mailbox: False  # whether it may read or manage this mailbox without its token
 
 
 NOBODY: Final = Registrant()

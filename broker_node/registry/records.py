@@ -1,6 +1,7 @@
 """The rows of agents on disk and their keys.
 
     AGENT         agent key                        the current registration
+    AGENT         agent key | 00 'H'               the owner of the name while the agent is stopped
     AGENT         agent key | 00 'R'               the last REPORT since the registration, if any
     AGENT         agent key | 00 'V' | revision    previous registrations, the newest VERSIONS_KEPT
     AGENT_VECTOR  agent key                        vectors of at most two models
@@ -61,6 +62,7 @@ class Registration(msgspec.Struct, array_like=True, frozen=True):
     mailbox_order: int = 0  # grows with the time at which the agent got this mailbox, see `order_at`; 0: when it was created
     signing_keys: tuple[str, ...] = ()  # thumbprints of the keys whose signatures cover the registration
     restricted: bytes = b""  # the JSON of `restricted_fields`, which are not in `body`
+    name_order: int = 0  # `mailbox_order` of the first registration of this owner; 0: this one is the first
 
     @property
     def size_bytes(self) -> int:
@@ -82,9 +84,27 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     body: bytes
 
 
+class Hold(msgspec.Struct, array_like=True, frozen=True):
+    """The name of a stopped agent; see held_names.py. The first fields are those of its last registration."""
+
+    name: str
+    mailbox: str
+    owner_hash: bytes
+    account: str
+    order: int  # `name_order`
+    since_ms: int
+    has_lasting_token: bool  # the next start of the agent has the same owner token
+
+
+hold_decoder: Final = msgspec.msgpack.Decoder(Hold)
 registration_decoder: Final = msgspec.msgpack.Decoder(Registration)
 report_decoder: Final = msgspec.msgpack.Decoder(Report)
 _encoder: Final = msgspec.msgpack.Encoder()
+
+
+def hold_key(agent: bytes) -> bytes:
+    """The key of a `Hold`. `agent` is the key of the agent."""
+    return agent + b"\0H"
 
 
 def report_key(agent: bytes) -> bytes:

@@ -30,9 +30,11 @@ from broker_node.registry.agents import Agent, AgentTable, order_at
 from broker_node.registry.background import Background, MakeEmbedder
 from broker_node.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
 from broker_node.registry.discovery import Discovery, OnReply
+from broker_node.registry.held_names import HeldNames, is_owner, name_order, refusal
 from broker_node.registry.jobs import IndexJob, LoadJob, RemoveJob
 from broker_node.registry.records import (
     ACTIVE,
+    Hold,
     Registration,
     Report,
     pack,
@@ -41,6 +43,7 @@ from broker_node.registry.records import (
 from broker_node.registry.requests import AgentBody, parse_agent, parse_discover
 from broker_node.registry.rows import (
     Claim,
+    Loaded,
     OnDamaged,
     load,
     make_registration,
@@ -129,6 +132,7 @@ class Registry:
     ) -> None:
         """`make_embedder` replaces the embedding model of the settings."""
         self.table = AgentTable(settings.max_agents)
+        self.held = HeldNames(settings.max_agents)
         self._space: AgentSpace | None = None
         self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, make_embedder)
         self.discovery = Discovery(self.table, store, clock, self.background)
@@ -236,24 +240,25 @@ class Registry:
             self._drop_slot(slot)
         failures: list[StorageError] = []
         try:
-            agents = load(self._store, _U16.pack(slot), failures.append)
+            loaded = load(self._store, _U16.pack(slot), failures.append)
         except StorageError as failure:
-            agents, failures = None, [failure]
+            loaded, failures = None, [failure]
         if failures and has_intact_replica():  # else clients learn that damaged agents do not exist
             self._damaged.add(slot)
-        elif agents is not None:
+        elif loaded is not None:
             self._damaged.discard(slot)
-            self._load(agents)
+            self._load(loaded)
             self.slots[slot] = next(self._load_ids)
         for each in failures:
             on_damaged(each)
-        return len(agents or ())
+        return len(loaded.agents) + len(loaded.holds) if loaded is not None else 0
 
     def _drop_slot(self, slot: int) -> int:
         """Returns the number of its agents."""
         self._leaving.remove(slot)
         prefix = _U16.pack(slot)
         docs = [agent.doc for agent in self.table.drop_slot(prefix)]
+        self.held.drop_slot(prefix)
         self._expired = {name: row for name, row in self._expired.items() if not row[0].startswith(prefix)}
         if docs:
             self.background.submit(RemoveJob(docs))
@@ -267,8 +272,10 @@ class Registry:
         if slot in self._damaged:
             raise error("UNAVAILABLE", reason="the slot of this agent is moving to a broker with an intact copy, retry")
 
-    def _load(self, agents: list[Agent]) -> None:
-        now_ms = self._clock.wall_ms()
+    def _load(self, loaded: Loaded) -> None:
+        agents, now_ms = loaded.agents, self._clock.wall_ms()
+        for key, hold in loaded.holds.items():
+            self.held.add(key, hold, now_ms)
         for agent in agents:
             agent.doc = next(self._docs)
             agent.expect_heartbeat(self._settings.agent_heartbeat_s, max(now_ms, agent.last_seen_ms))
@@ -334,12 +341,23 @@ class Registry:
         current = self._current(body.name)
         if current is not None:
             self._check_owner(body, current, client)
+            self._check_user(body, current, client)
+        if (obstacle := self.obstacle(body, client)) is not None:
+            raise refusal(obstacle)
         self._check_space(client.account)
+        hold = self.hold_of(body.name)
+        is_back = hold is not None and is_owner(hold, body, client)
         claim = self._claim(body, current, client, now_ms)
+        if current is not None and current.owner_hash:
+            claim = claim._replace(name_order=name_order(current))
+        elif hold is not None and is_back:
+            claim = claim._replace(name_order=hold.order)
         registration = make_registration(body, claim, current, self._state(body.name), client, now_ms)
         agent = self._agent_for(body.name, now_ms)
         agent.presence = client.presence
         stage_registration(commit.batch, agent.key, registration, current)
+        if is_back:
+            self.held.stage_release(commit.batch, agent.key)
         pending = _Pending(agent, next(self._docs), registration, done)
         self._staged[body.name] = pending
         self._in_progress.add(pending)
@@ -382,13 +400,27 @@ class Registry:
         commit.then(self._on_reported, agent, report, done)
 
     def unregister(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
-        """Remove an agent. `name` replaces the name in the body. Raises AGENT_NOT_FOUND."""
+        """Remove an agent, and hold or release its name. `name` replaces the name in the body. Raises AGENT_NOT_FOUND."""
         body = parse_agent(payload, name_only=True)
-        self.expire()
+        now_ms = self.expire()
+        is_release = not body.mailbox or body.fields.get("release") is True
+        if is_release and (hold := self.hold_of(name or body.name)) is not None and self._current(hold.name) is None:
+            if not is_owner(hold, body, client):
+                raise refusal(hold)
+            self.release(hold, done)
+            return
         agent, pending = self._find(name or body.name, by_mailbox=not name and not body.has_name)
         previous = agent if pending is None else pending.registration
-        self._check_owner(body, previous, client)
+        if not (is_release and client.has_grant(previous.mailbox)):
+            self._check_owner(body, previous, client)
         commit = self._commit_for(agent.key)
+        current = self._current(agent.name)
+        new_hold = self.held.hold_for(current, now_ms) if current is not None else None
+        hold = self.held.get(agent.key) or new_hold
+        if hold is not None and is_release and is_owner(hold, body, client):
+            self.held.stage_release(commit.batch, agent.key)
+        elif hold is not None and hold is new_hold:
+            self.held.stage(commit.batch, agent.key, hold)
         agent.is_unregistering = True  # its pending registrations receive a reply, but do not become active
         stage_removal(commit.batch, agent.key, agent.revision if pending is None else pending.registration.revision)
         self._staged[agent.name] = None
@@ -410,7 +442,38 @@ class Registry:
         self._prepare_slot(name)
         self.expire()
         current = self._current(name)
-        return None if current is None else (current.mailbox_order or order_at(current.created_ms), current.mailbox)
+        return None if current is None else (name_order(current), current.mailbox)
+
+    def hold_of(self, name: str) -> Hold | None:
+        """The owner of this name, if its agent is stopped. Raises UNAVAILABLE."""
+        self._prepare_slot(name)
+        self.expire()
+        if (commit := self._delete_expired(name)) is not None:
+            commit.then(_log_failure)
+        return self.held.get(self._key(name))
+
+    def obstacle(self, body: AgentBody, client: Registrant) -> Hold | None:
+        """The hold that forbids this registration. Its account needs no token to publish a card for the same mailbox."""
+        hold = self.hold_of(body.name)
+        if hold is None or is_owner(hold, body, client):
+            return None
+        is_same_mailbox = not body.owner_hash and body.address(self._settings.naming) == hold.mailbox
+        return None if is_same_mailbox and client.account == hold.account else hold
+
+    def release(self, hold: Hold, done: Done = lambda _failure: None) -> None:
+        """End a hold, unless another one has replaced it. Raises UNAVAILABLE."""
+        key = self._key(hold.name)
+        commit = self._commit_for(key)
+        if self.held.get(key) is hold:
+            self.held.stage_release(commit.batch, key)
+        commit.then(done)
+
+    def leads_elsewhere(self, name: str) -> bool:
+        """Whether this is the name of an agent that has an owner, and a mailbox with another address. Raises UNAVAILABLE."""
+        hold = self.hold_of(name)
+        if hold is None and (current := self._current(name)) is not None:
+            hold = self.held.hold_for(current, 0, has_expired=True)
+        return hold is not None and hold.mailbox != name
 
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
         """Who owns the mailbox at `address`, which does not exist.
@@ -439,6 +502,12 @@ class Registry:
         """Raise FORBIDDEN if the agent has an owner token that this body does not contain, and no grant replaces it."""
         if not client.is_granted or body.address(self._settings.naming) != registered.mailbox:
             body.check_owner(registered.owner_hash)
+
+    def _check_user(self, body: AgentBody, current: Registration, client: Registrant) -> None:
+        """Raise FORBIDDEN if another user runs the agent. With grants for its mailbox, it needs no owner token."""
+        hold = None if current.owner_hash else self.held.hold_for(current, 0)
+        if hold is not None and not is_owner(hold, body, client):
+            raise refusal(hold)
 
     # --- The current state of a name --------------------------------------------------------------------------
 
@@ -628,7 +697,7 @@ class Registry:
         done(failure)
 
     def _delete_expired(self, name: str) -> Commit | None:
-        """Delete the rows of an expired agent.
+        """Delete the rows of an expired agent, and hold its name.
 
         Returns the commit that contains the change, or None if there is none.
         """
@@ -636,6 +705,10 @@ class Registry:
         commit = self._open_commit(key) if key else None
         if commit is not None:
             del self._expired[name]
+            registration = read_registration(self._store, key)
+            hold = registration and self.held.hold_for(registration, self._clock.wall_ms(), has_expired=True)
+            if hold:
+                self.held.stage(commit.batch, key, hold)
             stage_removal(commit.batch, key, revision)
         return commit
 

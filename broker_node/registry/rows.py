@@ -16,10 +16,13 @@ from broker_node.registry.agents import Agent, order_at
 from broker_node.registry.clients import Registrant
 from broker_node.registry.records import (
     VERSIONS_KEPT,
+    Hold,
     Record,
     Registration,
     Report,
     decode,
+    hold_decoder,
+    hold_key,
     is_registration,
     pack,
     registration_decoder,
@@ -83,12 +86,20 @@ def size_of(store: Store, agent: bytes) -> int:
     return len(registration) + sum(len(row) for _, row in store.scan(Table.AGENT, *version_range(agent), VERSIONS_KEPT + 1))
 
 
-def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = lambda _: None) -> list[Agent]:
-    """All stored agents with their last reports, or only those whose keys begin with `slot`.
+class Loaded(NamedTuple):
+    """The result of `load`."""
+
+    agents: list[Agent]
+    holds: dict[bytes, Hold]  # by the key of the agent
+
+
+def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = lambda _: None) -> Loaded:
+    """All stored agents with their last reports and all held names, or only those whose keys begin with `slot`.
 
     The function does not parse the bodies. It calls `on_damaged` for each damaged record.
     """
     agents: list[Agent] = []
+    holds: dict[bytes, Hold] = {}
     start, stop = slot, slot + b"\xff" * 8
     while rows := store.scan(Table.AGENT, start, stop, ROWS_PER_SCAN, BYTES_PER_SCAN):
         for key, value in rows:
@@ -99,6 +110,8 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = lambda _: None
                     agent.apply_registration(registration)
                     agent.size_bytes = len(value)
                     agents.append(agent)
+                elif key == hold_key(key[:-2]) and is_registration(key[:-2]):
+                    holds[key[:-2]] = decode(hold_decoder, key, value)
                 elif agents and key == report_key(agents[-1].key):
                     report = decode(report_decoder, key, value)
                     agents[-1].apply_report(report)
@@ -109,15 +122,16 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = lambda _: None
                 log.warning("a record of an agent is ignored: %s", failure)
                 on_damaged(failure)
         start = rows[-1][0] + b"\0"
-    return agents
+    return Loaded(agents, holds)
 
 
 class Claim(NamedTuple):
-    """The address of an agent. See Registration for `may_create` and `order`."""
+    """The address of an agent. See Registration for the other fields."""
 
     mailbox: str
     may_create: bool
     order: int
+    name_order: int = 0
 
 
 def make_registration(
@@ -151,6 +165,7 @@ def make_registration(
         mailbox_order=claim.order,
         signing_keys=client.signing_keys,
         restricted=body.restricted,
+        name_order=claim.name_order,
     )
 
 

@@ -94,7 +94,8 @@ class _NewKeys:
         if table in _UNCHANGED:
             yield key
         elif table in _BY_NAME:
-            yield mailbox_key(key[2:])
+            name, zero, rest = key[2:].partition(b"\0")  # the other rows of an agent follow its registration
+            yield mailbox_key(name) + zero + rest
         elif table == Table.EXPIRY:
             yield self._of_expiry(key)
         elif table in ID_POSITIONS:

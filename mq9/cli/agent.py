@@ -103,10 +103,15 @@ async def report(
 
 @command(app, "unregister")
 async def unregister(session: Session, name: Name, mailbox: OwnerOption = None) -> None:
-    """Remove an agent from the registry."""
+    """Remove an agent from the registry, and release its name."""
     async with session.client() as client:
-        await _as_owner(client, name, lambda: client.agent_unregister(mailbox, name=name))
+        await _as_owner(client, name, lambda: _release(client, name, mailbox))
     output.result({"unregistered": name}, None, as_json=session.json)
+
+
+async def _release(client: Client, name: str, mailbox: str | None) -> None:
+    fields = {"name": name, "mailbox": mailbox or client.own_agents.get(name), "release": True}
+    await client.command("AGENT.UNREGISTER", fields=fields)
 
 
 async def _as_owner(client: Client, name: str, send: Callable[[], Awaitable[None]]) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from broker_node.access.trust import Verification
 from broker_node.commands.cards import check_addresses, screened
+from broker_node.commands.names import release_if_unused
+from broker_node.commands.registrants import registrant_of
 from broker_node.commands.request import Request
-from broker_node.registry.clients import Registrant
-from broker_node.registry.requests import parse_agent
+from broker_node.registry.requests import AgentBody, parse_agent
 from mq9.access.principal import OPERATOR_NAME
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
@@ -43,7 +44,7 @@ def _verify(request: Request, payload: bytes, *, may_wait: bool) -> bool:
     if sources and may_wait and (line is not None or not signers):
         return False
     if line is None:
-        _register(request, payload, result)
+        _register(request, payload, body, result)
         return True
     if absent := next((each for each in sources if each.keys is None), None):
         raise error("UNAVAILABLE", reason=f"the broker {absent.problem or 'has not loaded the keys of a signer yet'}")
@@ -65,7 +66,7 @@ def _wait_for_keys(request: Request, payload: bytes) -> None:
     trust.servers.wait(request.account.name, sources, attempt if audit is None else audit.bind(attempt))
 
 
-def _register(request: Request, payload: bytes, result: Verification) -> None:
+def _register(request: Request, payload: bytes, body: AgentBody, result: Verification) -> None:
     broker = request.broker
     signature = {"signer": broker.access.trust.signer_of(result.proofs), "not_verified": result.problem}
 
@@ -73,7 +74,18 @@ def _register(request: Request, payload: bytes, result: Verification) -> None:
         broker.counters.agents_registered += failure is None
         request.finish(failure, success(mailbox=mailbox, **{key: text for key, text in signature.items() if text}))
 
-    is_granted = request.owner_hash is None
-    may_create = is_granted or broker.access.policy is None
-    client = Registrant(request.client.presence, request.account.name, may_create, is_granted, signing_keys=result.proofs)
-    broker.agents.register(payload, on_registered, client)
+    def register(failure: Mq9Error | None) -> None:
+        try:
+            if failure is not None:
+                raise failure
+            request.partition.check_open()
+            broker.agents.register(payload, on_registered, client)
+        except Mq9Error as raised:
+            request.fail(raised)
+
+    client = registrant_of(request)._replace(signing_keys=result.proofs)
+    hold, audit = broker.registry.obstacle(body, client), request.partition.audit
+    if hold is None:
+        broker.agents.register(payload, on_registered, client)
+    else:
+        release_if_unused(broker, hold, register if audit is None else audit.bind(register))

@@ -119,6 +119,9 @@ class TransferOwner(Protocol):
     def feature_level(self) -> int:
         """The feature level of the cluster."""
 
+    def is_name_of_agent(self, address: str) -> bool:
+        """Whether the callers of an agent use this text, and reach a mailbox with another address."""
+
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner) -> None:
         """Who owns the mailbox of an agent, which does not exist yet; None if no agent has this mailbox."""
 
@@ -334,6 +337,8 @@ class Transfers:
             if self._mailboxes.lookup(addresses[0]) is None:  # a request at the same time may have created it
                 if definition is None:
                     raise error("MAILBOX_NOT_FOUND", name=addresses[0].decode("utf-8", "replace"))
+                if self._would_divert(addresses[0], definition):
+                    raise error("MAILBOX_EXISTS", name=f"{addresses[0].decode()} (the name of an agent)")
                 self._mailboxes.create(addresses[0], definition, ignore_result, Principal(definition.account))
         except Mq9Error as failure:
             done(failure)
@@ -348,6 +353,14 @@ class Transfers:
             mailbox.check_not_stream()
         if mailbox is not None and not is_dead_letter:  # a dead letter leaves the room that it had in its old mailbox
             self._writer.check_room(mailbox, 0)
+
+    def _would_divert(self, address: bytes, definition: Definition) -> bool:
+        """Whether a client has chosen the name of an agent for its dead letters. This mailbox would get the mail of the agent."""
+        return (
+            definition.desc == "dead letters"
+            and not address.endswith(b".dead")
+            and self._owner.is_name_of_agent(address.decode())
+        )
 
     def _check_others(self, others: dict[SlotPair, list[bytes]], done: Done, missing: Definition | None) -> None:
         """Ask the leaders of the other slots. The first failure ends the check."""

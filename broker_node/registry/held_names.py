@@ -1,0 +1,113 @@
+"""The names of stopped agents, which only their owners can register again. Decision 0124 has the rules and their reasons."""
+
+from __future__ import annotations
+
+import hmac
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+from broker_node.registry.agents import order_at
+from broker_node.registry.clients import Registrant
+from broker_node.registry.flatten import parse_object
+from broker_node.registry.records import Hold, Registration, hold_key, pack
+from broker_node.registry.requests import AgentBody
+from broker_node.storage.interface import Batch, Table
+from mq9.errors import Mq9Error, error
+from mq9.limits import HELD_NAME_CHECK_S, HELD_NAMES_CHECKED_PER_TICK
+from mq9.protocol.agent_names import hashed_address
+from mq9.shares import Shares
+
+
+def is_owner(hold: Hold, body: AgentBody, client: Registrant) -> bool:
+    """Whether the client may use or release the name."""
+    has_token = bool(hold.owner_hash) and hmac.compare_digest(hold.owner_hash, body.owner_hash)
+    is_moving = "instance" in body.fields and body.mailbox != hold.mailbox  # its program has chosen another mailbox
+    is_same_account = client.account == hold.account and (client.is_user or is_moving or not hold.has_lasting_token)
+    return has_token or is_same_account or client.has_grant(hold.mailbox)
+
+
+def refusal(hold: Hold) -> Mq9Error:
+    """The error for a client that is not the owner."""
+    advice = "its owner or the operator releases the name with `mq9 agent unregister`"
+    return error("FORBIDDEN", reason=f"another client owns this agent, also while it is stopped; {advice}")
+
+
+def name_order(registration: Registration) -> int:
+    """Since when the name leads to the mailboxes of its owner; see `order_at`."""
+    return registration.name_order or registration.mailbox_order or order_at(registration.created_ms)
+
+
+class HeldNames:
+    """Those of the slots that this broker leads. Each has a row."""
+
+    def __init__(self, limit: int) -> None:
+        self.may_store: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
+        self.has_users: Callable[[], bool] = lambda: False  # then an agent without an owner token belongs to its user
+        self._shares = Shares(limit)
+        self._by_slot: dict[bytes, dict[bytes, Hold]] = {}  # by the beginning of the key of the agent, and by this key
+        self._checks: OrderedDict[bytes, int] = OrderedDict()  # by the key of the agent: when to look for its mailbox
+
+    def __iter__(self) -> Iterator[Hold]:
+        return (hold for holds in self._by_slot.values() for hold in holds.values())
+
+    def get(self, key: bytes) -> Hold | None:
+        """`key`: that of the agent, as in all methods."""
+        holds = self._by_slot.get(key[:2])
+        return holds.get(key) if holds else None
+
+    def hold_for(self, registration: Registration, now_ms: int, *, has_expired: bool = False) -> Hold | None:
+        """What remains when this registration ends; None if its name is free then."""
+        if not (registration.owner_hash or self.has_users()):
+            return None
+        body = parse_object(registration.body.decode()) if b'"instance"' in registration.body else None
+        is_program = body is not None and "instance" in body
+        if not (is_program or (has_expired and registration.owner_hash)):
+            return None
+        name, mailbox = registration.name, registration.mailbox
+        return Hold(
+            name=name,
+            mailbox=mailbox,
+            owner_hash=registration.owner_hash,
+            account=registration.account,
+            order=name_order(registration),
+            since_ms=now_ms,
+            has_lasting_token=is_program and mailbox in (name, hashed_address(name)),
+        )
+
+    def stage(self, batch: Batch, key: bytes, hold: Hold) -> None:
+        """Hold a name, unless its account has its share of them."""
+        if self.may_store() and self._shares.has_room(hold.account):
+            batch.put(Table.AGENT, hold_key(key), pack(hold_key(key), hold))
+            self.add(key, hold, hold.since_ms)
+
+    def stage_release(self, batch: Batch, key: bytes) -> None:
+        """Release a name, if it is held."""
+        if self.get(key) is not None:
+            batch.delete(Table.AGENT, hold_key(key))
+            self._remove(key)
+
+    def add(self, key: bytes, hold: Hold, now_ms: int) -> None:
+        """The store has this row."""
+        self._remove(key)
+        self._by_slot.setdefault(key[:2], {})[key] = hold
+        self._checks[key] = now_ms + 1000 * HELD_NAME_CHECK_S
+        self._shares.add(hold.account)
+
+    def _remove(self, key: bytes) -> None:
+        if (hold := self._by_slot.get(key[:2], {}).pop(key, None)) is not None:
+            del self._checks[key]
+            self._shares.add(hold.account, -1)
+
+    def drop_slot(self, slot: bytes) -> None:
+        """Another broker leads the slot."""
+        for key in list(self._by_slot.get(slot, ())):
+            self._remove(key)
+
+    def take_due(self, now_ms: int) -> list[Hold]:
+        """Some names for which it is time to look whether their mailboxes still exist."""
+        due = [key for key, due_ms in islice(self._checks.items(), HELD_NAMES_CHECKED_PER_TICK) if due_ms <= now_ms]
+        for key in due:
+            self._checks[key] = now_ms + 1000 * HELD_NAME_CHECK_S
+            self._checks.move_to_end(key)
+        return [self._by_slot[key[:2]][key] for key in due]
