@@ -19,13 +19,18 @@ from tests.support.certificates import Authority
 from tests.support.raw import Closed, RawClient
 from tests.support.server import COMMAND, HOST, ServerProcess
 
-USERS: Final = 50  # the measuring client logs in with each of them; the first login takes longer, because of the password
+MEASURED_USERS: Final = (
+    50  # the measuring client logs in with each of them; the first login takes longer, because of the password
+)
 FILES_MAX: Final = 188  # open files of a broker that is attacked with connections: it accepts 60 clients
 MANY: Final = 20_000  # messages in the mailbox `many`
 LARGE: Final = 200  # messages of 500 kB in the mailbox `large`
 AGENTS: Final = 1000
 PAUSE_S: Final = 0.005  # between two measurements
 OPERATIONS: Final = ("login", "SEND", "FETCH", "DISCOVER", "share", "Kafka")
+COLUMNS: Final = (*OPERATIONS, "hash")
+UNDISTURBED: Final = 7  # further users log in before the attack, to measure the hash
+USERS: Final = MEASURED_USERS + UNDISTURBED
 
 
 def run_attack(name: str, target: Target, seconds: float, has_begun: Event) -> None:
@@ -63,6 +68,7 @@ def measure(name: str, directory: Path, access: str, seconds: float, code: str) 
         target = Target(server.port, server.monitor_url, websocket_port, server.kafka_address, server.mqtt_port, certificate)
         _prepare(target)
         client = target.login(1)
+        hash_ms = _hash_ms(target)
         processes = multiprocessing.get_context("spawn")
         has_begun = processes.Event()
         attacker = processes.Process(target=run_attack, args=(name, target, seconds, has_begun))
@@ -72,7 +78,7 @@ def measure(name: str, directory: Path, access: str, seconds: float, code: str) 
         longest = _longest_times(target, client, attacker, server.pid)
         if attacker.exitcode:
             raise SystemExit(f"the attacker failed: {name}")
-        return longest
+        return longest | {"login": max(0.0, longest["login"] - hash_ms), "hash": hash_ms}
     finally:
         server.stop()
 
@@ -89,6 +95,16 @@ def _prepare(target: Target) -> None:
         agents = [{"name": f"weather{number}", "description": "weather forecasts"} for number in range(AGENTS)]
         client.send(b"".join(request("AGENT.REGISTER", agent) for agent in agents))
         client.call(b"$mq9.AI.AGENT.REGISTER", agents[-1])  # the reply comes when all of them are searchable
+
+
+def _hash_ms(target: Target) -> float:
+    """The shortest time of a first login without an attack."""
+    times = []
+    for number in range(MEASURED_USERS, USERS):
+        start_s = time.perf_counter()
+        target.login(number).close()
+        times.append(1000 * (time.perf_counter() - start_s))
+    return min(times)
 
 
 def _wait_ms(pid: int) -> float:
@@ -121,7 +137,7 @@ def _longest_times(
                 raise Closed(b"")
 
     operations: tuple[Callable[[int], object], ...] = (
-        lambda number: target.login(2 + number % (USERS - 2)).close(),
+        lambda number: target.login(2 + number % (MEASURED_USERS - 2)).close(),
         lambda _: call("MSG.SEND.own", b"x" * 256),
         lambda _: call("MSG.FETCH.own", body),
         lambda _: call("AGENT.DISCOVER", {"text": "weather", "limit": 1}),

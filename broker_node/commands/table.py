@@ -8,6 +8,7 @@ from typing import Final
 from broker_node.base.dialect import Dialect
 from broker_node.base.subjects import BROKER_ONLY
 from broker_node.commands.handlers import (
+    access_check,
     access_get,
     access_set,
     agent_discover,
@@ -130,6 +131,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     ),
     (b"AGENT", b"RESOLVE"): Command(agent_resolve.handle, _S.BROKER, None, repeat=_R.ALWAYS),  # its result decides on the grant
     (b"AGENT", b"SEND"): Command(agent_send.handle, _S.BROKER, _P.RECEIVE, b"$agents"),
+    (b"ACCESS", b"CHECK"): Command(access_check.handle, _S.BROKER, None),
     (b"ACCESS", b"GET"): Command(access_get.handle, _S.BROKER, _P.MANAGE, b"$access"),
     (b"ACCESS", b"SET"): Command(access_set.handle, _S.BROKER, _P.MANAGE, b"$access"),
     (b"AUDIT", b"READ"): Command(audit_read.handle, _S.SLOT, _P.RECEIVE, b"$audit", _R.ALWAYS),

@@ -102,6 +102,9 @@ class Tenant:
     def in_addresses(self, fields: Fields) -> dict[str, Any]:
         return {name: self._address(_text(fields, name)) for name in ("dead_letter", "session", "pattern")}
 
+    def in_check(self, fields: Fields) -> dict[str, Any]:
+        return {"mail_address": self._address(_text(fields, "mail_address"))}
+
     def in_name(self, fields: Fields) -> dict[str, Any]:
         return {"name": with_prefix(self.prefix, _text(fields, "name").strip())}
 
@@ -138,6 +141,7 @@ class Tenant:
 
 _BODIES: Final[dict[bytes, Callable[[Tenant, Fields], dict[str, Any]]]] = {
     b"MAILBOX.CREATE": Tenant.in_create,
+    b"ACCESS.CHECK": Tenant.in_check,
     b"AGENT.DISCOVER": Tenant.in_search,
     b"AGENT.RESOLVE": Tenant.in_name,
     **dict.fromkeys((b"MAILBOX.UPDATE", b"MAILBOX.MATCH", b"TASK.LIST"), Tenant.in_addresses),

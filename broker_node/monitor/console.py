@@ -39,10 +39,13 @@ def routes(server: Server) -> list[web.RouteDef]:
 
     async def connect(request: web.Request) -> web.StreamResponse:
         reason = refusal(request, server)
+        # A page asks why its WebSocket has failed, or whether it may show the monitoring pages before a login.
+        policy = server.broker.access.policy
+        fields = {"error": reason, "has_tenants": policy is not None and bool(policy.tenants)}
         if reason:
-            return json_page({"error": reason}, status=403)
+            return json_page(fields, status=403)
         if request.headers.get("Upgrade", "").lower() != "websocket":
-            return json_page({"error": ""})  # a page asks why its WebSocket has failed
+            return json_page(fields)
         await _hand_over(request, server.clients)
         return web.Response()  # aiohttp does not send it, because it has no connection any more
 

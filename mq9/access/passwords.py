@@ -4,7 +4,8 @@ A verification takes much memory and time by design, so that guessing passwords 
 therefore runs only a few at the same time. Clients that send the same password at the same time share one verification.
 
 The waiting verifications take turns by the network of the client and the user, so a program that guesses the password of one
-user delays others hardly. It may also share its address with that user, for example behind a load balancer. Therefore:
+user delays others hardly. A queue of guesses uses only one thread, so the other one is free for a client that arrives.
+The program may also share its address with that user, for example behind a load balancer. Therefore:
 
 - A client that has gone does not delay those that still wait. A guess takes time only while its client holds a connection.
 - The next verification is alternately the oldest and the newest one, so neither many guesses at once nor a steady stream of
@@ -45,9 +46,10 @@ HASH_OF_NOTHING: Final = f"{_PARAMETERS}{'A' * 22}${'A' * 43}"  # no password ha
 
 OnVerified = Callable[[Identity | None], None]
 IsWaiting = Callable[[], bool]
+_Turn = tuple[str, Identity | None]  # the network of the client, and the user
 
 _NUMBERS_MAX: Final = 16_384  # passwords whose place the broker remembers, about 150 B each
-_ABANDONED_MAX: Final = 64  # checks without a client; they only run when no client waits
+_ABANDONED_MAX: Final = 64  # checks without a client; they only run when no other check does
 
 
 def hash_password(password: str) -> str:
@@ -110,9 +112,9 @@ class PasswordVerifier:
     def __init__(self, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
         self._call_soon = call_soon_threadsafe
         self._threads = ThreadPoolExecutor(PASSWORD_CHECKS_MAX, "mq9-password")
-        self._running = 0
+        self._running: dict[bytes, _Turn | None] = {}  # by the key of the check; None: it is abandoned
         self._started = 0
-        self._waiting: dict[tuple[str, Identity | None], list[_Waiting]] = {}  # by network and user; the next turn is first
+        self._waiting: dict[_Turn, list[_Waiting]] = {}  # the next turn is first
         self._abandoned: dict[bytes, PasswordCheck] = {}  # by key: their clients have gone, and perhaps sent messages before
         self._clients: dict[bytes, list[tuple[OnVerified, IsWaiting]]] = {}  # by the key of the check
         self._numbers: dict[bytes, int] = {}  # by the same key, oldest first; also of passwords that no client waits for
@@ -126,6 +128,9 @@ class PasswordVerifier:
         clients = self._clients.setdefault(check.key, [])
         clients.append((on_verified, is_waiting))
         if len(clients) > 1 and self._abandoned.pop(check.key, None) is None:
+            return
+        if len(self._running) < PASSWORD_CHECKS_MAX and is_waiting():
+            self._start(check, (network, check.identity))
             return
         insort(self._waiting.setdefault((network, check.identity), []), _Waiting(self._number_of(check), check), key=_number)
         if len(self._clients) > PASSWORD_CHECKS_MAX + PASSWORD_CHECKS_WAITING_MAX:
@@ -147,27 +152,29 @@ class PasswordVerifier:
             number = self._numbers[check.key] = self._last_number = self._last_number + 1
         return number
 
-    def _start_next(self) -> None:
-        while self._running < PASSWORD_CHECKS_MAX and (check := self._take_next()) is not None:
-            self._running += 1
-            self._started += 1
-            self._threads.submit(self._run, check)
+    def _start(self, check: PasswordCheck, turn: _Turn | None) -> None:
+        self._running[check.key] = turn
+        self._started += 1
+        self._threads.submit(self._run, check)
 
-    def _take_next(self) -> PasswordCheck | None:
-        while self._waiting:
-            turn = next(iter(self._waiting))
+    def _start_next(self) -> None:
+        while len(self._running) < PASSWORD_CHECKS_MAX and (taken := self._take_next()) is not None:
+            self._start(*taken)
+
+    def _take_next(self) -> tuple[PasswordCheck, _Turn | None] | None:
+        while (turn := next((each for each in self._waiting if each not in self._running.values()), None)) is not None:
             checks = self._waiting.pop(turn)
             while checks:
                 check = checks.pop(-(self._started % 2)).check
                 if any(is_waiting() for _, is_waiting in self._clients[check.key]):
                     if checks:
                         self._waiting[turn] = checks  # at the end
-                    return check
+                    return check, turn
                 self._abandoned[check.key] = check
                 if len(self._abandoned) > _ABANDONED_MAX:
                     oldest = next(iter(self._abandoned))
                     del self._abandoned[oldest], self._clients[oldest]
-        return self._abandoned.popitem()[1] if self._abandoned else None
+        return (self._abandoned.popitem()[1], None) if self._abandoned and not self._running else None
 
     def _run(self, check: PasswordCheck) -> None:
         """Verify a password. Runs on one of the threads."""
@@ -179,7 +186,7 @@ class PasswordVerifier:
         self._call_soon(partial(self._finish, check, is_correct))
 
     def _finish(self, check: PasswordCheck, is_correct: bool) -> None:
-        self._running -= 1
+        del self._running[check.key]
         self._numbers.pop(check.key, None)
         if is_correct:
             check.verified.add(check.key)

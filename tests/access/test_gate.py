@@ -81,6 +81,7 @@ GRANTS: Final = {
     "WEBHOOK.SET": "manage ADDRESS",
     "WEBHOOK.GET": "manage ADDRESS",
     "WEBHOOK.REMOVE": "manage ADDRESS",
+    "ACCESS.CHECK": "no grant",  # it tells the client only its own rights
     "ACCESS.GET": "manage $access",
     "ACCESS.SET": "manage $access",
     "AUDIT.READ": "receive $audit",

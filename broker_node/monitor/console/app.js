@@ -8,6 +8,7 @@ import { overview } from "./overview.js";
 import { askLogin, client, logout, page } from "./session.js";
 import { task } from "./task.js";
 import { tasks } from "./tasks.js";
+import { ownState } from "./tenant.js";
 import { button, h, linkTo } from "./ui.js";
 
 const POLL_MS = 5000;
@@ -18,7 +19,9 @@ for (const name of Object.keys(OF_MAILBOXES)) SECTIONS[name] = "mailboxes";
 
 const main = document.getElementById("main");
 const userButton = document.getElementById("user");
-let state = {}; // of the brokers: /backlogz
+let state = {}; // of the brokers, from /backlogz; or of the tenant of the user
+let hasTenants = false;
+let refusal = null; // why this user gets no state
 let pointedMs = -Infinity; // when the user last pointed at a chart
 let shown = 0; // counts the pages, so that a slow page does not replace a newer one
 
@@ -31,22 +34,25 @@ function decoded(part) {
 }
 
 const route = (hash = location.hash) => hash.replace(/^#\/?/, "").split("/").map(decoded);
-const isOverview = () => (PAGES[route()[0]] ?? overview) === overview; // it is drawn again with each new state
+const pageOf = name => (client.tenant && name === "brokers" ? overview : (PAGES[name] ?? overview));
+const isOverview = () => pageOf(route()[0]) === overview; // it is drawn again with each new state
 
 async function show() {
   const [name, ...parts] = route();
   const number = ++shown;
-  const render = PAGES[name] ?? overview;
+  const render = pageOf(name);
   for (const link of document.querySelectorAll("header nav a")) {
     link.ariaCurrent = link.hash === linkTo(SECTIONS[name] ?? name) ? "page" : null;
+    link.hidden = Boolean(client.tenant) && link.hash === linkTo("brokers");
   }
-  userButton.textContent = client.user ? `Log out ${client.user}` : "Log in";
+  userButton.textContent = client.user ? `Log out ${client.tenant || client.user}` : "Log in";
   document.title = `${name ? (parts.findLast(Boolean) ?? name) : "overview"} · mq9`;
   let content;
   try {
+    if (refusal) throw refusal;
     content = await render({ state, parts, refresh: show, isShown: () => number === shown });
   } catch (failure) {
-    const [title, action] = failure.code === "LOGIN" ? ["Log in", () => askLogin(show)] : ["Try again", show];
+    const [title, action] = failure.code === "LOGIN" ? ["Log in", () => askLogin(reload)] : ["Try again", reload];
     content = h(
       "section.verdict.bad",
       h("h1", "This page cannot be shown"),
@@ -62,14 +68,35 @@ async function show() {
   if (focused >= 0) focusable()[focused]?.focus();
 }
 
+/** If the broker has tenants, the login decides what the console shows. */
+async function readState() {
+  const found = await page("console/connect").catch(() => ({}));
+  hasTenants = found.has_tenants ?? hasTenants;
+  if (hasTenants) await client.identify();
+  if (client.tenant) return isOverview() ? ownState() : { now_ms: Date.now() };
+  return page("backlogz").catch(() => ({ ...state, cluster: null, isSilent: true, problem: "The broker does not answer." }));
+}
+
+async function update() {
+  const { credentials } = client;
+  const result = await readState().then(
+    found => [found, null],
+    failure => [{}, failure],
+  );
+  if (credentials === client.credentials) [state, refusal] = result; // otherwise it is that of another user
+}
+
+/** Show the page for a new user. */
+async function reload() {
+  state = {};
+  main.replaceChildren();
+  await update();
+  await show();
+}
+
 async function poll() {
   if (document.hidden && state.now_ms) return;
-  state = await page("backlogz").catch(() => ({
-    ...state,
-    cluster: null,
-    isSilent: true,
-    problem: "The broker does not answer.",
-  }));
+  await update();
   const isReading = !document.getSelection().isCollapsed || performance.now() - pointedMs < POLL_MS;
   if (isOverview() && !isReading) await show();
 }
@@ -88,9 +115,9 @@ document.querySelector(".skip").onclick = event => {
   main.focus();
 };
 userButton.onclick = () => {
-  if (!client.user) return askLogin(show);
+  if (!client.user) return askLogin(reload);
   logout();
-  show();
+  reload();
 };
 const key = /^#key=([\w-]+)$/.exec(location.hash)?.[1]; // from `mq9 console`
 if (key) {
@@ -101,12 +128,12 @@ addEventListener("hashchange", async ({ oldURL }) => {
   if (isOverview() && !route(new URL(oldURL).hash)[0]) return show(); // only the time of the charts has changed
   document.getElementById("dialog").close(); // it belongs to the old page
   main.inert = true; // the old page cannot be used while the next one loads
+  if (client.tenant) await update();
   await show();
   scrollTo(0, 0);
   main.focus({ preventScroll: true });
 });
 main.onpointermove = event => event.target.closest("svg") && (pointedMs = performance.now());
 document.addEventListener("visibilitychange", poll);
-await poll();
-if (!isOverview()) show();
+await reload();
 setInterval(poll, POLL_MS);

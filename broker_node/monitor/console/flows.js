@@ -8,7 +8,7 @@ const VIEWS = [
   ["Who sends work to whom", ["flows"]],
 ];
 
-export const agentViews = current => choice("View", [current], VIEWS);
+export const agentViews = current => !client.tenant && choice("View", [current], VIEWS);
 
 export async function flows() {
   const found = await client.request("TASK.FLOWS");

@@ -6,6 +6,7 @@ import { Selection } from "./selection.js";
 import { ask, askButton, client, collect, findMailboxes, mailboxLink, missingHint, namesHint } from "./session.js";
 import { notify, page, searchForm } from "./session.js";
 import { isStream, streamFacts, streamList } from "./streams.js";
+import { ownMailboxes } from "./tenant.js";
 import { ago, badge, button, bytesOf, choice, count, duration } from "./ui.js";
 import { h, link, payload, plural, section, size, table, textOf } from "./ui.js";
 
@@ -20,12 +21,21 @@ const ORDERS = [
   ["MQTT", ["devices"]],
 ];
 
+const orders = () => ORDERS.filter(([, [target]]) => !client.tenant || target !== "devices"); // only operators list sessions
+
 const bar = (current, text = "") =>
-  h("div.bar", searchForm("search", "A part of the name", "Search", text), choice("Order", current, ORDERS));
+  h("div.bar", searchForm("search", "A part of the name", "Search", text), choice("Order", current, orders()));
+
+/** The fields of /mailz for the tenant of the user. */
+async function largestOwn(order) {
+  const all = await ownMailboxes();
+  const largest = all.toSorted((one, other) => other[order] - one[order]).slice(0, PAGE);
+  return { mailboxes_total: all.length, mailboxes: largest, missing: [] };
+}
 
 export async function mailboxes({ parts: [wanted] }) {
   const order = wanted === "bytes" ? wanted : "messages";
-  const found = await page(`mailz?all=1&sort=${order}&limit=${PAGE}`);
+  const found = await (client.tenant ? largestOwn(order) : page(`mailz?all=1&sort=${order}&limit=${PAGE}`));
   return [
     h("h1", plural(found.mailboxes_total, "mailbox")),
     bar(["mailboxes", order]),

@@ -15,6 +15,7 @@ export class BrokerError extends Error {
 
 export class Client {
   credentials = JSON.parse(sessionStorage.getItem(STORED) ?? "{}");
+  tenant = ""; // of the user, after `identify`
   #connection = null; // a promise of the open connection; the first request after a failure starts a new one
 
   /** Who is logged in; empty without a login. */
@@ -31,6 +32,11 @@ export class Client {
     sessionStorage.setItem(STORED, JSON.stringify(credentials));
   }
 
+  /** Ask the broker for the tenant of the user. */
+  async identify() {
+    this.tenant = (await this.request("ACCESS.CHECK")).tenant;
+  }
+
   logout() {
     this.#connection?.then(
       connection => connection.socket.close(),
@@ -38,6 +44,7 @@ export class Client {
     );
     this.#connection = null;
     this.credentials = {};
+    this.tenant = "";
     sessionStorage.removeItem(STORED);
   }
 

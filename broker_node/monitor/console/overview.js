@@ -125,6 +125,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     : items.length
       ? needs
       : "Everything works";
+  const details = state.tenant ? "mailboxes" : "brokers";
   const tile = (label, value, target, isWarning = false) =>
     link([h("span", label), h("strong", value)], target.split("/"), isWarning ? "tile warn" : "tile");
   return [
@@ -138,14 +139,14 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     ),
     h(
       "section.tiles",
-      tile("Messages ready", count(state.ready ?? 0), "brokers"),
-      tile("In process", count(state.leased ?? 0), "brokers"),
-      tile("Oldest message", state.oldest_age_s ? duration(state.oldest_age_s) : "–", "brokers", old.length > 0),
+      tile("Messages ready", count(state.ready ?? 0), details),
+      tile("In process", count(state.leased ?? 0), details),
+      !state.tenant && tile("Oldest message", state.oldest_age_s ? duration(state.oldest_age_s) : "–", details, old.length > 0),
       tile("Dead letters", count(letters.total), "mailboxes", letters.total > 0),
       tile("Tasks open", count(state.tasks ?? 0), "tasks//open"),
       tile("Wait for a person", count(questions.total), "tasks", questions.total > 0),
     ),
-    !state.isSilent && (await history(Object.hasOwn(SPANS, span) ? span : "3600")),
+    !state.isSilent && !state.tenant && (await history(Object.hasOwn(SPANS, span) ? span : "3600")),
     backlog(groups),
   ];
 }
@@ -167,7 +168,8 @@ async function history(span) {
 }
 
 export function backlog(groups) {
-  const rows = groups.map(each => [mailboxLink(each), each.group, count(each.lag), duration(each.oldest_age_s)]);
+  const age = each => ("oldest_age_s" in each ? duration(each.oldest_age_s) : "–");
+  const rows = groups.map(each => [mailboxLink(each), each.group, count(each.lag), age(each)]);
   const columns = ["Mailbox", "Group", "#Not processed", "#Oldest"];
   return section("Where messages wait", table(columns, rows, "Every consumer group has processed all its messages."));
 }

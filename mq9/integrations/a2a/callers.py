@@ -1,7 +1,8 @@
 """Identifies the callers of the gateway with the credentials of the broker.
 
 For each caller, the gateway connects to the broker with the credentials of the caller, and asks whether the caller may send to
-the agent. It remembers the answer for a minute.
+the agent. It remembers the answer for a minute. The question has the full address, because the same short one means
+another mailbox in each tenant.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import binascii
 import hashlib
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -20,7 +20,7 @@ from starlette.requests import HTTPConnection
 
 from mq9.client.client import Client
 from mq9.client.connection import ConnectOptions
-from mq9.errors import Forbidden, Mq9Error, NotFound
+from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, error
 from mq9.json_depth import shallow
 from mq9.limits import A2A_CALLER_S, A2A_CALLERS_MAX
 
@@ -60,11 +60,31 @@ class Callers(AuthenticationBackend):
         async with self._make_client(None) as client:
             if not client.needs_credentials:
                 return ""
-        name, credentials = _parse(header)
+            name, credentials = _parse(header)
+            full_address = await self._full_address(client)
         async with self._make_client(credentials) as client:
-            with suppress(NotFound):
-                await client.command("TASK.GET", self._mail_address, NO_TASK, fields={})
+            if not await self._may_send(client, full_address):
+                raise error("FORBIDDEN", reason="this user may not send to the agent")
         return name
+
+    async def _full_address(self, gateway: Client) -> str:
+        """The address of the agent with the prefix of its tenant; empty if the broker is too old to say it."""
+        try:
+            return str((await gateway.command("ACCESS.CHECK", fields={"mail_address": self._mail_address}))["full_address"])
+        except RequestError as failure:
+            if failure.code != "UNKNOWN_COMMAND":
+                raise
+            return ""
+
+    async def _may_send(self, caller: Client, full_address: str) -> bool:
+        if full_address:
+            reply = await caller.command("ACCESS.CHECK", fields={"full_address": full_address})
+            return reply["may_send"] is True
+        try:
+            await caller.command("TASK.GET", self._mail_address, NO_TASK, fields={})
+        except NotFound as failure:
+            return failure.code == "TASK_NOT_FOUND"  # the caller has reached the mailbox
+        return True
 
 
 def _parse(header: str) -> tuple[str, ConnectOptions]:
