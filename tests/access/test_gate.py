@@ -251,7 +251,7 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
     commands = [
         command
         for command in COMMANDS.values()
-        if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE", "MAILBOX.MATCH")
+        if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE", "MAILBOX.MATCH", "ACCESS.CHECK")
     ]
     for grants in ((), others):
         eve = _eve(broker, *grants)

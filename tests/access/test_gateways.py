@@ -58,7 +58,8 @@ async def test_no_gateway_leads_to_the_agent_of_another_tenant(
                 message = {"messageId": str(uuid.uuid4()), "role": "ROLE_USER", "parts": [{"text": user}]}
                 body = {"message": message, "configuration": {"returnImmediately": True}}
                 assert (await http.post(f"{url}/message:send", json=body, headers=headers[user])).status_code == status
-        sent = await http.post(f"{server.http_url}/v1/mailboxes/acme.payroll/messages", content="beta", headers=headers["beta"])
+        mailboxes = f"http://127.0.0.1:{server.values['http_port']}/v1/mailboxes"
+        sent = await http.post(f"{mailboxes}/acme.payroll/messages", content="beta", headers=headers["beta"])
         assert sent.json()["code"] == "MAILBOX_NOT_FOUND"
         for user, total in {"acme": 1, "beta": 0}.items():
             assert (await http.get(f"{server.monitor_url}/agents", headers=headers[user])).json()["total"] == total
