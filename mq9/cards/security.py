@@ -19,7 +19,7 @@ class Security(NamedTuple):
 
     def follows_from(self, signed: Security) -> bool:
         """Whether the signed part leaves no choice, except that the card may demand its only scheme, without scopes."""
-        only_scheme = [{self.schemes[0]: []}] if len(self.schemes) == 1 else None
+        only_scheme: object = [{self.schemes[0]: []}] if len(self.schemes) == 1 else None
         with_choice = [(owner, alternatives) for owner, alternatives in self.demands if alternatives != only_scheme]
         return self.schemes == signed.schemes and signed.demands in (self.demands, with_choice)
 

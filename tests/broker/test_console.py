@@ -400,7 +400,7 @@ def test_tenant_sees_its_own_things_by_name_and_nothing_else(chromium: Browser, 
     server = start_server(access_file=str(tmp_path / "access"), monitor_port=0)
     for name, box in (("acme", "research"), ("beta", "rivals")):
         client = server.raw(auth_token=KEYS[name][0], name=f"{box} program")
-        _command(client, "MAILBOX.CREATE", {"name": f"{box}.open", "public": True})
+        client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": f"{box}.open", "public": True})
         _command(client, f"MSG.SEND.{box}.open", b"unread")
         _command(client, "MAILBOX.CREATE", {"name": box})
         task = _command(client, f"MSG.SEND.{box}", b"which study?", mq9_task="new")["task"]
