@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 
 from broker_node.registry.agents import order_at
-from broker_node.registry.clients import Registrant
+from broker_node.registry.clients import NOBODY, Registrant
 from broker_node.registry.flatten import parse_object
 from broker_node.registry.records import Hold, Registration, hold_key, pack
 from broker_node.registry.requests import AgentBody
@@ -24,7 +24,7 @@ def is_owner(hold: Hold, body: AgentBody, client: Registrant) -> bool:
     has_token = bool(hold.owner_hash) and hmac.compare_digest(hold.owner_hash, body.owner_hash)
     is_moving = "instance" in body.fields and body.mailbox != hold.mailbox  # its program has chosen another mailbox
     is_same_account = client.account == hold.account and (client.is_user or is_moving or not hold.has_lasting_token)
-    return has_token or is_same_account or client.has_grant(hold.mailbox)
+    return has_token or (is_same_account and client is not NOBODY) or client.has_grant(hold.mailbox)
 
 
 def refusal(hold: Hold) -> Mq9Error:
