@@ -117,6 +117,16 @@ def test_correct_password_does_not_wait_for_guesses(verifier: Verifier, user: st
 
 
 @pytest.mark.slow
+def test_queue_of_guesses_leaves_a_thread_free(verifier: Verifier) -> None:
+    identities = Identities([LINE])
+    for number in range(100):
+        verifier.submit(identities, f"guess {number}")
+    for _ in range(2):
+        verifier.calls.get(timeout=30)()
+    assert len(verifier.verifier._running) == 1  # otherwise only the time of a login would show it
+
+
+@pytest.mark.slow
 def test_new_guesses_do_not_starve_a_correct_password(verifier: Verifier) -> None:
     """The broker always verified the newest password, so a steady stream of guesses kept others out."""
     identities = Identities([LINE])
