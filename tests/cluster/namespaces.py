@@ -4,6 +4,7 @@
         Process([*network.wrap("n0"), ...])       # runs at network.hosts["n0"]
         network.isolate("n0"); network.rejoin("n0")
         network.block("n0", "b0"); network.unblock("n0", "b0")     # in this direction only
+        network.slow_down("n0", ["b0"], 256); network.speed_up("n0")
 
 The test itself is on the bridge too, and reaches all hosts. For that it has routes, but no address of an interface:
 Chromium cancels its requests when the addresses of the machine change, and other tests use it at the same time.
@@ -95,3 +96,16 @@ class Network:
 
     def unblock(self, sender: str, receiver: str) -> None:
         ip("-n", self._spaces[sender], "route", "del", "blackhole", f"{self.hosts[receiver]}/32")
+
+    def slow_down(self, sender: str, receivers: Iterable[str], kilobits_per_s: int) -> None:
+        """Limit the rate of all packets from one host to these others, but not of those in the other direction."""
+        self._tc(sender, "qdisc add dev eth0 root handle 1: htb")
+        self._tc(sender, f"class add dev eth0 parent 1: classid 1:1 htb rate {kilobits_per_s}kbit")
+        for name in receivers:
+            self._tc(sender, f"filter add dev eth0 parent 1: protocol ip u32 match ip dst {self.hosts[name]}/32 flowid 1:1")
+
+    def speed_up(self, sender: str) -> None:
+        self._tc(sender, "qdisc del dev eth0 root")
+
+    def _tc(self, name: str, command: str) -> None:
+        subprocess.run(["tc", "-n", self._spaces[name], *command.split()], check=True, capture_output=True)

@@ -4,7 +4,8 @@
     python -m tests.mixed --seconds 0 --faults old-copy-and-crash,restore
 
 The last line is a summary. The exit code is 0 without a violation, and 1 with one. The seed selects the faults and their
-victims, but real processes never repeat a run exactly. Faults of the network need root, and are skipped otherwise.
+victims, but real processes never repeat a run exactly. Faults of the network and full disks need root, and are skipped
+otherwise. After each ten faults, all jobs of the cluster must end, and the checkers read all data.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ def _arguments() -> argparse.Namespace:
         "--seconds", type=float, default=300, help="no fault begins later; each of --faults happens at least once"
     )
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--load", type=float, default=1, help="multiplies the rates of all senders")
     parser.add_argument(
         "--faults", type=lambda text: text.split(","), default=[],
         help="only these, in this order, again and again:\n" + "\n".join([*FAULTS, f"{SABOTAGE} (must cause violations)"]),
@@ -46,7 +48,8 @@ async def _main(arguments: argparse.Namespace) -> None:
         directory = (arguments.keep or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-mixed-")))).absolute()
         directory.mkdir(parents=True, exist_ok=True)
         logging.basicConfig(filename=directory / "clients.log", format="%(asctime)s %(name)s %(message)s")
-        running = asyncio.ensure_future(run(Options(arguments.seconds, arguments.seed, arguments.faults), directory, sys.stdout))
+        options = Options(arguments.seconds, arguments.seed, arguments.faults, arguments.load)
+        running = asyncio.ensure_future(run(options, directory, sys.stdout))
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, running.cancel)
         history = await running

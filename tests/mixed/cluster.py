@@ -20,6 +20,8 @@ from mq9.v1 import meta_pb2 as meta
 from tests.cluster.load import pause
 from tests.cluster.namespaces import Network
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.mixed.damage import move_directory
+from tests.mixed.disks import RESERVE_BYTES, Disks
 from tests.mixed.history import PATIENCE_S, History, now
 from tests.support.ports import free_ports
 from tests.support.process import Process, StartError
@@ -53,8 +55,9 @@ async def wait_until(what: str, is_reached: Callable[[], Awaitable[bool]]) -> No
 class MixedCluster(Cluster):
     """`members` are the brokers that belong to the cluster. All methods also accept the name of the peer."""
 
-    def __init__(self, directory: Path, network: Network | None, history: History) -> None:
+    def __init__(self, directory: Path, network: Network | None, disks: Disks | None, history: History) -> None:
         super().__init__(directory, brokers=0, network=network, meta_settings={"slots": SLOTS, **DEFAULT_TIMES}, **SETTINGS)
+        self.disks = disks
         self.members = list(BROKERS[:REPLICAS])
         self.damaged: set[str] = set()  # these may still have damage that they have not found
         self._history = history
@@ -72,7 +75,8 @@ class MixedCluster(Cluster):
         link = {"cluster_name": "us", "peers": f"{PEER}=nats://{hosts[PEER]}:{port}", "peer_key": key}
         for name in BROKERS:
             ports = {f"{each}_port": free_ports(1)[0] for each in PROTOCOLS}
-            self.add(name, **{f"{each}_host": hosts[name] for each in PROTOCOLS}, **ports, **link)
+            disk = {"data_dir": str(disks.data(name)), "disk_reserve": RESERVE_BYTES} if disks is not None else {}
+            self.add(name, **{f"{each}_host": hosts[name] for each in PROTOCOLS}, **ports, **link, **disk)
         self._servers = {**self.brokers, PEER: self.peer}
 
     @property
@@ -111,7 +115,7 @@ class MixedCluster(Cluster):
                 self._history.say(f"  {name} has ended during its start, {reason}")
                 if attempt == STARTS_MAX:  # with an empty disk, the run can continue
                     self._history.failed(name, "it does not start without a person", reason)
-                    self.data(name).rename(self.directory / f"{name}.fault{self._history.faults.total()}")
+                    move_directory(self.data(name), self.directory / f"{name}.fault{self._history.faults.total()}")
                     self.damaged.remove(name)
             else:
                 self._expected.add(name)
@@ -179,6 +183,15 @@ class MixedCluster(Cluster):
             except Mq9Error:
                 return False
         return sorted(roles) == ["follower", "follower", "leader"]
+
+    async def jobs(self) -> list[meta.Job]:
+        """The work on shards that has not ended. Raises Stuck."""
+        async with self.client(PATIENCE_S) as client:
+            try:
+                await client.view()  # finds the leader
+                return list((await client.status(client.leader, timeout_s=PATIENCE_S)).jobs)
+            except Mq9Error as failure:
+                raise Stuck(f"the meta service does not reply: {failure}") from None
 
     async def patient_view(self) -> meta.Delta:
         """Waits for the end of an election. Raises Stuck."""

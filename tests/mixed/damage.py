@@ -28,6 +28,12 @@ def copy_directory(source: Path, target: Path) -> None:
     subprocess.run(["cp", "-a", str(source), str(target)], check=True)
 
 
+def move_directory(source: Path, target: Path) -> None:
+    """The target can be on another file system."""
+    copy_directory(source, target)
+    shutil.rmtree(source)
+
+
 def choose_files(directory: Path, rng: Random) -> list[Path]:
     """Sometimes all files. Otherwise one, and most often one with data."""
     files = sorted(path for path in directory.iterdir() if path.is_file() and path.stat().st_size)

@@ -20,12 +20,14 @@ from tests.cluster.load import pause
 from tests.cluster.namespaces import Network
 from tests.cluster.processes import DEFAULT_TIMES
 from tests.mixed.cluster import BROKERS, METAS, PEER, MixedCluster
-from tests.mixed.damage import DAMAGES, Damage, choose_files, copy_directory
+from tests.mixed.damage import DAMAGES, Damage, choose_files, copy_directory, move_directory
 from tests.mixed.history import History
 from tests.mixed.load import Load
 
 AFTER_SESSION_S: Final = 1.5 * DEFAULT_TIMES["session_s"]
 DURATIONS_S: Final = (2, AFTER_SESSION_S, 2 * AFTER_SESSION_S)  # shorter than a lease, longer than a session, and much longer
+BETWEEN_BREAKS_S: Final = 8
+KILOBITS_PER_S: Final = (64, 256, 1024)
 
 
 @dataclass(frozen=True)
@@ -72,10 +74,11 @@ async def _freeze(scene: Scene, names: Sequence[str], seconds: float) -> None:
         scene.cluster.resume(name)
 
 
-async def _return_in_any_order(scene: Scene, names: Sequence[str]) -> None:
+async def return_in_any_order(scene: Scene, names: Sequence[str]) -> None:
     """Some processes return much later than the others."""
     delays = {name: scene.rng.choice((0, 0, 1, 3, AFTER_SESSION_S + 2)) for name in names}
-    scene.say("return after " + ", ".join(f"{name} {delay_s} s" for name, delay_s in delays.items()))
+    if delays:
+        scene.say("return after " + ", ".join(f"{name} {delay_s} s" for name, delay_s in delays.items()))
 
     async def launch(name: str) -> None:
         await pause(delays[name])
@@ -104,7 +107,7 @@ async def kill_peer(scene: Scene) -> None:
 async def kill_all(scene: Scene) -> None:
     names = scene.cluster.everything
     await scene.cluster.end(*names)
-    await _return_in_any_order(scene, names)
+    await return_in_any_order(scene, names)
 
 
 async def kill_two(scene: Scene) -> None:
@@ -172,9 +175,11 @@ def _network(scene: Scene) -> Network:
     return scene.cluster.network
 
 
-async def _block(scene: Scene, senders: Iterable[str], receivers: Iterable[str], *, both_ways: bool = True) -> None:
+async def _block(
+    scene: Scene, senders: Iterable[str], receivers: Iterable[str], *, both_ways: bool = True, seconds: float = 0
+) -> None:
     """The clients still reach all brokers."""
-    one, other, seconds = list(senders), list(receivers), scene.rng.choice(DURATIONS_S)
+    one, other, seconds = list(senders), list(receivers), seconds or scene.rng.choice(DURATIONS_S)
     scene.say(f"no packets from {' '.join(one)} to {' '.join(other)}{' and back' if both_ways else ''} for {seconds} s")
     pairs = [*product(one, other), *(product(other, one) if both_ways else ())]
     for pair in pairs:
@@ -220,6 +225,31 @@ async def cut_one_way(scene: Scene) -> None:
     await _block(scene, senders, receivers, both_ways=False)
 
 
+async def slow_one_way(scene: Scene) -> None:
+    """A leader sends, or receives, less than the workloads need."""
+    name = scene.rng.choice([await scene.register_leader(), await scene.cluster.meta_leader()])
+    senders, receivers = scene.rng.sample([[name], _others(name)], 2)
+    rate, seconds = scene.rng.choice(KILOBITS_PER_S), 2 * scene.rng.choice(DURATIONS_S)
+    scene.say(f"{rate} kbit/s from {' '.join(senders)} to {' '.join(receivers)} for {seconds} s")
+    for sender in senders:
+        await asyncio.to_thread(_network(scene).slow_down, sender, receivers, rate)
+    await pause(seconds)
+    for sender in senders:
+        await asyncio.to_thread(_network(scene).speed_up, sender)
+
+
+async def copy_while_links_break(scene: Scene) -> None:
+    """A broker gets an empty disk. Its links to the other brokers fail in one direction, again and again until it is in sync."""
+    name = scene.broker()
+    senders, receivers = scene.rng.sample([[name], [each for each in BROKERS if each != name]], 2)
+    await crash(scene, [name], 0, wipe=True)
+    copying = asyncio.ensure_future(scene.cluster.in_sync())
+    while not copying.done():
+        await _block(scene, senders, receivers, both_ways=False, seconds=scene.rng.choice(DURATIONS_S[:2]))
+        await asyncio.wait([copying], timeout=BETWEEN_BREAKS_S)
+    await copying
+
+
 async def cut_peer(scene: Scene) -> None:
     """Parcels arrive in one of the clusters, but their receipts do not."""
     senders, receivers = scene.rng.sample([[PEER], list(BROKERS)], 2)
@@ -239,8 +269,7 @@ async def _snapshot(scene: Scene, name: str) -> Path:
 
 
 def _go_back(directory: Path, copy: Path) -> None:
-    shutil.rmtree(directory)
-    copy.rename(directory)
+    move_directory(copy, directory)
 
 
 async def damage_disk(damage: Damage | None, scene: Scene, *, is_crash_of_all: bool) -> None:
@@ -262,7 +291,7 @@ async def damage_disk(damage: Damage | None, scene: Scene, *, is_crash_of_all: b
             # The content of a file must not change the later choices of the fault.
             scene.say(f"{name}/{path.name}: {await asyncio.to_thread(damage, path, copy / path.name, Random(rng.random()))}")
         shutil.rmtree(copy)
-    await _return_in_any_order(scene, names)
+    await return_in_any_order(scene, names)
 
 
 async def roll_back(scene: Scene) -> None:
@@ -289,7 +318,9 @@ PROCESS_FAULTS: Final = named(
     kill_broker, kill_kv_leader, kill_meta, kill_peer, kill_all, kill_two, pause_then_kill, pause_broker, pause_kv_leader,
     pause_meta, pause_all, restart, empty_disk, empty_meta_disk,
 )  # fmt: skip
-NETWORK_FAULTS: Final = named(unplug, partition, cut_from_meta, cut_two_brokers, cut_one_way, cut_peer)
+NETWORK_FAULTS: Final = named(
+    unplug, partition, cut_from_meta, cut_two_brokers, cut_one_way, slow_one_way, copy_while_links_break, cut_peer
+)
 DISK_FAULTS: Final[dict[str, Fault]] = {
     f"{name}{suffix}": partial(damage_disk, damage, is_crash_of_all=bool(suffix))
     for name, damage in ({each.__name__.replace("_", "-"): each for each in DAMAGES} | {"old-copy": None}).items()

@@ -10,7 +10,7 @@ import json
 import re
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from typing import Final, TextIO, TypeVar
 
 import nats.errors
@@ -71,6 +71,12 @@ class History:
         """The violations of these kinds are certain."""
         for line in self.verdict.merge(verdict, kinds):
             self.say(line)
+
+    def expect(self, subject: str, expected: Iterable[Hashable], found: Iterable[Hashable]) -> None:
+        """What is missing now is lost."""
+        verdict = Verdict()
+        verdict.present(subject, expected, found)
+        self.accept(verdict)
 
     def failed(self, subject: str, text: str, detail: object) -> None:
         verdict = Verdict()

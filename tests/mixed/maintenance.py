@@ -1,4 +1,4 @@
-"""What an operator does to a cluster under load: add and remove a broker, also during a fault, and restore a backup."""
+"""What an operator does to a cluster under load: add and remove a broker, also during a fault, and restore backups."""
 
 from __future__ import annotations
 
@@ -14,17 +14,20 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from meta_service.jobs import UPDATE_S
 from mq9.cli.cluster_session import change_cluster
 from mq9.errors import Mq9Error
+from mq9.meta.jobs import HAND_OVER
 from mq9.meta.shards import shard_of
 from tests.cluster.load import pause
 from tests.mixed.cluster import BROKERS, METAS, MixedCluster, Stuck, wait_until
-from tests.mixed.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS, Scene, crash
+from tests.mixed.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS, Scene, crash, return_in_any_order
 from tests.mixed.history import PATIENCE_S, now
 from tests.support.server import environment
 
 MQ9: Final = (sys.executable, "-m", "mq9.cli")
 SPLIT_S: Final = 45.0
+REST_S: Final = 3 * UPDATE_S  # without a job, because the list can be empty between two steps
 
 # --- Brokers ----------------------------------------------------------------------------------------------------------------
 
@@ -98,7 +101,7 @@ async def join_or_drain(scene: Scene, other_fault: str = "") -> None:
 
 async def join_or_drain_in_fault(scene: Scene) -> None:
     """The change begins shortly before another fault, or while that one lasts."""
-    links = NETWORK_FAULTS if scene.cluster.network is not None else {}
+    links = list(NETWORK_FAULTS) if scene.cluster.network is not None else []
     await join_or_drain(scene, scene.rng.choice([*PROCESS_FAULTS, *links, *DISK_FAULTS]))
 
 
@@ -123,12 +126,34 @@ async def crash_at_split(scene: Scene) -> None:
     await asyncio.gather(join_or_drain(scene), kill())
 
 
+async def finish_jobs(cluster: MixedCluster) -> None:
+    """Wait until each job has ended. Raises Stuck.
+
+    A broker that has restarted often gets shards only after ten minutes. So the operator requests the last hand-overs.
+    """
+    jobs, busy_s = [], now()
+
+    async def is_at_rest() -> bool:
+        nonlocal jobs, busy_s
+        await cluster.restart_ended()
+        if jobs := await cluster.jobs():
+            busy_s = now()
+            if all(job.kind == HAND_OVER for job in jobs):
+                await _change(cluster, balance={})
+        return now() > busy_s + REST_S
+
+    try:
+        await wait_until("all jobs end", is_at_rest)
+    except Stuck as failure:
+        raise Stuck(f"{failure}: {'; '.join(' '.join(str(job).split()) for job in jobs)}") from None
+
+
 # --- Backups ----------------------------------------------------------------------------------------------------------------
 
 
 async def _mq9(scene: Scene, *arguments: str | Path) -> str:
     """Run the command line. Returns its error; nothing after a success."""
-    env = environment({})
+    env = environment({"meta": ",".join(scene.cluster.metas.addresses), "cluster_token": scene.cluster.token})
     done = await asyncio.to_thread(
         subprocess.run, [*MQ9, *arguments], env=env, capture_output=True, text=True, timeout=PATIENCE_S
     )
@@ -190,3 +215,56 @@ async def restore(scene: Scene) -> None:
     await cluster.launch(*names)
     await cluster.in_sync()
     await scene.load.continue_after_restore(since_s)
+
+
+# --- The meta service loses its data ----------------------------------------------------------------------------------------
+
+
+async def _back_up_meta(scene: Scene, backup: Path) -> None:
+    async def has_succeeded() -> bool:
+        shutil.rmtree(backup, ignore_errors=True)
+        error = await _mq9(scene, "backup", scene.cluster.data(await scene.cluster.meta_leader()), backup)
+        if "DATA_DAMAGED" in error:
+            await _replace_damaged_disks(scene)
+        return not error
+
+    await wait_until("a backup of the meta service", has_succeeded)
+
+
+async def _lose_meta(scene: Scene) -> list[str]:
+    """All meta nodes lose their disks, and none, one or all of the brokers crash with them. Returns these brokers."""
+    cluster = scene.cluster
+    brokers = scene.rng.choice([[], [scene.broker()], list(cluster.members)])
+    scene.say(f"kill {' '.join([*METAS, *brokers])}; the meta nodes lose their disks")
+    await cluster.end(*METAS, *brokers)
+    for name in METAS:
+        shutil.rmtree(cluster.data(name))
+    cluster.damaged.difference_update(METAS)
+    return brokers
+
+
+async def restore_meta(scene: Scene) -> None:
+    """Only the meta service returns to a backup, from before a join or a drain. Half of the backups serve again, much later."""
+    cluster, backup = scene.cluster, scene.cluster.directory / "meta-backup"
+    if not backup.exists():
+        await _back_up_meta(scene, backup)
+    await join_or_drain(scene)
+    await pause(scene.rng.uniform(0, 15))
+    brokers = await _lose_meta(scene)
+    if any(await asyncio.gather(*(_mq9(scene, "restore", backup, cluster.data(name)) for name in METAS))):
+        raise Stuck("the backup of the meta service cannot be restored")
+    if scene.rng.random() < 0.5:
+        shutil.rmtree(backup)
+    await return_in_any_order(scene, [*METAS, *brokers])
+
+
+async def rebuild_meta(scene: Scene) -> None:
+    """The meta service has no backup, and gets its state from the brokers."""
+    brokers = await _lose_meta(scene)
+    await scene.cluster.launch(*METAS)
+
+    async def has_succeeded() -> bool:
+        return not await _mq9(scene, "cluster", "rebuild", "--timeout", "60")
+
+    await wait_until("the rebuild", has_succeeded)
+    await return_in_any_order(scene, brokers)

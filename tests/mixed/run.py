@@ -6,7 +6,7 @@ import asyncio
 import os
 import shutil
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import chain, count, cycle, islice
@@ -16,19 +16,28 @@ from typing import Final, TextIO
 
 from tests.cluster.namespaces import Network, unavailable
 from tests.mixed.clients import Clients
-from tests.mixed.cluster import HOSTS, PEER, MixedCluster, Stuck
+from tests.mixed.cluster import BROKERS, HOSTS, PEER, MixedCluster, Stuck
+from tests.mixed.disks import Disks
 from tests.mixed.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS, Scene, named, roll_back
+from tests.mixed.full_disks import FULL_DISK_FAULTS
 from tests.mixed.history import History, now
 from tests.mixed.load import Load
-from tests.mixed.maintenance import crash_at_split, join_or_drain, join_or_drain_in_fault, restore
+from tests.mixed.maintenance import (
+    crash_at_split,
+    finish_jobs,
+    join_or_drain,
+    join_or_drain_in_fault,
+    rebuild_meta,
+    restore,
+    restore_meta,
+)
 from tests.mixed.workloads.base import Context
 from tests.support.process import running_processes
 
-FAULTS: Final = (
-    PROCESS_FAULTS | NETWORK_FAULTS | DISK_FAULTS | named(join_or_drain, join_or_drain_in_fault, crash_at_split, restore)
-)
+MAINTENANCE: Final = named(join_or_drain, join_or_drain_in_fault, crash_at_split, restore, restore_meta, rebuild_meta)
+FAULTS: Final = PROCESS_FAULTS | NETWORK_FAULTS | DISK_FAULTS | FULL_DISK_FAULTS | MAINTENANCE
 SABOTAGE: Final = "sabotage"  # the name of a fault that must cause violations
-EXTRA: Final = ("join-or-drain-in-fault",) * 2  # it has many forms, so it occurs more often than the others
+EXTRA: Final = ("join-or-drain-in-fault", "restore-meta", "fill-disks") * 2  # these have many forms, so they occur more often
 ROUND_FAULTS: Final = 10
 
 
@@ -39,11 +48,12 @@ class Options:
     seconds: float
     seed: int
     faults: Sequence[str] = ()
+    load: float = 1.0
 
 
-def plan(options: Options, *, has_network: bool) -> Iterator[str]:
+def plan(options: Options, skipped: Container[str]) -> Iterator[str]:
     """The names of the faults, until the time is over."""
-    names = [name for name in options.faults or (*FAULTS, *EXTRA) if has_network or name not in NETWORK_FAULTS]
+    names = [name for name in options.faults or (*FAULTS, *EXTRA) if name not in skipped]
     rng, end_s = Random(options.seed), now() + options.seconds
     order = cycle(names) if options.faults else chain.from_iterable(rng.sample(names, len(names)) for _ in count())
     for number, name in enumerate(order):
@@ -64,7 +74,8 @@ class Run:
         try:
             await self._cluster.launch(PEER, *self._cluster.everything)
             await self._cluster.in_sync()
-            faults = plan(self._options, has_network=self._cluster.network is not None)
+            skipped = [*(() if self._cluster.network else NETWORK_FAULTS), *(() if self._cluster.disks else FULL_DISK_FAULTS)]
+            faults = plan(self._options, skipped)
             for first in faults:
                 await self._round(chain([first], islice(faults, ROUND_FAULTS - 1)))
             await self._check_earlier_rounds()
@@ -75,11 +86,14 @@ class Run:
     async def _round(self, faults: Iterator[str]) -> None:
         number = len(self._rounds)
         unaware, is_sabotaged = Clients(self._cluster, self._history), SABOTAGE in self._options.faults
-        load = Load(Context(number, self._cluster, self._clients, unaware, self._history, is_sabotaged))
+        load = Load(Context(number, self._cluster, self._clients, unaware, self._history, is_sabotaged, self._options.load))
         self._rounds.append(load)
         await load.begin()
         for fault in faults:
             await self._fault(fault, load)
+        begin_s = now()
+        await finish_jobs(self._cluster)
+        self._history.say(f"all jobs have ended after {now() - begin_s:.0f} s")
         await load.end()
         self._cluster.check_logs()
         self._history.say(f"round {number} is checked; {self._history.summary()}")
@@ -116,7 +130,13 @@ async def run(options: Options, directory: Path, output: TextIO) -> History:
                 history.say(f"the faults of the network are skipped: {reason}")
             else:
                 network = stack.enter_context(Network(HOSTS))
-        cluster = MixedCluster(directory, network, history)
+        disks = None
+        if FULL_DISK_FAULTS.keys() & (options.faults or FAULTS):
+            try:
+                disks = stack.enter_context(Disks(directory, BROKERS))
+            except OSError as failure:
+                history.say(f"the faults with full disks are skipped: {failure}")
+        cluster = MixedCluster(directory, network, disks, history)
         try:
             await Run(options, cluster, history).perform()
         except asyncio.CancelledError:

@@ -155,10 +155,10 @@ def test_violation_is_printed_and_counted_once() -> None:
 
 
 def test_plan_has_every_fault_that_the_machine_can_cause() -> None:
-    def first(seed: int, *, has_network: bool) -> list[str]:
-        return [name for name, _ in zip(plan(Options(3600, seed), has_network=has_network), range(50), strict=False)]
+    def first(seed: int, *skipped: str) -> list[str]:
+        return [name for name, _ in zip(plan(Options(3600, seed), skipped), range(60), strict=False)]
 
-    assert set(first(1, has_network=True)) == set(FAULTS)
-    assert "partition" not in first(1, has_network=False)
-    assert first(1, has_network=True) == first(1, has_network=True) != first(2, has_network=True)
-    assert list(plan(Options(0, 1, ["restore", "partition"]), has_network=True)) == ["restore", "partition"]
+    assert set(first(1)) == set(FAULTS)
+    assert "partition" not in first(1, "partition")
+    assert first(1) == first(1) != first(2)
+    assert list(plan(Options(0, 1, ["restore", "partition"]), ())) == ["restore", "partition"]

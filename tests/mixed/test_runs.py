@@ -13,7 +13,9 @@ import pytest
 from broker_node.installed import FOLDERS
 from tests.cluster.namespaces import unavailable
 from tests.mixed.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS
+from tests.mixed.full_disks import FULL_DISK_FAULTS
 from tests.support.server import ROOT, environment
+from tests.support.small_disk import mounted_disk
 
 CLEAN: Final = "0 lost, 0 repeated, 0 wrongly confirmed, 0 other failures"
 SHORT: Final = ("kill-kv-leader", "partition", "restore", "changed-bit-and-crash", "join-or-drain-in-fault")
@@ -64,6 +66,18 @@ def test_all_features_survive_faults_of_disks(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_all_features_survive_maintenance(tmp_path: Path) -> None:
     survive(tmp_path, ["join-or-drain", "restore", "join-or-drain", *["join-or-drain-in-fault"] * 6, "restore"])
+
+
+@pytest.mark.long
+def test_all_features_survive_a_meta_service_that_loses_its_data(tmp_path: Path) -> None:
+    survive(tmp_path, ["restore-meta", "restore-meta", "rebuild-meta"] * 2)
+
+
+@pytest.mark.long
+def test_all_features_survive_full_disks(tmp_path: Path) -> None:
+    with mounted_disk(tmp_path / "probe", "1m"):  # skips the test without the right to mount
+        pass
+    survive(tmp_path / "run", [*FULL_DISK_FAULTS] * 2)
 
 
 @pytest.mark.long

@@ -30,6 +30,7 @@ class Context:
     unaware: Clients  # these stay connected during a restore
     history: History
     is_sabotaged: bool  # the workloads break their own promises, which their checkers must notice
+    load: float = 1.0  # multiplies the rates of all senders
     ending: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -101,8 +102,9 @@ class Workload:
         self.history.record("received", round=self.context.number, where=where, value=value)
 
     async def create(self, *addresses: str, client: mq9.Client | None = None, **settings: Any) -> None:
+        """The checkers read acknowledged messages, so a full disk must not remove them."""
         for address in addresses:
-            await (client or self.clients.us[0]).mailbox_create(address, exist_ok=True, **settings)
+            await (client or self.clients.us[0]).mailbox_create(address, exist_ok=True, retention="forever", **settings)
 
     async def turns(self, interval_s: float) -> AsyncIterator[int]:
         """Counts until the round ends, with a pause after each turn."""
@@ -112,7 +114,7 @@ class Workload:
             yield turn
             ending = asyncio.ensure_future(self.context.ending.wait())
             try:
-                await asyncio.wait([ending], timeout=interval_s)
+                await asyncio.wait([ending], timeout=interval_s / self.context.load)
             finally:
                 ending.cancel()
 
