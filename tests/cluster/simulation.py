@@ -9,7 +9,7 @@ heartbeats continue; a paused process sends none.
     python -m tests.cluster.simulation --runs 1000 [--seed 1] [--steps 400]
 
 storage_faults.py adds disks that lose and change data, full_disks.py disks that fill, slow_links.py links that break
-again and again, and restores.py a meta service that returns to an older state.
+again and again, restores.py a meta service that returns to an older state, and jobs.py the planner with all its jobs.
 """
 
 from __future__ import annotations
@@ -540,6 +540,8 @@ class World:
             unused = self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), 1) if view.slots_before else []
             if unused or shard_of(view) not in stored_shards(self.stores[name]):
                 raise InvariantError(f"slot {slot}: {name} has the log of an earlier shard")
+            if len(self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), ALL)) > slot_log.SHARD_LOG_ENTRIES_MAX:
+                raise InvariantError(f"slot {slot}: {name} keeps a long log, although all replicas are in sync")
         first = contents[view.primary]
         for name, content in contents.items():
             if content != first:

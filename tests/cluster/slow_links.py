@@ -30,7 +30,7 @@ FAULT_S = 4.0  # between two faults
 TIME_FACTOR_MAX, BYTES_FACTOR_MAX = 8, 2.0
 
 
-class SlowWorld(World):
+class LinkSpeeds(World):
     """`speeds` has the directions with a limit, by sender and receiver."""
 
     def __post_init__(self) -> None:
@@ -43,16 +43,20 @@ class SlowWorld(World):
         speed = self.speeds.get((link.owner.name, link.node))
         return message.ByteSize() / speed if speed else 0.0
 
+    def end_faults(self) -> None:
+        self.speeds.clear()
+        super().end_faults()
+
+
+class SlowWorld(LinkSpeeds):
+    """Links become slow at random, and each schedule ends with a move."""
+
     def step(self) -> None:
         if self.random.random() < SLOW_CHANCE:
             self.count("slow link")
             sender, receiver = self.random.sample(NODES, 2)
             self.speeds[sender, receiver] = self.random.choice(SPEEDS)
         super().step()
-
-    def end_faults(self) -> None:
-        self.speeds.clear()
-        super().end_faults()
 
     def settle(self) -> None:
         super().settle()
