@@ -8,7 +8,7 @@ change of leader therefore never has to separate the state of one shard from sha
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Any, Protocol
 
@@ -283,6 +283,10 @@ class Partition:
             return False
         self.stage_hand_over()
         return True
+
+    def stage_leases_ahead(self) -> Iterator[None]:
+        """The steps that make `stage_hand_over` short. After each one, the caller waits for the commit."""
+        return self._hand_over.stage_ahead()
 
     def stage_hand_over(self) -> None:
         """Stage what the next partition needs. If there is an obstacle, it may repeat some deliveries."""

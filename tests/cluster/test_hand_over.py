@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
 
 from broker_node.cluster.membership.delays import FORGET_S, Delays
+from broker_node.mailbox.reading import hand_over as deliveries
 from broker_node.mailbox.reading.hand_over import LEASE_S_MAX
+from broker_node.storage.interface import Table
 from mq9.limits import HAND_OVER_WAIT_S_MAX
 from mq9.meta.jobs import SPLIT, new_job
 from mq9.testing.clock import ManualClock
@@ -59,6 +62,41 @@ def test_workers_continue_and_no_message_is_repeated(cluster: InProcessCluster) 
     assert fetch(worker, box) == []
     cluster.advance(30)
     assert [message["payload"] for message in fetch(worker, box)] == ["4", "5"], "the other worker has not continued its lease"
+
+
+@pytest.mark.parametrize("fence", [False, True])
+def test_leases_that_are_stored_ahead_continue(cluster: InProcessCluster, fence: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Between the steps and the hand-over, the worker acknowledges one message, returns one, and gets a new one."""
+    monkeypatch.setattr(deliveries, "STEP_ROWS", 4)
+    box = cluster.address_at("a")
+    worker, other = cluster["b"].client(), cluster["a"].client()
+    worker.command("MAILBOX.CREATE", {"name": box})
+    for number in range(13):
+        worker.send(box, b"%d" % number)
+    lease = partial(fetch, worker, box, hold=True, fence=fence, ack_wait_ms=40_000)
+    messages = [message for _ in range(6) for message in lease(2)]
+    partition = cluster["a"].partition(cluster.slot(box))
+    assert partition is not None
+    assert len([cluster.run() for _ in partition.stage_leases_ahead()]) == 3
+    assert not list(partition.stage_leases_ahead())
+    assert [message["payload"] for message in lease(1)] == ["12"]
+    for message, outcome in ((messages[0], "done"), (messages[5], "release")):
+        ack = {
+            "group_name": "g",
+            "msg_id": message["msg_id"],
+            "mode": "single",
+            "outcome": outcome,
+            "fence": message.get("fence"),
+        }
+        assert worker.command(f"MSG.ACK.{box}", ack) == {"error": ""}
+    partition.stage_hand_over()
+    assert len(partition.durable.commit.batch.tables[Table.DELIVERY]) == 1
+    cluster.move(cluster.slot(box), "b")
+    cluster.advance(15)
+    returned = fetch(other, box, 20)
+    assert [message["payload"] for message in returned] == ["5"]
+    cluster.advance(26)
+    assert sorted(int(message["payload"]) for message in fetch(other, box, 20)) == list(range(1, 13))
 
 
 def test_all_attempts_count(cluster: InProcessCluster) -> None:

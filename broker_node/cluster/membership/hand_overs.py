@@ -102,7 +102,7 @@ class HandOvers:
             served[leader] = partition
         return served
 
-    async def _reshape(self, planned: meta.Reshape) -> None:
+    async def _reshape(self, planned: meta.Reshape, *, stores_ahead: bool = True) -> None:
         """Split or merge, if that is harmless now, or overdue. Otherwise the next plan contains it again."""
         served = self._served(planned.shards)
         jobs = {leader: new_job(leader.shard, SPLIT if planned.cuts else MERGE) for leader in served}
@@ -112,6 +112,9 @@ class HandOvers:
         is_overdue = any(map(self._delays.is_overdue, jobs.values()))
         are_quiet = [self._is_quiet(served[leader], job, stays=True) for leader, job in jobs.items()]
         if not (all(are_quiet) or is_overdue):
+            return
+        if stores_ahead and await self._store_ahead(planned.shards):
+            await self._reshape(planned, stores_ahead=False)
             return
         for leader, partition in served.items():
             self._stage(partition, jobs[leader], is_quiet=all(are_quiet))
@@ -146,18 +149,29 @@ class HandOvers:
             self._delays.add(job, by_clients=True)
         return not job.reason
 
+    async def _store_ahead(self, shards: Sequence[meta.HandOver | meta.ShardEnd]) -> bool:
+        """Store the rows of many leases while their shards are served. Returns whether the shards may have changed meanwhile."""
+        served, has_waited = self._served(shards), False
+        for leader, partition in served.items():
+            for _ in partition.stage_leases_ahead():
+                await _commit(leader)
+                has_waited = True
+                if self._served(shards) != served:
+                    return True
+        return has_waited
+
     def _stage(self, partition: Partition, job: meta.Job, *, is_quiet: bool) -> None:
         if not is_quiet and job.reason:
             log.warning("the %s of slots %d-%d waits no longer, although %s", job.kind, job.slot, job.last_slot, job.reason)
         self._delays.remove(job)
         partition.stage_hand_over()
 
-    async def _hand_over(self, planned: meta.HandOver) -> None:
+    async def _hand_over(self, planned: meta.HandOver, *, stores_ahead: bool = True) -> None:
         """Let another broker lead a shard, if that is harmless now, or overdue.
 
         The meta service does not wait with a required change. Then it is better to store the deliveries as they are.
         """
-        until_s = self._now_s() + QUIET_S
+        until_s = self._now_s() + (QUIET_S if stores_ahead else 0)
         while True:
             if not (served := self._served([planned])):
                 return
@@ -170,6 +184,9 @@ class HandOvers:
             await asyncio.sleep(QUIET_RETRY_S)
         if not (is_quiet or planned.is_required or self._delays.is_overdue(job)):
             self._kept_until_s.update(dict.fromkeys(leader.shard, until_s + KEEP_S))
+            return
+        if stores_ahead and await self._store_ahead([planned]):
+            await self._hand_over(planned, stores_ahead=False)
             return
         self._stage(partition, job, is_quiet=is_quiet)
         self._slots.close_for_hand_over(leader)
@@ -184,9 +201,7 @@ class HandOvers:
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
-                    stored = asyncio.Event()
-                    leader.commit.then(lambda _, stored=stored: stored.set())
-                    await stored.wait()
+                    await _commit(leader)
                     if leader.is_ended or not leader.commit.staged_bytes:  # a reply can cause further changes
                         break
                 while not (leader.is_ended or _is_in_sync(leader, to)):  # noqa: ASYNC110  # after a very large entry
@@ -205,6 +220,13 @@ class HandOvers:
                     await asyncio.sleep(POLL_S)
         except (Mq9Error, TimeoutError):
             return  # if the change has happened, this broker will learn of it
+
+
+async def _commit(leader: Leader) -> None:
+    """Wait until the staged changes of the shard are committed, or have failed."""
+    stored = asyncio.Event()
+    leader.commit.then(lambda _: stored.set())
+    await stored.wait()
 
 
 def _is_in_sync(leader: Leader, node: str) -> bool:

@@ -17,6 +17,7 @@ which it keeps until the message is acknowledged or gone.
     event      from             to       cause
     track      -                READY    the group reaches the message
     lease      READY            LEASED   a FETCH returns the message; `count` increases
+    restore    READY            LEASED   the group is loaded, and the row of the message has a lease
     end_lease  LEASED           READY    the lease expired, or its connection closed or sent its next FETCH
     resume     READY, DELAYED   LEASED   the worker of an expired lease reports, and no other one got the message meanwhile
     nack       not CLAIMED      READY    a client returns the message
@@ -67,7 +68,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from itertools import zip_longest
+from itertools import repeat, zip_longest
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -227,6 +228,16 @@ class Group:
         by_id[msg_id] = delivery
         return delivery
 
+    def track_all(self, tier: int, msg_ids: list[int]) -> list[Delivery]:
+        """`track` for the next messages of a tier."""
+        cursor = self.tiers[tier]
+        counts = (int(msg_id <= cursor.last_maybe_delivered_id) for msg_id in msg_ids)
+        deliveries = list(map(Delivery, repeat(tier), [cursor.last_delivered_id, *msg_ids], msg_ids, counts))
+        cursor.last_delivered_id = msg_ids[-1]
+        cursor.order += deliveries
+        self.by_id.update(zip(msg_ids, deliveries, strict=True))
+        return deliveries
+
     def track_ahead(self, tier: int, low: int, msg_id: int) -> Delivery:
         """`track` for a message that is not the next one. The tier has no message between `low` and it."""
         cursor = self.tiers[tier]
@@ -308,6 +319,13 @@ class Group:
         delivery.index = len(lease.deliveries)
         lease.deliveries.append(delivery)
         lease.held += 1
+
+    def restore_lease(self, lease: Lease, deliveries: list[Delivery]) -> None:
+        """A stored lease holds its deliveries again. Their counts include it."""
+        for index, delivery in enumerate(deliveries):
+            delivery.state, delivery.lease, delivery.index = LEASED, lease, index
+        lease.deliveries, lease.held = deliveries, len(deliveries)
+        self.begin_lease(lease)
 
     def resume(self, delivery: Delivery, lease: Lease) -> None:
         """An expired lease holds its message again."""
@@ -604,7 +622,8 @@ class Group:
     @property
     def by_id(self) -> dict[int, Delivery]:
         """The unacknowledged deliveries, one for each message."""
-        self.separate()
+        if self._joined:
+            self.separate()
         return self._by_id
 
     @property

@@ -7,13 +7,16 @@ and the next leader does not know the connection.
 Many busy slots never have such a moment together. So after PATIENCE_S, their ordinary leases become lasting (leases.py), long
 leases continue too, and queue groups of v1 clients pause. If a worker then stops, its messages return when its lease expires.
 If there is still no such moment, the cluster stores the deliveries as they are (cluster/membership/hand_overs.py).
+
+The rows of many leases are stored ahead, in steps, while clients are still served (decision 0110).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import Mailbox
@@ -24,11 +27,20 @@ from broker_node.mailbox.reading.repeated_fetches import request_key
 from mq9.limits import ACK_WAIT_MS_MAX, RECONNECT_S
 
 LEASE_S_MAX: Final = 60.0  # the next leader does not notice at once that the worker has stopped
-DELIVERIES_MAX: Final = 10_000  # of one slot: clients wait while their rows are stored
+DELIVERIES_MAX: Final = 10_000  # of one slot: clients wait while the next leader loads their rows
 SHARD_DELIVERIES_MAX: Final = 40_000  # the same for many slots
+STEP_ROWS: Final = 1000  # that are stored ahead in one commit. Fewer ones are stored when the shard closes
 PATIENCE_S: Final = 0.5  # half of the time that one attempt of a hand-over has
 _SAME_END_MS: Final = 1000  # the rows of one lease need the same end, although the clocks are read for each
 _FORGET_S: Final = 30.0  # a question after a longer pause belongs to another hand-over
+_FRESH_PART: Final = 1 / 8  # of the rest of a lease: the end in its rows is good for so long
+
+
+class _Stored(NamedTuple):
+    """The rows of a lease are stored ahead. They need no change until `fresh_until_s`, unless its worker moves `deadline_s`."""
+
+    deadline_s: float
+    fresh_until_s: float
 
 
 class HandOver:
@@ -39,6 +51,7 @@ class HandOver:
         self._clock = leases.mailboxes.clock
         self._pause_claims = pause_claims
         self._first_asked_s = self._last_asked_s = -inf
+        self._stored: WeakKeyDictionary[Lease, _Stored] = WeakKeyDictionary()
 
     def ask(self, *, is_of_many: bool) -> str:
         """Why the next leader could not continue all deliveries; empty if it can. `is_of_many`: several slots close together."""
@@ -57,7 +70,8 @@ class HandOver:
                 return "a queue group has not received its messages"
             if not (is_urgent or _has_only_short_fences(group, now_s)):
                 return "clients hold leases that end with their connection, or that are long"
-            unsaved = _unsaved(group)
+            rows_left -= sum(lease.held for lease in _leases_of(group))
+            unsaved = _unsaved(group) if rows_left >= 0 else []
             rows_left -= len(unsaved)
             if rows_left < 0:
                 return "clients hold very many leases"
@@ -66,42 +80,81 @@ class HandOver:
                 return "a dead letter waits for its mailbox"
         return ""
 
+    def stage_ahead(self) -> Iterator[None]:
+        """Stage the rows of the present leases, if they are many. After each step, the caller waits for the commit."""
+        found = [(mailbox, group, lease) for mailbox, group in self._groups() for lease in self._unstored(group)]
+        if sum(lease.held for _, _, lease in found) <= STEP_ROWS:
+            return
+        self._leases.close()  # see `stage_deliveries`
+        rows = 0
+        for mailbox, group, lease in found:
+            if not (lease.held and mailbox.has_group(group)) or _is_of_feed(lease):
+                continue
+            self._stage_lease(mailbox, group, lease)
+            mailbox.backend.commit.then(ignore_result)
+            now_s = self._clock.monotonic_s()
+            self._stored[lease] = _Stored(lease.deadline_s, now_s + _FRESH_PART * (lease.deadline_s - now_s))
+            rows += lease.held
+            if rows >= STEP_ROWS:
+                rows = 0
+                yield
+
     def stage_deliveries(self) -> None:
         """Put the rows into the open batch."""
         self._leases.close()  # it stores the newest leases in its own way, so it must not do that after this function
         for mailbox, group in self._groups():
+            for lease in self._unstored(group):
+                self._stage_lease(mailbox, group, lease)
             for delivery in _unsaved(group):
-                if delivery.state == LEASED and delivery.lease is not None:
-                    self._stage_leased(mailbox, group, delivery, delivery.lease)
-                else:
-                    self._leases.store(mailbox, group, delivery, due_ms=delivery.due_ms if delivery.state == DELAYED else 0)
+                self._leases.store(mailbox, group, delivery, due_ms=delivery.due_ms if delivery.state == DELAYED else 0)
             mailbox.backend.commit.then(ignore_result)
 
-    def _stage_leased(self, mailbox: Mailbox, group: Group, delivery: Delivery, lease: Lease) -> None:
+    def _unstored(self, group: Group) -> list[Lease]:
+        """The leases that need new rows."""
+        now_s = self._clock.monotonic_s()
+
+        def is_stored(lease: Lease) -> bool:
+            stored = self._stored.get(lease)
+            return stored is not None and stored.deadline_s == lease.deadline_s and now_s < stored.fresh_until_s
+
+        return [lease for lease in _leases_of(group) if not is_stored(lease)]
+
+    def _stage_lease(self, mailbox: Mailbox, group: Group, lease: Lease) -> None:
+        group.separate()
+        held = [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]
         now_ms, left_s = self._clock.wall_ms(), lease.deadline_s - self._clock.monotonic_s()
         if lease.fence:
             # A worker continues its lease whenever a third of it has passed.
             due_ms = now_ms + round(min(left_s, max(RECONNECT_S, left_s / 2)) * 1000)
-            self._leases.store(mailbox, group, delivery, fence=lease.fence, due_ms=due_ms)
-        elif group.reader is None:  # the only reader of a group gets its messages again, in their order, and recognises them
+            for delivery in held:
+                self._leases.store(mailbox, group, delivery, fence=lease.fence, due_ms=due_ms)
+        elif held and group.reader is None:  # the only reader of a group gets its messages again, in order, and recognises them
             lease.request = lease.request or request_key(lease.reply_to)
-            is_of_feed = lease.length_ms == ACK_WAIT_MS_MAX and not lease.reply_to  # only its connection would end it
-            until_ms = now_ms + round((LEASE_S_MAX if is_of_feed else left_s) * 1000)
+            until_ms = now_ms + round((LEASE_S_MAX if _is_of_feed(lease) else left_s) * 1000)
             if lease.lasting is None or lease.lasting.until_ms < until_ms - _SAME_END_MS:
-                lease.lasting = StoredLease(until_ms, delivery.msg_id)
-            self._leases.store_leased(mailbox, group, delivery)
+                lease.lasting = StoredLease(until_ms, held[0].msg_id)
+            for delivery in held:
+                self._leases.store_leased(mailbox, group, delivery)
 
     def _groups(self) -> list[tuple[Mailbox, Group]]:
         active = self._leases.mailboxes.active.values()
         return [(mailbox, group) for mailbox in active for group in mailbox.groups.values() if group.unacked_count]
 
 
+def _leases_of(group: Group) -> Iterator[Lease]:
+    return (lease for of_connection in group.leases.values() for lease in of_connection)
+
+
+def _is_of_feed(lease: Lease) -> bool:
+    """Only its connection would end it."""
+    return lease.length_ms == ACK_WAIT_MS_MAX and not lease.reply_to
+
+
 def _has_only_short_fences(group: Group, now_s: float) -> bool:
-    leases = (lease for of_connection in group.leases.values() for lease in of_connection)
-    return all(lease.fence and lease.deadline_s - now_s <= LEASE_S_MAX for lease in leases)
+    return all(lease.fence and lease.deadline_s - now_s <= LEASE_S_MAX for lease in _leases_of(group))
 
 
 def _unsaved(group: Group) -> list[Delivery]:
-    """The deliveries that need a new row."""
+    """The deliveries without a lease that need a row."""
     group.separate()
-    return [each for each in group.by_id.values() if each.count and (each.state == LEASED or each.msg_id not in group.stored)]
+    return [each for each in group.by_id.values() if each.state != LEASED and each.count and each.msg_id not in group.stored]

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import groupby
 from typing import Final, Protocol
 
 import msgspec
@@ -557,11 +558,8 @@ class Leases:
     def _restore_lease(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
         stored = group.stored[deliveries[-1].msg_id]
         lease = Lease(NO_CONNECTION, stored.fence, request=stored.request, lasting=stored.lease)
-        for delivery in deliveries:
-            delivery.count -= 1  # `lease` counts this delivery again
-            group.lease(lease, delivery)
-            _end_by(lease, end_of_attempt_ms(group, delivery.msg_id))
-        group.begin_lease(lease)
+        lease.ends_ms = min(filter(None, [group.stored[each.msg_id].ends_ms for each in deliveries]), default=0)
+        group.restore_lease(lease, deliveries)
         self._repeated.add(lease.request, lease)
         until_ms = stored.lease.until_ms if stored.lease else stored.due_ms  # this is set if the former leader has handed over
         left_s = (until_ms - self.mailboxes.clock.wall_ms()) / 1000
@@ -570,20 +568,20 @@ class Leases:
     def _reach(self, mailbox: Mailbox, group: Group, rows: dict[int, StoredDelivery]) -> Iterable[Delivery]:
         for tier in range(TIERS):
             cursor = group.tiers[tier]
-            last_id = max((msg_id for msg_id, stored in rows.items() if stored.tier == tier), default=0)
+            last_id = max([msg_id for msg_id, stored in rows.items() if stored.tier == tier], default=0)
             if last_id <= cursor.floor:
                 continue
             if has_keys_after(mailbox, tier, cursor.floor) or any(stored.is_ahead for stored in rows.values()):
                 yield from reach_stored(mailbox, group, tier, [msg_id for msg_id, stored in rows.items() if stored.tier == tier])
                 continue
             start, stop = tier_range(mailbox.id, tier, cursor.floor, last_id)
-            for key in mailbox.store.keys(Table.MESSAGE, start, stop, 2 * UNACKED_PER_GROUP_MAX):
-                msg_id = int.from_bytes(key[-8:], "big")
-                acked_until = cursor.acked_until(msg_id)
+            keys = mailbox.store.keys(Table.MESSAGE, start, stop, 2 * UNACKED_PER_GROUP_MAX)
+            msg_ids = [int.from_bytes(key[-8:]) for key in keys]
+            for acked_until, run in groupby(msg_ids, cursor.acked_until if cursor.unread_ranges else lambda _: 0):
                 if acked_until:
                     cursor.last_delivered_id = acked_until
                 else:
-                    yield group.track(tier, msg_id)
+                    yield from group.track_all(tier, list(run))
         for msg_id, stored in rows.items():
             if stored.replaced is not None and msg_id not in group.by_id:
                 yield group.track_ahead(stored.tier, msg_id - 1, msg_id)
