@@ -3,6 +3,7 @@
     python -m bench                      bench.broker: SEND and FETCH+ACK against JetStream
     python -m bench.cluster              the same with three replicas; how long a broker that comes back takes to catch up
     python -m bench.lockstep             what an operation costs with 3, 6 and 12 brokers
+    python -m bench.overload             the useful rate of a cluster at 1, 2 and 10 times its capacity
     python -m bench.idle                 what a quarter of a million idle agents cost
     python -m bench.errors               what a rejected message costs
     python -m bench.growth               what a message costs with larger payloads, and with a million mailboxes

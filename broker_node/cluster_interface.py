@@ -43,8 +43,8 @@ class Cluster(Protocol):
         """Bytes of this broker that are not durable, or not replicated, yet."""
 
     @property
-    def is_congested(self) -> bool:
-        """Whether too much is queued for another broker."""
+    def load_bytes(self) -> int:
+        """The work in progress that the clients of this broker have caused, and that ends soon."""
 
     def locate(self, request: Request) -> Partition | None:
         """The partition of a request. None: another broker serves it, and the request is on its way there."""

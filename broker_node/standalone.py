@@ -49,7 +49,6 @@ class SingleBroker(Protocol):
 class Standalone:
     """One partition contains the mailboxes of all slots."""
 
-    is_congested = False
     feature_level = FEATURE_LEVEL
 
     def __init__(self, broker: SingleBroker) -> None:
@@ -60,6 +59,10 @@ class Standalone:
         self.mixed_sends = MixedSends(host, broker.commit)
 
     # --- For the broker -------------------------------------------------------------------------------------------
+
+    @property
+    def load_bytes(self) -> int:
+        return self._broker.commit.staged_bytes
 
     @property
     def staged_bytes(self) -> int:

@@ -4,6 +4,7 @@ A session never uses the transport: it sends through `link`, and pauses reading 
 
 One chunk of input can cause seconds of work, for example many small messages for many subscriptions. So a session processes
 frames only for a short time (`TURN_S`). Then it pauses, and continues after the other connections have had their turn.
+Each turn needs the consent of the `Intake`, which slows the busiest connections down while the broker is overloaded.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from broker_node.access.control import ClientAccess
+from broker_node.base.intake import Usage
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.connection import Connection
 from broker_node.clients.farewell import Farewell
@@ -73,6 +75,7 @@ class BaseSession(ABC, Generic[F]):
     holds: int = 0  # other reasons to process no input now
     subscriptions: dict[bytes, Subscription] = field(default_factory=dict)  # by subscription id
     farewell: Farewell | None = None  # while the broker sends its clients away
+    usage: Usage = field(default_factory=Usage)
     _tokens: int = 0  # of the subjects of all subscriptions
     _broker: Commands = field(init=False)
     _permissions: SessionAccess = field(init=False)
@@ -82,6 +85,7 @@ class BaseSession(ABC, Generic[F]):
     _pending_frames: Iterator[F] | None = None  # while reading is paused: the frames that `resume` continues with
     _is_disconnected: bool = False  # the client has disconnected, and the session processes the rest of its input
     _is_turn_over: bool = False  # the session waits for its next turn, whatever else resumes it
+    _pending_bytes: int = 0  # the input among these frames of which the intake does not know yet
     _backlog: bytes = b""  # bytes that the transport delivered although reading was paused
     _active_since_ping: bool = False  # whether bytes arrived since the last ping round
     _last_active_s: float = field(init=False)
@@ -149,6 +153,9 @@ class BaseSession(ABC, Generic[F]):
     def send_info(self) -> None:  # only NATS has INFO
         """INFO has changed."""
 
+    def show_life(self) -> None:  # only NATS clients take a delay of seconds for a dead broker
+        """The input of the client waits for the intake, and so do its pings."""
+
     def on_tls_established(self) -> None:  # only NATS begins without TLS
         """The TLS handshake after INFO is done."""
 
@@ -162,20 +169,42 @@ class BaseSession(ABC, Generic[F]):
             self.farewell.on_input()
         if self._pending_frames is not None:
             self._backlog += data  # reading is paused, but the TLS layer still delivers what it has decrypted
-        elif self._manager.turns.may_begin(self.account.name):
-            self._run(self._feed(data))
-        else:
-            self._pending_frames = self._feed(data)
+            return
+        size_bytes = len(data) + self.incomplete_bytes
+        if not self._manager.turns.may_begin(self.account.name):
+            self._pending_bytes = size_bytes
             self._wait_for_turn()
-            self.link.pause_reading()
+        elif self._take_turn(size_bytes):
+            self._run(self._feed(data))
+            return
+        self._pending_frames = self._feed(data)
+        self.link.pause_reading()
+
+    def _take_turn(self, size_bytes: int) -> bool:
+        """Whether the intake permits a turn now. Otherwise it calls `_on_admitted` later. A login never waits there."""
+        self._pending_bytes = 0
+        if not self._is_open or self._broker.intake.take(self.usage, size_bytes, self._on_admitted):
+            return True
+        self._is_turn_over = True
+        return False
+
+    def _on_admitted(self) -> None:
+        self._is_turn_over = False
+        if self._can_resume():
+            self._run_pending()
 
     def resume(self) -> None:
         """Continue with the pending frames, if neither the client nor the broker has to catch up any more."""
-        pending = self._pending_frames
-        must_wait = self._is_turn_over or self.is_authenticating or self.link.is_stopped or self.id in self._manager.paused
-        if pending is None or self._ignores_input or must_wait or self.holds:
-            return
-        self._pending_frames = None
+        if self._can_resume() and self._take_turn(self._pending_bytes):
+            self._run_pending()
+
+    def _can_resume(self) -> bool:
+        must_wait = self._is_turn_over or self.is_authenticating or self.link.is_stopped or self.holds
+        return not (self._pending_frames is None or self._ignores_input or must_wait)
+
+    def _run_pending(self) -> None:
+        pending, self._pending_frames = self._pending_frames, None
+        assert pending is not None, "`_can_resume` comes first"
         self.link.resume_reading()
         self._run(pending)
         backlog = self._backlog
@@ -200,12 +229,11 @@ class BaseSession(ABC, Generic[F]):
         self.in_msgs += messages
         manager.traffic.in_msgs += messages
         manager.traffic.in_bytes += size_bytes
-        manager.turns.on_used(self.account.name, manager.clock.monotonic_s() - start_s)
+        used_s = manager.clock.monotonic_s() - start_s
+        manager.turns.on_used(self.account.name, used_s)
+        self._broker.intake.on_used(self.usage, used_s, messages, size_bytes)
         if link.is_closing and link.is_stopped:
             return
-        is_overloaded = not link.is_stopped and self._broker.is_overloaded()
-        if is_overloaded:
-            manager.pause(self)
         if (waiting := self._broker.publisher.slowed.get(self.id)) is not None:
             self._is_turn_over = True
             waiting.append(self._wait_for_turn)
@@ -213,7 +241,7 @@ class BaseSession(ABC, Generic[F]):
             self._is_turn_over = True
             if not self._broker.fanout.hold(start_s, self._wait_for_turn):
                 self._wait_for_turn()
-        if link.is_stopped or is_overloaded or self._is_turn_over or self.is_authenticating or self.holds:
+        if link.is_stopped or self._is_turn_over or self.is_authenticating or self.holds:
             self._pending_frames = frames
             link.pause_reading()
 
@@ -385,6 +413,7 @@ class BaseSession(ABC, Generic[F]):
         if not self._manager.remove_session(self):
             return
         log.debug("%s closed: %s", self.label, reason)
+        self._broker.intake.forget(self.usage)
         self._pending_frames = None
         self._backlog = b""
         self._permissions.end()

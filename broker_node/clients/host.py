@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from broker_node.access.control import AccessControl
+from broker_node.base.intake import Intake
 from broker_node.base.timers import TimerHeap
 from broker_node.client import Client
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
@@ -37,6 +38,7 @@ class Commands(Protocol):
     audit: Audit | None
     publisher: Publisher
     fanout: Fanout
+    intake: Intake
     apis: list[Api]
     request_prefixes: tuple[bytes, ...]
 
@@ -66,8 +68,6 @@ class Commands(Protocol):
 
     def has_unflushed_messages(self, client: Client) -> bool: ...
 
-    def is_overloaded(self) -> bool: ...
-
 
 class SessionHost(ConnectionHost, Protocol):
     """What a session uses of the `ConnectionManager`."""
@@ -77,7 +77,6 @@ class SessionHost(ConnectionHost, Protocol):
     auth_errors: ErrorSchedule
     info: dict[str, object]
     websockets: Mapping[str, str]
-    paused: dict[int, AnySession]
     timers: TimerHeap
     turns: Turns
     subscriptions: Shares
@@ -85,8 +84,6 @@ class SessionHost(ConnectionHost, Protocol):
     def on_authenticated(self, session: AnySession) -> None: ...
 
     def change_account(self, session: AnySession, account: Principal) -> bool: ...
-
-    def pause(self, session: AnySession) -> None: ...
 
     def on_wrong_credentials(self, session: AnySession) -> None: ...
 

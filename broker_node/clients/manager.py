@@ -38,7 +38,7 @@ __all__ = ["ConnectionManager", "Timing"]  # `Timing` is a parameter of the mana
 PINGS_PER_TICK: Final = 100  # or more, if there are more than 24,000 clients
 WRITES_AT_ONCE: Final = 20  # to all clients: in one iteration of the event loop, which they delay by half a millisecond
 EXAMINED_AT_ONCE: Final = 1000  # the same for examining them
-OVERLOAD_POLL_S: Final = 0.005  # about the time of one commit; runs only while sessions are paused
+LIFE_SIGN_S: Final = 1.0  # between two signs of life to a client that is slowed down; less than the patience of any client
 
 
 class Handshake(Protocol):
@@ -47,10 +47,7 @@ class Handshake(Protocol):
     def abort_handshake(self) -> None: ...
 
 
-@holds(
-    for_requests="paused",
-    for_clients="sessions unauthenticated _unauthenticated_by_network stalled handshakes _connections subscriptions",
-)
+@holds(for_clients="sessions unauthenticated _unauthenticated_by_network stalled handshakes _connections subscriptions")
 class ConnectionManager:
     """The client connections of one server."""
 
@@ -73,7 +70,6 @@ class ConnectionManager:
         self._hooks = hooks
         self.sessions: dict[int, AnySession] = {}
         self.unauthenticated: dict[int, AnySession] = {}  # oldest first
-        self.paused: dict[int, AnySession] = {}  # not read until the broker has caught up
         self.stalled: set[Connection] = set()  # their sockets have not accepted everything
         self.closing: set[Connection | LingeringSocket] = set()
         self.handshakes: dict[Handshake, None] = {}  # connections without a session, oldest first
@@ -87,7 +83,7 @@ class ConnectionManager:
         self.turns = Turns(hooks, self._connections)
         self._last_id = 0
         self._has_rejected = False  # a client, because all places are taken
-        self._next_ping_round_s = 0.0
+        self._next_ping_round_s = self._next_life_sign_s = 0.0
         self._to_examine: list[int] = []  # ids of the sessions that are not examined yet in this round
 
     # --- Connections open and close -------------------------------------------------------------------------------
@@ -205,7 +201,6 @@ class ConnectionManager:
             return False
         self.on_authenticated(session)
         self.change_account(session, NO_ACCOUNT)
-        self.paused.pop(session.id, None)
         self._check_empty()
         return True
 
@@ -258,19 +253,15 @@ class ConnectionManager:
 
     # --- Turns, overload and deadlines ----------------------------------------------------------------------------
 
-    def pause(self, session: AnySession) -> None:
-        """Resume the session when the broker has caught up."""
-        if not self.paused:
-            self._hooks.call_later(OVERLOAD_POLL_S, self._resume_paused)
-        self.paused[session.id] = session
-
-    def _resume_paused(self) -> None:
-        if self.broker.is_overloaded():
-            self._hooks.call_later(OVERLOAD_POLL_S, self._resume_paused)
-            return
-        paused, self.paused = self.paused, {}
-        for session in paused.values():
-            session.resume()
+    def _show_life(self, now: float) -> None:
+        """A client that gets no reply would connect again, and send everything once more."""
+        waiting = self.broker.intake.waiting
+        if not waiting:
+            self._next_life_sign_s = now + LIFE_SIGN_S
+        elif now >= self._next_life_sign_s:
+            self._next_life_sign_s = now + LIFE_SIGN_S
+            for session in [each for each in self.sessions.values() if each.usage in waiting]:
+                session.show_life()
 
     def _buffers(self) -> dict[Connection, int]:
         """The memory of the buffers of each connection, in bytes."""
@@ -290,6 +281,7 @@ class ConnectionManager:
         for closing in list(self.closing):
             closing.check_closed(now)
         self.timers.run_due(now)
+        self._show_life(now)
         if now >= self._next_ping_round_s and not self._to_examine:
             # Eight rounds per ping interval: a ping is at most an eighth late, and the rounds cost little.
             self._next_ping_round_s = now + self.settings.ping_interval_s / 8

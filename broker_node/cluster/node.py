@@ -130,6 +130,7 @@ class ClusterNode:
             "discovered": self._coordinator.on_replies,
             **self.router.handlers,
         }
+        self._handlers["forwards"] = self._on_forwards
 
     # --- Life -----------------------------------------------------------------------------------------------------
 
@@ -342,6 +343,11 @@ class ClusterNode:
             if name in fields:
                 handle(link, fields[name])
 
+    def _on_forwards(self, link: Link, forwards: Iterable[bytes]) -> None:
+        before = self.replicator.uncommitted_bytes
+        self.router.remote_requests.on_forwards(link, forwards)
+        self.replicator.count_as_forwarded(self.replicator.uncommitted_bytes - before)
+
     def on_link_up(self, link: Link) -> None:
         """This broker opened a link."""
         self._peer_statuses.on_link_up(link)
@@ -389,6 +395,10 @@ class ClusterNode:
     @property
     def staged_bytes(self) -> int:
         return self.replicator.staged_bytes
+
+    @property
+    def load_bytes(self) -> int:
+        return self.replicator.load_bytes
 
     def leader(self, slot: int) -> str:
         return self.session.leaders.get(slot, "")

@@ -17,12 +17,16 @@ class PeerLink(Protocol):
     incarnation: int
 
     @property
+    def replication_bytes(self) -> int:
+        """What is queued for the replication of shards. The next two properties do not count it."""
+
+    @property
     def is_congested(self) -> bool:
         """Whether so much is queued that callers should wait."""
 
     @property
     def is_half_full(self) -> bool:
-        """Half of that: the broker stops reading its clients."""
+        """Half of that: the broker slows its clients down."""
 
     def send(self, kind: str, message: Message) -> None:
         """Queue a message; `kind` is its field in PeerBatch."""
@@ -62,6 +66,10 @@ class ClusterView(Protocol):
     @property
     def staged_bytes(self) -> int:
         """Bytes of this broker that are not durable, or not replicated, yet."""
+
+    @property
+    def load_bytes(self) -> int:
+        """Those of them that come from the clients of this broker, and will be committed soon."""
 
     def leader(self, slot: int) -> str:
         """The broker that leads a slot; empty if none does."""

@@ -214,6 +214,9 @@ class BrokerCollector(Collector):
         )
         yield _histogram("mq9_commit_rows", "Rows in one commit.", CHANGES_BUCKETS, stats.changes_counts, stats.changes)
         yield GaugeMetricFamily("mq9_staged_bytes", "Bytes that wait for a commit.", commit.staged_bytes)
+        intake = self._server.broker.intake
+        yield GaugeMetricFamily("mq9_slowed_connections", "Connections that wait because of overload.", len(intake.waiting))
+        yield CounterMetricFamily("mq9_slowed_inputs", "How often a connection waited because of overload.", intake.delayed)
 
     def _store(self) -> Iterator[Metric]:
         stat = self._server.broker.store.stat()

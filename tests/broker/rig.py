@@ -128,7 +128,7 @@ class Rig:
         self.loop.run()
         assert not self.manager.sessions
         assert not self.manager.unauthenticated
-        assert not self.manager.paused
+        assert not self.broker.intake.waiting
         assert not self.manager._unauthenticated_by_network
         assert len(self.broker.core.sublist) == 0
         self.broker.close()

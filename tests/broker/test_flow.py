@@ -148,37 +148,6 @@ def test_client_with_unread_replies_is_paused(host: Host, any_loop: Any) -> None
     assert hosted.on_loop(lambda: (session.in_msgs, session.link.is_stopped, manager.traffic.slow_consumers)) == (1000, False, 0)
 
 
-class _Overloaded(FullBroker):
-    """The test decides whether the broker is overloaded."""
-
-    overloaded = False
-    command_count = 0
-
-    def on_command(self, client: Client, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
-        self.command_count += 1
-
-    def is_overloaded(self) -> bool:
-        return self.overloaded
-
-
-def test_clients_are_paused_while_the_broker_is_overloaded(host: Host) -> None:
-    hosted = host(make_broker=_Overloaded)
-    broker = hosted.server.broker
-    assert isinstance(broker, _Overloaded)
-    sender = hosted.raw()
-    hosted.on_loop(lambda: setattr(broker, "overloaded", True))
-    sender.send(b"PUB $mq9.AI.X 1\r\nx\r\n")
-    while not hosted.on_loop(lambda: len(hosted.server.clients.paused)):
-        pass
-    sender.send(b"PUB $mq9.AI.X 1\r\nx\r\n" * 1000)
-    other = hosted.dial()  # new clients can connect, but their input waits too
-    assert hosted.on_loop(lambda: broker.command_count) == 1
-    hosted.on_loop(lambda: setattr(broker, "overloaded", False))
-    sender.flush()
-    other.connect()
-    assert hosted.on_loop(lambda: broker.command_count) == 1001
-
-
 # --- Clients that send more than the broker can process at once --------------------------------------------------------
 
 

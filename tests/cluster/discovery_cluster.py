@@ -129,7 +129,7 @@ class Member(RegistryBroker):
     def slots(self) -> int:
         return SLOTS
 
-    staged_bytes = 0
+    staged_bytes = load_bytes = 0
 
     def leaders(self) -> Mapping[int, str]:
         return self.cluster.leaders_now

@@ -59,7 +59,7 @@ class StubLeader:
 class ClusterBroker(InProcessBroker):
     """One broker. It knows the leaders that the test has announced to it."""
 
-    staged_bytes = 0
+    staged_bytes = load_bytes = 0
 
     def __init__(self, cluster: InProcessCluster, name: str, **settings: object) -> None:
         self.cluster = cluster

@@ -29,6 +29,8 @@ from mq9.v1.peer_pb2 import PeerBatch
 class MemoryLink:
     """One end of a link. `node` and `incarnation` are those of the other end."""
 
+    replication_bytes = 0
+
     def __init__(self, owner: MemoryLinks, node: str, incarnation: int, *, is_dialed: bool) -> None:
         self.owner = owner
         self.node = node

@@ -66,6 +66,10 @@ class Link:
         self.other: Link
         self._last_s = 0.0
 
+    @property
+    def replication_bytes(self) -> int:
+        return 1 << 30 if self.is_congested else 0
+
     def send(self, kind: str, message: Message) -> None:
         if not self.is_up:
             return

@@ -52,6 +52,7 @@ class StubLink:
     """A link that records the messages and does not deliver them."""
 
     is_congested = is_half_full = False
+    replication_bytes = 0
     incarnation = 1
 
     def __init__(self, node: str) -> None:

@@ -35,6 +35,7 @@ class StubLink:
     """The link over which leader `node` sends. It records the replies of the follower."""
 
     is_congested = is_half_full = False
+    replication_bytes = 0
     incarnation = 1
 
     def __init__(self, node: str = "a") -> None:

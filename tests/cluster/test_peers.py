@@ -18,7 +18,7 @@ from mq9 import limits
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error
 from mq9.settings import Settings
-from mq9.v1.peer_pb2 import ClientGone, CoreMessage, PeerBatch, PeerHello
+from mq9.v1.peer_pb2 import Append, ClientGone, CoreMessage, PeerBatch, PeerHello
 from tests.meta.cluster import until
 from tests.support.certificates import Authority
 from tests.support.resets import ResettingProxy
@@ -502,3 +502,16 @@ async def test_broker_dials_again_after_a_bug(make: Any, caplog: pytest.LogCaptu
     a.hello = hello
     b.set_peers(a)
     await a.link(b)
+
+
+async def test_replication_and_other_messages_do_not_wait_for_each_other(make: Any) -> None:
+    a, b = await pair(make)
+    link = await a.link(b)
+    for offset in range(12):
+        link.send("appends", Append(offset=offset, rows=bytes(900_000)))
+    assert (link.is_half_full, link.replication_bytes > limits.PEER_QUEUE_BYTES_MAX) == (False, True)
+    for number in range(12):
+        link.send_row(*forward(number, payload=bytes(900_000)))
+    assert [each.offset for each in await b.received("appends", 12)] == list(range(12))
+    assert [each.request for each in await b.received("forwards", 12)] == list(range(12))
+    assert [bool(batch.appends) for _, batch in b.batches][:22] == [True, False] * 11

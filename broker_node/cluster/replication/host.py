@@ -70,10 +70,10 @@ class Host(Protocol):
     uncommitted_bytes: int  # of all changes that leaders here have not committed; the leaders count them
 
     def send(self, node: str, kind: str, message: Message) -> bool:
-        """Send a message to a replica. False: there is no link, or it is congested, and nothing is sent."""
+        """Send a message to a replica. False: there is no link, or the replica is far behind on it, and nothing is sent."""
 
     def link_incarnation(self, node: str) -> int:
-        """The incarnation of the broker at the other end of the link to `node`; 0 without a usable link."""
+        """The incarnation of the broker at the other end of the link to `node`; 0 without a link."""
 
     def registered_incarnation(self, node: str) -> int:
         """The incarnation of `node` in the view of the meta service; 0 if it has none or is fenced."""

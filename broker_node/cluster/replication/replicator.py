@@ -41,7 +41,7 @@ from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
-from mq9.limits import COPIES_PER_PEER_MAX
+from mq9.limits import COPIES_PER_PEER_MAX, PEER_QUEUE_BYTES_MAX
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.versions import known_view
 from mq9.v1 import meta_pb2 as meta
@@ -56,6 +56,7 @@ LEFT_OUT_PERIODS_MAX: Final = 10  # seconds without a place in any in-sync set o
 ALONE_PERIODS_MAX: Final = 5  # seconds without a link to another broker
 HAND_OVER_INTERVAL_S: Final = 30.0  # a broker that cannot commit gives up its shards no more often than this
 STORE_VIEW_RETRY_S: Final = 5.0  # a disk that has rejected a commit would reject the next one too
+_FORWARDED_BYTES_MIN: Final = 4096  # to count less would cost more time than it is worth
 _UNKNOWN: Final = meta.Slot()
 
 
@@ -79,7 +80,7 @@ class _FormerLeader(NamedTuple):
     promised_until_s: float  # by this broker
 
 
-@holds(for_requests="uncommitted_bytes")
+@holds(for_requests="uncommitted_bytes _forwarded_bytes")
 class Replicator:
     """All shards of this broker. It is the `Host` of its leaders and followers."""
 
@@ -96,6 +97,8 @@ class Replicator:
         self.leaders: dict[int, Leader] = {}
         self.followers: dict[int, Follower] = {}
         self.serving: set[int] = set()  # shards whose partition is open
+        self._forwarded_bytes = 0  # the part of `uncommitted_bytes` that the clients of other brokers have sent
+        self._stalled_bytes = 0  # the part in shards that are not served, at the last tick
         self._partitions = partitions
         self._has_lease = False
         self._links: dict[str, PeerLink] = {}  # those that this broker opened
@@ -125,14 +128,23 @@ class Replicator:
 
     def send(self, node: str, kind: str, message: Message) -> bool:
         link = self._links.get(node)
-        if link is None or link.is_congested:
+        if link is None or (self._lag_bytes(link) > PEER_QUEUE_BYTES_MAX and not self._is_awaited(node, message)):
             return False
         link.send(kind, message)
         return True
 
+    def _lag_bytes(self, link: PeerLink) -> int:
+        """What is queued on a link although no commit waits for it: for replicas that are not in sync."""
+        return link.replication_bytes - self.uncommitted_bytes
+
+    def _is_awaited(self, node: str, message: Message) -> bool:
+        """Whether commits wait for this replica. Then the intake limits its queue, and a long one is no failure."""
+        leader = self.leaders.get(message.slot) if isinstance(message, peer.Append) else None
+        return leader is not None and node in leader.view.isr
+
     def link_incarnation(self, node: str) -> int:
         link = self._links.get(node)
-        return link.incarnation if link is not None and not link.is_congested else 0
+        return link.incarnation if link is not None else 0
 
     def registered_incarnation(self, node: str) -> int:
         broker = self.session.brokers.get(node)
@@ -584,6 +596,7 @@ class Replicator:
             self._serve_if_possible(leader)
             if leader.damage is not None and not leader.is_ended and leader.has_intact_replica():
                 self._replace_copy(leader, f"is damaged here ({leader.damage.text})")
+        self._stalled_bytes = sum(each.pending_bytes for each in self.leaders.values() if each.slot not in self.serving)
         slots, self._to_recheck = self._to_recheck, set()
         for slot in slots:
             self._on_slot_changed(self.session.slots[slot])
@@ -596,6 +609,23 @@ class Replicator:
     def staged_bytes(self) -> int:
         """Bytes that are staged, or sealed and not committed. At a limit, clients are not read."""
         return self.commit.staged_bytes + self.uncommitted_bytes
+
+    @property
+    def load_bytes(self) -> int:
+        """What the clients of this broker wait for here. While a replica catches up, its queue slows them down too."""
+        load_bytes = self.uncommitted_bytes - self._forwarded_bytes - self._stalled_bytes
+        for link in self._links.values():
+            load_bytes = max(load_bytes, self._lag_bytes(link))
+        return max(load_bytes, 0)
+
+    def count_as_forwarded(self, size_bytes: int) -> None:
+        """The requests of another broker have just staged so much. That broker limits them, so they are no load of this one."""
+        if size_bytes >= _FORWARDED_BYTES_MIN and self._to_seal:
+            self._forwarded_bytes += size_bytes
+            self._to_seal[-1].commit.then(self._on_forwarded_committed, size_bytes)
+
+    def _on_forwarded_committed(self, _: Mq9Error | None, size_bytes: int) -> None:
+        self._forwarded_bytes -= size_bytes
 
     def close(self) -> None:
         """Stop leading all shards. The broker closes its commit after that."""

@@ -57,14 +57,14 @@ from broker_node.cluster.routing.relayed_windows import RelayedWindow
 from broker_node.cluster.routing.send_rows import Origin, SendRow, origin_of, size_of
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.feeds import FEED_FETCH
-from broker_node.commands.forwardable import NO_SLOT, Forwardable, NullClient
+from broker_node.commands.forwardable import NO_SLOT, Forwardable, InternalRequest, NullClient
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.request import Request
 from broker_node.registry.clients import Presence
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.features import ENDED_FORWARDS, FORWARDED_RUNS, SHARDS, SILENT_WORKERS
-from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, FORWARDS_MAX
+from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, FORWARDS_MAX, INTAKE_MESSAGE_BYTES
 from mq9.meta.shards import shard_of
 from mq9.nats.frames import Publish
 from mq9.shares import Shares
@@ -101,6 +101,13 @@ def _counted_bytes(request: Forwardable) -> int:
     return max(0, request.size - _WAIT_BYTES) if request.is_long_poll else request.size
 
 
+def _waiting_bytes(request: Forwardable) -> int:
+    """What a request in flight adds to `Forwarder.load_bytes` although it may only wait, and causes no work."""
+    if request.is_long_poll:
+        return _counted_bytes(request) + INTAKE_MESSAGE_BYTES
+    return INTAKE_MESSAGE_BYTES if isinstance(request, InternalRequest) else 0
+
+
 def _is_of_feed(request: Forwardable) -> bool:
     """An idle MQTT client has such a request in flight for months. It has few of them, so they count for no limit here."""
     return request.subject.startswith(FEED_FETCH)
@@ -128,7 +135,7 @@ def _respond(request: Forwardable, reply: Reply) -> None:
         request.respond(reply.payload, reply.header)
 
 
-@holds(for_requests="_probes _returning _open_rows", for_clients="long_polls _clients")
+@holds(for_requests="_probes _returning _open_rows", for_clients="long_polls _clients _waiting_bytes")
 class Forwarder:
     """The requests of this broker and its clients that other brokers process."""
 
@@ -143,6 +150,7 @@ class Forwarder:
         self._clock = clock
         self._hooks = hooks
         self._bytes = 0  # of the requests in flight
+        self._waiting_bytes = 0  # see the function
         self._last_number = 0
         self._requests: defaultdict[PeerLink, dict[int, _InFlight]] = defaultdict(dict)
         self._answered: dict[PeerLink, tuple[int, Forwardable]] = {}  # the request with the latest reply, and its number
@@ -158,6 +166,11 @@ class Forwarder:
     def bytes(self) -> int:
         """Size of the requests that are in flight or pending."""
         return self._bytes + self.pending.bytes
+
+    @property
+    def load_bytes(self) -> int:
+        """The work that other brokers do for this one. Pending requests are none: they must not delay those for other slots."""
+        return self._bytes + self.in_flight * INTAKE_MESSAGE_BYTES - self._waiting_bytes
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
@@ -336,6 +349,8 @@ class Forwarder:
         link.send_row("forwards", row, size + 4 * len(client.name) + ROW_BYTES)
         self._requests[link][number] = request
         self._on_sent(client, int(not is_of_feed), 0 if is_of_feed else _counted_bytes(request))
+        if not is_of_feed:
+            self._waiting_bytes += _waiting_bytes(request)
         if client.id:
             self._clients[client.id].links.add(link)
         if is_of_feed and client.id:
@@ -498,8 +513,7 @@ class Forwarder:
     def _on_returned(self, number: int, request: Forwardable) -> None:
         """A request is not in flight any more."""
         if not _is_of_feed(request):
-            self.in_flight -= 1
-            self._bytes -= _counted_bytes(request)
+            self._uncount(request)
         forwards = self._clients.get(request.client.id)
         if forwards is not None:
             forwards.feeds.pop(number, None)
@@ -507,6 +521,11 @@ class Forwarder:
                 self.long_polls.add(forwards.account, -1)
         elif request.client.id:
             request.client = NullClient()  # the connection has closed, so no broker may remember it from now on
+
+    def _uncount(self, request: Forwardable) -> None:
+        self.in_flight -= 1
+        self._bytes -= _counted_bytes(request)
+        self._waiting_bytes -= _waiting_bytes(request)
 
     def _on_outcome_unknown(self, request: Forwardable) -> None:
         """The other broker may have processed the request."""
@@ -571,8 +590,7 @@ class Forwarder:
         for number, link in forwards.long_polls.items():
             found = self._pop(link, number)
             if found is not None:
-                self.in_flight -= 1
-                self._bytes -= _counted_bytes(_as_request(number, found))
+                self._uncount(_as_request(number, found))
         for number, link in forwards.feeds.items():
             self._pop(link, number)
         for link in forwards.links:
@@ -588,5 +606,6 @@ class Forwarder:
             self._timer.cancel()
         # First all of them: a reply can close its client's connection, which changes the dictionaries.
         in_flight = [request for link in list(self._requests) for request in self._pop_all(link).values()]
+        self._waiting_bytes = 0
         for request in [*self.pending.pop_overdue(float("inf")), *in_flight]:
             request.reply_error(error("UNAVAILABLE", reason="the broker is stopping"))

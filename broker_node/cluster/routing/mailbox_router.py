@@ -41,7 +41,7 @@ from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import slot_of
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import AGENT_NAMES, TASK_FLOWS
-from mq9.limits import RECLAIM_TICK_S
+from mq9.limits import RECLAIM_TICK_S, STAGED_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.v1 import meta_pb2 as meta
 
@@ -121,8 +121,11 @@ class MailboxRouter:
         return self._view.staged_bytes + self.forwarder.bytes
 
     @property
-    def is_congested(self) -> bool:
-        return any(link.is_half_full for link in self._links.values())
+    def load_bytes(self) -> int:
+        for link in self._links.values():
+            if link.is_half_full:
+                return STAGED_BYTES_MAX // 2  # only connections with very little input continue
+        return self._view.load_bytes + self.forwarder.load_bytes
 
     def locate(self, request: Request) -> Partition | None:
         if request.slot < 0:

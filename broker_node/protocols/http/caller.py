@@ -89,7 +89,9 @@ class HttpCaller:
         if command in _WAITING:
             self._waits[replies] = subject
         try:
-            self.port.relay(subject, header, payload, lambda _, reply: replies.put_nowait(reply), self._tenant)
+            async with self.broker.intake.admission(self.connection.usage, size):
+                self._check_identity()  # again, because the intake can take long
+                self.port.relay(subject, header, payload, lambda _, reply: replies.put_nowait(reply), self._tenant)
             reply = await replies.get()
         finally:
             self._waits.pop(replies, None)

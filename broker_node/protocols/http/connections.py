@@ -8,6 +8,7 @@ from typing import Final, cast
 
 from aiohttp import StreamReader, web
 
+from broker_node.base.intake import Usage
 from mq9.clock import Clock
 from mq9.limits import CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX, HTTP_CONNECTIONS_MAX, HTTP_HEAD_BYTES_MAX, HTTP_IDLE_S
 
@@ -55,6 +56,7 @@ class HttpConnection(web.RequestHandler):
             auto_decompress=False,
         )
         self.deadline_s = 0.0
+        self.usage = Usage()
         self._all = connections
         self._socket: asyncio.Transport  # aiohttp forgets it before the last bytes are sent
         self._body: StreamReader | None = None

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from broker_node.base.intake import Usage
 from broker_node.base.scans import Scan
 from broker_node.base.subjects import COMMAND_PREFIX, STREAM_PREFIX
 from broker_node.client import Client
@@ -56,6 +57,7 @@ class KafkaClient:
     def __init__(self, broker: Broker, number: int, address: str) -> None:
         self.port = Port(broker, "kafka", number)
         self.id = number
+        self.usage: Usage | None = Usage()  # None: its own broker has taken the request, and counts it as load
         self.connection = number  # for a client of another broker, `id` changes with each request, and this does not
         self.address = address
         self.network = network_of(address)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from contextlib import nullcontext
 from functools import partial
 from typing import Final
 
@@ -87,8 +88,10 @@ class Producers:
             return ProduceResult(place.partition, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, text=NO_TRANSACTIONS)
         if place.partition:
             return ProduceResult(place.partition, _CODES["FORBIDDEN" if topic == AUDIT else "MAILBOX_NOT_FOUND"])
+        data = place.records or b""
         try:
-            return ProduceResult(0, ErrorCode.NONE, await _Append(self, client, topic).run(place.records or b""))
+            async with nullcontext() if client.usage is None else self.broker.intake.admission(client.usage, len(data)):
+                return ProduceResult(0, ErrorCode.NONE, await _Append(self, client, topic).run(data))
         except Refusal as refusal:
             return ProduceResult(0, refusal.code, text=str(refusal))
         except Mq9Error as failure:

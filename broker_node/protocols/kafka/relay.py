@@ -161,6 +161,7 @@ class KafkaRelay:
     async def _answer(self, question: _Question) -> bytes:
         client = KafkaClient(self._server.broker, self._new_id(), question.client.address)
         try:
+            client.usage = None
             client.resume(question.client)
             if not client.is_current():
                 raise ProtocolError("the credentials are not valid any more")

@@ -1,0 +1,194 @@
+"""Which input the broker takes next while its clients send more than it can store (decision 0112).
+
+The broker keeps its queues short, and lets the rest wait at the clients: then commits, replicas and other clients are as quick
+as without the load. Every protocol asks here before it processes input.
+
+The *pressure* is 1 if the work in progress needs INTAKE_DELAY_S at the recent rate of the broker, or if input has taken
+INTAKE_ITERATION_S in this iteration of the event loop. Up to 1, all input passes. Above 1, it depends on the *usage* of the
+connection, which is its recent input: the less it has sent, the more pressure it tolerates. Input that must wait continues in
+the order of usage, the lowest first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from heapq import heappop, heappush
+from itertools import count
+from typing import Final
+
+from broker_node.base.holdings import holds
+from broker_node.base.loop_hooks import LoopHooks
+from mq9.clock import Clock
+from mq9.limits import (
+    INTAKE_BYTES_MAX,
+    INTAKE_BYTES_MIN,
+    INTAKE_DELAY_S,
+    INTAKE_HEAVY_BYTES,
+    INTAKE_ITERATION_S,
+    INTAKE_MESSAGE_BYTES,
+)
+
+HALF_LIFE_S: Final = 1.0  # of the usage
+POLL_S: Final = 0.002  # less than the time of a large commit; runs only while input waits
+STALL_S: Final = 1.0  # the work in progress may wait for something else, so one input passes after this time in any case
+_NOTICED_S: Final = 0.001  # less time is added to the next iteration, which saves a call in each one
+_NOTICED_BYTES: Final = 64 * 1024  # the same for the rate of the broker
+
+
+@dataclass(slots=True, eq=False)
+class Usage:
+    """Recent input. That of a connection counts only under pressure."""
+
+    size_bytes: float = 0.0
+    time_s: float = -math.inf  # since then, `size_bytes` has not been reduced
+
+    def add(self, size_bytes: int, now_s: float) -> None:
+        self.size_bytes = self._size_at(now_s) + size_bytes
+        self.time_s = now_s
+
+    def rate(self, now_s: float) -> float:
+        """Bytes per second."""
+        return self._size_at(now_s) * math.log(2) / HALF_LIFE_S
+
+    def _size_at(self, now_s: float) -> float:
+        return self.size_bytes * math.exp2((self.time_s - now_s) / HALF_LIFE_S)
+
+    @property
+    def rank(self) -> float:
+        """Orders usages of different times as their present values."""
+        return self.time_s + HALF_LIFE_S * math.log2(1 + self.size_bytes)
+
+    @property
+    def tolerance(self) -> float:
+        """The highest pressure at which the connection continues: 1 for a heavy one, and 2 for a quarter of that usage."""
+        return max(1.0, math.sqrt(INTAKE_HEAVY_BYTES / (1 + self.size_bytes)))
+
+
+@holds(for_clients="waiting _order _promised_bytes")
+class Intake:
+    """The input of all connections of one broker."""
+
+    def __init__(self, clock: Clock, hooks: LoopHooks, load_bytes: Callable[[], float]) -> None:
+        """`load_bytes` returns the size of the work in progress, or infinity if the broker must take no input at all."""
+        self.delayed = 0  # inputs that had to wait, since the start
+        self.waiting: dict[Usage, Callable[[], None]] = {}
+        self._now_s = clock.monotonic_s
+        self._hooks = hooks
+        self._load_bytes = load_bytes
+        self._order: list[tuple[float, int, Usage]] = []  # a heap; it also has connections that have closed
+        self._numbers = count()
+        self._taken = Usage()  # of all connections
+        self._taken_bytes = 0  # not added to it yet
+        self._is_pressed = False  # at the latest input
+        self._used_s = 0.0  # by input in this iteration
+        self._promised_bytes = 0  # of the tasks with an admission
+        self._served_s = 0.0  # when waiting input passed last
+        self._is_polling = False
+        self._is_iteration_watched = False
+
+    def take(self, usage: Usage, size_bytes: int, then: Callable[[], None]) -> bool:
+        """Whether a connection may process input of this size now. If not, `then` is called when it must do so."""
+        pressure = self._pressure()
+        self._is_pressed = pressure > 1 or bool(self.waiting)
+        if not self._is_pressed:
+            return True
+        now_s = self._now_s()
+        usage.add(size_bytes, now_s)
+        tolerance = usage.tolerance
+        if tolerance > 1 and pressure <= tolerance:
+            return True
+        if not self.waiting:
+            self._served_s = now_s
+        self.delayed += 1
+        self.waiting[usage] = then
+        heappush(self._order, (usage.rank, next(self._numbers), usage))
+        self._poll_later()
+        return False
+
+    @asynccontextmanager
+    async def admission(self, usage: Usage, size_bytes: int) -> AsyncIterator[None]:
+        """`take` for a task. The input counts as work in progress until the block ends, which must have staged it by then."""
+        if usage in self.waiting:  # another task of the same connection
+            usage = replace(usage)
+        admitted = asyncio.Event()
+
+        def on_admitted() -> None:
+            self._promised_bytes += size_bytes
+            self._count(size_bytes + INTAKE_MESSAGE_BYTES)
+            admitted.set()
+
+        if self.take(usage, size_bytes, on_admitted):
+            on_admitted()
+        try:
+            await admitted.wait()
+            yield
+        finally:
+            if admitted.is_set():
+                self._promised_bytes -= size_bytes
+            else:
+                self.forget(usage)
+
+    def forget(self, usage: Usage) -> None:
+        """The connection does not wait any more."""
+        if self.waiting.pop(usage, None) is not None and not self.waiting:
+            self._order.clear()
+
+    def on_used(self, usage: Usage, seconds: float, messages: int, size_bytes: int) -> None:
+        """A connection has processed so many messages of this total size in this time."""
+        self._count(size_bytes + messages * INTAKE_MESSAGE_BYTES)
+        self._used_s += seconds
+        if self._is_pressed or self.waiting:
+            usage.add(messages * INTAKE_MESSAGE_BYTES, self._now_s())
+        if self._used_s > _NOTICED_S and not self._is_iteration_watched:
+            self._is_iteration_watched = True
+            self._hooks.call_soon(self._on_next_iteration)
+
+    def _count(self, size_bytes: int) -> None:
+        self._taken_bytes += size_bytes
+        if self._taken_bytes > _NOTICED_BYTES:
+            self._taken.add(self._taken_bytes, self._now_s())
+            self._taken_bytes = 0
+
+    def _pressure(self) -> float:
+        load_bytes, permitted_bytes = self._load_bytes() + self._promised_bytes, float(INTAKE_BYTES_MIN)
+        if load_bytes > permitted_bytes:
+            permitted_bytes = min(max(permitted_bytes, self._taken.rate(self._now_s()) * INTAKE_DELAY_S), INTAKE_BYTES_MAX)
+        return max(load_bytes / permitted_bytes, self._used_s / INTAKE_ITERATION_S)
+
+    def _on_next_iteration(self) -> None:
+        self._is_iteration_watched = False
+        self._used_s = 0.0
+        self._serve()
+
+    def _poll_later(self) -> None:
+        if not self._is_polling:
+            self._is_polling = True
+            self._hooks.call_later(POLL_S, self._on_poll)
+
+    def _on_poll(self) -> None:
+        self._is_polling = False
+        self._serve()
+
+    def _serve(self) -> None:
+        """Continue the connections for which there is room."""
+        try:
+            while self.waiting:
+                usage = self._order[0][2]
+                if usage in self.waiting and not self._has_room_for(usage):
+                    break
+                heappop(self._order)
+                if (then := self.waiting.get(usage)) is not None:
+                    self.forget(usage)
+                    self._served_s = self._now_s()
+                    then()
+        finally:
+            if self.waiting:
+                self._poll_later()
+
+    def _has_room_for(self, usage: Usage) -> bool:
+        pressure = self._pressure()
+        return pressure <= usage.tolerance or (pressure < math.inf and self._now_s() >= self._served_s + STALL_S)
