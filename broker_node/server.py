@@ -30,7 +30,7 @@ from broker_node.base.start_wait import StartWait
 from broker_node.broker import Broker
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection, Timing
-from broker_node.clients.lame_duck import LameDuck, close_clients, is_set, observe_clients
+from broker_node.clients.lame_duck import LameDuck, close_clients, idle_time_s, is_set, observe_clients
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls import server_certificates
 from broker_node.clients.tls_first import TlsFirst
@@ -494,8 +494,8 @@ class Server:
         """Close the clients, each after its last replies, then the broker, and give these replies time to be sent."""
         if self.node is not None:
             self.node.on_clients_closing()
-        for extension in self.extensions:
-            await extension.close_connections(0 if self._is_hurried else FLUSH_S_MAX)
+        wait_s = 0 if self._is_hurried else idle_time_s(self.settings)
+        await asyncio.gather(*(extension.close_connections(wait_s) for extension in self.extensions))
         if self.clients.sessions and not self._is_hurried:
             with anyio.CancelScope() as self._closing:
                 committed = anyio.Event()  # the replies to requests from before the stop, which no session has noted

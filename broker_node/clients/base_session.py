@@ -53,6 +53,7 @@ class BaseSession(ABC, Generic[F]):
     """The state of one connection, as the `ConnectionManager` sees it."""
 
     protocol: ClassVar[str] = "nats"
+    reads_replies_before_end: ClassVar[bool] = True  # if both arrive together: see farewell.py
 
     link: Connection
     _manager: SessionHost
@@ -163,10 +164,10 @@ class BaseSession(ABC, Generic[F]):
 
     def on_data(self, data: bytes) -> None:
         self._active_since_ping = True
-        if self._ignores_input:
-            return
         if self.farewell is not None:
             self.farewell.on_input()
+        if self._ignores_input:
+            return
         if self._pending_frames is not None:
             self._backlog += data  # reading is paused, but the TLS layer still delivers what it has decrypted
             return
@@ -387,7 +388,21 @@ class BaseSession(ABC, Generic[F]):
             farewell.on_input()  # it waits for its turn
         if farewell.has_read_enough and not self._ignores_input:
             self.stop_reading()
-        return farewell.is_due()
+        if not farewell.is_due():
+            return False
+        is_end_safe = self.reads_replies_before_end and not farewell.has_read_enough
+        if farewell.is_released or is_end_safe or not self.link.pending_bytes:
+            return True
+        self._release_replies(farewell)
+        return False
+
+    def _release_replies(self, farewell: Farewell) -> None:
+        """The socket is read from now on, but only to learn that the client has continued."""
+        self.stop_reading()
+        farewell.release()
+        self.link.is_held = False
+        self.link.flush()
+        self.link.resume_reading()
 
     def send_away(self) -> None:
         """Send the last replies, and close the connection, so that the client connects again."""

@@ -37,9 +37,14 @@ def is_set(settings: Settings, name: str) -> bool:
     return getattr(settings, name) is not FIELDS[name].default
 
 
+def idle_time_s(settings: Settings) -> float:
+    """IDLE_S, unless the operator wants a quicker end."""
+    return min(IDLE_S, settings.lame_duck_close_s)
+
+
 def observe_clients(manager: ConnectionManager, reply_s: float = REPLY_S) -> None:
     """Remember the open requests of all clients from now on. The times are real, as are those of the clients."""
-    now_s, idle_s = asyncio.get_running_loop().time, min(IDLE_S, manager.settings.lame_duck_close_s)
+    now_s, idle_s = asyncio.get_running_loop().time, idle_time_s(manager.settings)
     for session in manager.sessions.values():
         if session.farewell is None:
             session.observe(Farewell(now_s, idle_s, reply_s))

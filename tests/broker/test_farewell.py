@@ -11,7 +11,7 @@ from typing import Any
 import nats
 import pytest
 
-from broker_node.clients.farewell import IDLE_S, QUIET_S, READ_S, REPLY_S, WAIT_S, Farewell
+from broker_node.clients.farewell import IDLE_S, PATIENCE, QUIET_S, READ_S, REPLY_S, WAIT_S, Farewell
 from broker_node.clients.lame_duck import is_set
 from mq9 import limits, settings
 from mq9.testing.clock import ManualClock
@@ -69,6 +69,18 @@ def test_a_client_that_is_never_quiet_is_read_no_more() -> None:
     farewell.on_request(b"last")
     assert (farewell.has_read_enough, farewell.is_due()) == (True, False)
     farewell.on_reply(b"last")
+    assert farewell.is_due()
+
+
+@pytest.mark.parametrize(("has_continued", "wait_s"), [(True, IDLE_S), (False, PATIENCE * IDLE_S)])
+def test_a_client_gets_time_to_read_its_last_replies(has_continued: bool, wait_s: float) -> None:
+    clock, farewell = begun()
+    farewell.release()
+    clock.advance(wait_s / LATER)
+    if has_continued:
+        farewell.on_input()
+    assert not farewell.is_due()
+    clock.advance(wait_s / 10)
     assert farewell.is_due()
 
 

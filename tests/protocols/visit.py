@@ -49,6 +49,6 @@ async def visit(host: InProcessBroker, protocol: str, work: Callable[[Any], obje
         await pause(_POLL_S)  # nothing wakes asyncio when the loop of the broker has work
         host.loop.run()
     server.listener.close()
-    await extension.close_connections(1)
+    await extension.close_connections(0)
     host.loop.run()
     await working

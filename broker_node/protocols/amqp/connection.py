@@ -90,6 +90,7 @@ class AmqpConnection(BaseSession[Input]):
     """The protocol state of one socket."""
 
     protocol: ClassVar[str] = "amqp"
+    reads_replies_before_end: ClassVar[bool] = False  # pika raises the error of the end instead
 
     extension: AmqpExtension
     broker: Broker = field(init=False)

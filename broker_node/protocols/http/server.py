@@ -14,6 +14,7 @@ from aiohttp.typedefs import Handler
 
 from broker_node.base.holdings import holds
 from broker_node.base.memory import available_bytes
+from broker_node.clients.farewell import end_requests
 from broker_node.clients.tls_first import TlsFirst
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.connections import HttpConnection, HttpConnections
@@ -162,13 +163,13 @@ class HttpServer:
                 caller.update_access()
 
     async def close(self, wait_s: float) -> None:
-        """End the waits at once. Other requests get this time for their replies."""
+        """End the waits at once. Other requests get their replies, and their clients this time to read them."""
         self._is_closing = True
         self._broker.access.watchers.discard(self._on_access_changed)
         for caller in self.callers:
             caller.refuse(error("UNAVAILABLE", reason="the broker is stopping"))
-        if self.callers:
-            await asyncio.wait(self.callers.values(), timeout=wait_s)
+        if self.callers and wait_s:
+            await end_requests(list(self.callers.values()), wait_s)
         self.connections.abort_late(math.inf)
         if self.callers:  # the end of their connections cancels them
             await asyncio.wait(self.callers.values())

@@ -57,35 +57,43 @@ class Connection:
         self.client = client
         self.held_bytes = 0
         self.is_open = False  # the client needs no credentials, or has sent valid ones
-        self.is_replying = False  # a request is read, and its reply is not sent yet
+        self.replied: asyncio.Future[None] | None = None  # while a request is read, and its reply is not sent yet
         self._server = server
         self._reader = reader
         self._writer = writer
         self._mechanism = ""
 
     async def run(self) -> None:
-        """Serve the client until it disconnects, breaks a rule, or loses its access, or until the broker stops.
+        """Serve the client until it disconnects, breaks a rule, or loses its access, or until the task is cancelled.
 
         Raises OSError, EOFError, TimeoutError or ProtocolError.
         """
         async with asyncio.timeout(KAFKA_LOGIN_S) as login:
             identity = await self._verify(ConnectOptions())  # no credentials, but perhaps a certificate
-            while not self._server.is_closing:
+            while True:
                 if identity is not None:
                     self.client.begin(identity)
                     self.is_open, identity = True, None
                     self._server.on_authenticated(self)
                     login.reschedule(None)
                 frame = await self._read()
+                if self._server.is_closing:  # this request could not get its reply, so it must have no effect
+                    continue
                 request = parse_request(frame)
                 if self.is_open and not self.client.is_current():
                     raise ProtocolError("the credentials are not valid any more")
                 if isinstance(request.body, SaslAuthenticateRequest):
                     identity = await self._log_in(request)
                 else:
-                    self.is_replying = True
-                    await self._write(await self._reply(request, frame))
-                    self.is_replying = False
+                    await self._serve(request, frame)
+
+    async def _serve(self, request: Request, frame: bytes) -> None:
+        replied = self.replied = asyncio.get_running_loop().create_future()
+        try:
+            await self._write(await self._reply(request, frame))
+        finally:
+            self.replied = None
+            replied.set_result(None)
 
     @property
     def has_ended(self) -> bool:

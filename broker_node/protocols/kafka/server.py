@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from broker_node.base.holdings import holds
 from broker_node.base.memory import available_bytes
+from broker_node.clients.farewell import end_requests
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls_first import take_socket
 from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
@@ -154,12 +155,12 @@ class KafkaServer:
             self.relay.tick()
 
     async def close(self, wait_s: float) -> None:
-        """End all connections. Requests that are read get this time for their replies."""
+        """End all connections. Requests that have begun get their replies, and their clients this time to read them."""
         self.is_closing = True
         relayed: list[asyncio.Task[object]] = list(self.relay.running) if self.relay is not None else []
-        replying = [task for task, each in self.connections.items() if each is not None and each.is_replying]
-        if replying or relayed:
-            await asyncio.wait([*replying, *relayed], timeout=wait_s)
+        replying = [each.replied for each in self.connections.values() if each is not None and each.replied is not None]
+        if wait_s and (self.connections or relayed):
+            await end_requests([*replying, *relayed], wait_s)
         for task in (*self.connections, *relayed):
             task.cancel()
         await asyncio.gather(*self.connections, *relayed, return_exceptions=True)

@@ -25,13 +25,17 @@ from broker_node.protocols.kafka.messages import (
     OffsetCommitRequest,
     OffsetFetchRequest,
     OffsetFetchTopic,
+    ProducedPartition,
+    ProducedTopic,
+    ProduceRequest,
     SaslAuthenticateRequest,
     SaslHandshakeRequest,
 )
+from broker_node.protocols.kafka.records import Record
 from mq9.limits import KAFKA_LOGIN_BYTES_MAX, KAFKA_REQUEST_BYTES_MAX
 from tests.conftest import MakeServer
 from tests.protocols.kafka.clients import ConfluentReader
-from tests.protocols.kafka.raw import RawKafka
+from tests.protocols.kafka.raw import RawKafka, batch_of
 from tests.support.server import ServerProcess
 
 
@@ -131,6 +135,28 @@ def test_a_broker_that_stops_replies_to_a_waiting_fetch(start_server: MakeServer
         raw.receive()  # now the broker processes the second request
         assert server.stop() == 0
         assert b"last" in raw.receive()
+
+
+@pytest.mark.slow
+def test_a_broker_that_stops_stores_nothing_that_it_cannot_confirm(start_server: MakeServer) -> None:
+    """The waiting fetch keeps the broker alive. The producer has a request in progress whenever it ends."""
+    server = start_server(kafka_port=0)
+    with mq9.connect_sync(server.url) as client:
+        client.mailbox_create("last")
+        client.mailbox_create("busy")
+    batch = ProducedPartition(0, batch_of([Record(0, 0, None, b"x")]))
+    request, confirmed = ProduceRequest(None, -1, 1000, [ProducedTopic("busy", [batch])]), 0
+    with RawKafka(server.kafka_address) as reader, RawKafka(server.kafka_address) as producer:
+        reader.send(_fetch("last", 1, 1500), 4)
+        stopping = threading.Timer(0.1, server.stop)
+        stopping.start()
+        producer.send(request, 8)
+        while producer.receive():
+            confirmed += 1
+            producer.send(request, 8)
+        stopping.join()
+    with mq9.connect_sync(server.start().url) as client:
+        assert client.send("busy", "next") == confirmed + 1
 
 
 def test_offset_behind_the_end_is_an_error(shared_kafka: ServerProcess) -> None:
