@@ -68,7 +68,7 @@ class Api:
         self._time = cluster_time
         self._addresses = addresses
         self._stream_count = 0
-        self._heartbeats: dict[str, meta.HeartbeatRequest] = {}  # the latest one of each broker
+        self.heartbeats: dict[str, meta.HeartbeatRequest] = {}  # the latest one of each broker
         self._removed_rev = 0  # of the view, when the heartbeats were last compared with it
         self._is_closing = False
 
@@ -145,13 +145,14 @@ class Api:
         """Drop the heartbeats of brokers that the cluster does not have any more."""
         if self._removed_rev != self._cache.view.config.removed_rev:
             self._removed_rev, brokers = self._cache.view.config.removed_rev, self._cache.view.brokers
-            self._heartbeats = {name: each for name, each in self._heartbeats.items() if name in brokers}
+            for name in self.heartbeats.keys() - brokers.keys():
+                del self.heartbeats[name]
             self._sessions.keep_only(brokers)
 
     def _on_heartbeat(self, request: meta.HeartbeatRequest) -> None:
         self._forget_removed()
         brokers = self._cache.view.brokers
-        self._heartbeats[request.node] = request
+        self.heartbeats[request.node] = request
         self._sessions.on_heartbeat(request.node, request.incarnation, self._clock.monotonic_s(), request.lease_ms / 1000)
         self._sessions.balancer.cuts.on_heartbeat(request)
         if request.node not in brokers:
@@ -237,7 +238,7 @@ class Api:
         reply.leader_address = self._addresses.get(reply.leader, "")
         if self._sessions.is_leader:
             self._forget_removed()
-            reply.heard.extend(self._heartbeats.values())
+            reply.heard.extend(self.heartbeats.values())
             reply.jobs.extend(self._sessions.balancer.jobs.current)
             wrong = self._time.wrong_clocks()
             reply.wrong_clocks.extend(meta.WrongClock(node=name, error_ms=error_ms) for name, error_ms in wrong.items())

@@ -1,10 +1,11 @@
-"""What the leading meta node does by itself: it ends sessions, demotes suspected brokers, and brings the shards to
-their places."""
+"""What the leading meta node does by itself: it ends sessions, demotes suspected brokers, ends upgrades, and brings the
+shards to their places."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Mapping
 from typing import Final
 
 import anyio
@@ -18,6 +19,7 @@ from meta_service.jobs import Situation
 from meta_service.late_splits import LateSplits
 from meta_service.placement import Targets
 from meta_service.sessions import Sessions
+from meta_service.upgrades import plan_raise
 from meta_service.watch_cache import WatchCache
 from mq9.clock import Clock
 from mq9.meta.shard_plan import ShardPlan
@@ -80,7 +82,11 @@ class Planner:
 class Duties:
     """Runs on the event loop of the API. It does nothing while another node leads."""
 
-    def __init__(self, engine: Engine, cache: WatchCache, sessions: Sessions, clock: Clock) -> None:
+    def __init__(
+        self, engine: Engine, cache: WatchCache, sessions: Sessions, heartbeats: Mapping[str, meta.HeartbeatRequest], clock: Clock
+    ) -> None:
+        """`heartbeats` always has the latest one of each broker."""
+        self._heartbeats = heartbeats
         self._engine = engine
         self._cache = cache
         self._sessions = sessions
@@ -96,6 +102,7 @@ class Duties:
                 await anyio.sleep(min(INTERVAL_S_MAX, self._sessions.leases.pause_s / 4))
                 if self._sessions.is_leader:
                     self._check_sessions()
+                    self._end_upgrade()
                     self._place_shards(group)
 
     def _check_sessions(self) -> None:
@@ -109,6 +116,12 @@ class Duties:
     def _demote(self, broker: meta.Broker, hold_ms: int) -> None:
         log.warning("demoting %s: other brokers lost the connection to it; deliveries wait %d ms", broker.id, hold_ms)
         self._propose(pb.MetaCommand(depose=pb.Depose(node=broker.id, incarnation=broker.incarnation, hold_ms=hold_ms)))
+
+    def _end_upgrade(self) -> None:
+        command = plan_raise(self._cache.view, self._heartbeats, self._engine.feature_level)
+        if command is not None and not self._in_flight:
+            log.info("all brokers and meta nodes support feature level %d", command.level)
+            self._propose(pb.MetaCommand(raise_level=command))
 
     def _place_shards(self, group: TaskGroup) -> None:
         if self._in_flight or self._is_computing:  # the view does not show the results of commands in flight yet

@@ -162,7 +162,7 @@ class Engine:
         timeout."""
         if command.HasField("register"):
             command.register.feature_level = min(command.register.feature_level, self.feature_level)
-        command.version = 2 if command.register.feature_level else 1
+        command.version = 3 if command.HasField("raise_level") else 2 if command.register.feature_level else 1
         command.run = self._run_id
         self.proposals += 1
         body = command.SerializeToString()
@@ -203,6 +203,7 @@ class Engine:
             commit_index=raft.raftCommitIndex, applied_index=self.state.applied, first_index=raft.journal.first_index,
             last_index=raft.journal.last_index, connected=raft.connected,
             cluster_id=self.state.view.config.cluster_id, fsyncs=self.disk.commits,
+            feature_level=FEATURE_LEVEL, peer_levels=self._peer_levels,
         )  # fmt: skip
 
     def _submit(self, request: Callable[[Future[Any]], None]) -> Future[Any]:

@@ -178,6 +178,15 @@ def _remove(change: Change, node: str) -> None:
     _raise_feature_level(change)
 
 
+def raise_level(change: Change, op: pb.RaiseLevel) -> pb.CommandResult:
+    """Record the real level of brokers that have registered while a meta node had an older release."""
+    for broker in change.before.brokers.values():
+        if broker.incarnation in op.incarnations and broker.feature_level < op.level:
+            change.broker(broker.id).feature_level = op.level
+    _raise_feature_level(change)
+    return pb.CommandResult(outcome=meta.OK)
+
+
 def _raise_feature_level(change: Change) -> None:
     """Raise the feature level of the cluster to the lowest level of its brokers."""
     brokers = {**change.before.brokers, **change.brokers}

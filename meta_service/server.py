@@ -73,7 +73,7 @@ class Server:
             await self._start()
             on_ready()
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(Duties(self.engine, self._cache, self._sessions, self._clock).run)
+                tasks.start_soon(Duties(self.engine, self._cache, self._sessions, self._api.heartbeats, self._clock).run)
                 if self.settings.raise_replication:
                     tasks.start_soon(raise_replication, self.engine, self._cache, self._sessions, self._clock, self.settings)
                 if self._certificates is not None:

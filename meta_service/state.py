@@ -34,7 +34,7 @@ from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-COMMAND_VERSION = 2  # the newest that this release knows; MetaCommand in raft.proto describes the versions
+COMMAND_VERSION = 3  # the newest that this release knows; MetaCommand in raft.proto describes the versions
 CONFIG_KEY = b"config"
 MARK_PREFIX = b"mark"  # CONFIG: with the number of a slot
 
@@ -44,7 +44,7 @@ RULES: dict[str, Callable[[Change, Any], pb.CommandResult]] = {
     "start_move": rules.start_move, "finish_move": rules.finish_move, "cancel_move": rules.cancel_move,
     "unclean_elect": rules.unclean_elect, "configure": rules.configure, "elect": rules.elect,
     "depose": rules.demote, "positions": elections.report, "reshape": reshaping.reshape,
-    "learn": learning.learn, "rebuild": learning.rebuild,
+    "learn": learning.learn, "rebuild": learning.rebuild, "raise_level": rules.raise_level,
 }  # fmt: skip  # by the name of the operation in MetaCommand; a rule gets the message of the operation
 
 

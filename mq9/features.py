@@ -65,6 +65,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
 7. STEPS: tasks have steps and signals in a table that brokers of level 6 do not have, and waits that these would never end.
    STORED_VIEWS: brokers keep their view, and a restored meta service learns it. Meta nodes of level 6 do not know these commands.
    COPY_RATE: the configuration can limit the speed of copies. Meta nodes of level 6 would drop this field.
+   RAISED_LEVELS: the level can rise without a registration. Meta nodes of level 6 do not know this command.
    HELD_NAMES: the name of a stopped agent has a row. Brokers of level 6 would let other users register it.
    LINE_COMMENTS: a line of the access document can end with a comment. Brokers of level 6 would reject or misread it.
    AGENT_NAME_AS_ADDRESS: a mailbox can leave its address to an agent as a name. Brokers of level 6 would divert the mail.
@@ -123,6 +124,7 @@ TASK_FLOWS: Final = 6
 SHARDS: Final = 6
 STORED_VIEWS: Final = 7
 COPY_RATE: Final = 7
+RAISED_LEVELS: Final = 7
 LINE_COMMENTS: Final = 7
 MARKED_DATA: Final = 7
 PROMISES: Final = 7

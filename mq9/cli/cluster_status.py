@@ -16,6 +16,7 @@ from mq9.meta.client import MetaClient
 from mq9.meta.jobs import stalled_text
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.summary import Share, Summary, shortage, summary
+from mq9.meta.upgrade import upgrade_text
 from mq9.peer_status import PeerStatus, totals
 from mq9.v1 import meta_pb2 as meta
 
@@ -38,6 +39,7 @@ class ClusterStatus:
     heartbeats: dict[str, meta.HeartbeatRequest]
     wrong_clocks: dict[str, float] = field(default_factory=dict)  # machine -> seconds that its clock is ahead of most others
     jobs: list[meta.Job] = field(default_factory=list)
+    meta_levels: dict[str, int] = field(default_factory=dict)  # the feature level of each meta node; 0: old, or unknown
 
     @classmethod
     async def read(cls, session: ClusterSession) -> ClusterStatus:
@@ -49,7 +51,8 @@ class ClusterStatus:
             view = await client.view()
         heartbeats = {each.node: each for each in known.heard}
         clocks = {each.node: each.error_ms / 1000 for each in known.wrong_clocks}
-        return cls(view, summary(view.config, view.brokers, view.slots), nodes, heartbeats, clocks, list(known.jobs))
+        levels = dict(known.peer_levels)
+        return cls(view, summary(view.config, view.brokers, view.slots), nodes, heartbeats, clocks, list(known.jobs), levels)
 
     @property
     def storing(self) -> list[meta.Broker]:
@@ -80,6 +83,11 @@ class ClusterStatus:
         running = {broker.id for broker in self.view.brokers if broker.state != meta.FENCED}
         found = [each for node, heartbeat in self.heartbeats.items() if node in running for each in heartbeat.other_clusters]
         return totals(msgspec.convert(each, PeerStatus, from_attributes=True) for each in found)
+
+    @property
+    def upgrade(self) -> str:
+        """What an upgrade waits for; empty if there is none."""
+        return upgrade_text(self.view, self.heartbeats, self.meta_levels)
 
     def problems(self) -> list[str]:
         """What an operator must look at, the most urgent first, with the next step if there is one."""
@@ -119,6 +127,7 @@ class ClusterStatus:
         others = len(self.view.brokers) - len(self.storing)
         more = f"; brokers without storage: {others}" if others else ""
         more += f"; jobs that have not ended: {len(self.jobs)}" if self.jobs else ""
+        more += f"; {self.upgrade}" if self.upgrade else ""
         return f"healthy: {len(self.storing)} brokers serve {config.slots} slots with {copies}{more}"
 
     def print(self, *, as_json: bool, with_slots: bool, all_groups: bool) -> None:
@@ -136,11 +145,13 @@ class ClusterStatus:
                 "problems": problems, "cluster": {**config, "rev": self.view.rev, **lists}, "meta": self.meta_nodes,
                 "brokers": [self._broker(each) for each in self.view.brokers], "groups": groups,
                 "other_clusters": msgspec.to_builtins(self.other_clusters), "shards": shards,
-                "jobs": [job_fields(each) for each in self.jobs],
+                "jobs": [job_fields(each) for each in self.jobs], "upgrade": self.upgrade,
             }  # fmt: skip
             output.json_line({**result, "slots": slots} if with_slots else result)
             return
-        output.line(output.Problem("; ".join(problems)) if problems else self._healthy(), is_bold=True)
+        output.line(
+            output.Problem("; ".join(filter(None, (*problems, self.upgrade)))) if problems else self._healthy(), is_bold=True
+        )
         names = ("node", "address", "role", "term", "commit_index", "applied_index")
         rows = [[_state(node.get(name, "-")) for name in names] for node in self.meta_nodes]
         output.table(("META", "ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED"), rows)
@@ -199,14 +210,17 @@ class ClusterStatus:
 
 
 async def _meta_node(client: MetaClient, address: str, known: meta.StatusReply) -> dict[str, Any]:
-    """The status of one meta node. The leader also adds heartbeats, wrong clocks and jobs to `known`."""
+    """The status of one meta node. The leader also adds heartbeats, wrong clocks, jobs and levels to `known`."""
     try:
         status = await client.status(address)
     except Mq9Error as failure:
         if failure.code == "FORBIDDEN":
             raise
         return {"node": "", "address": address, "role": UNREACHABLE}
+    if status.role != "leader":  # only what the leader knows decides
+        status.ClearField("peer_levels")
     known.MergeFrom(status)
+    known.peer_levels.setdefault(status.node, status.feature_level)
     numbers = {name: getattr(status, name) for name in ("term", "commit_index", "applied_index", "fsyncs")}
     return {"node": status.node, "address": address, "role": status.role, "leader": status.leader, **numbers}
 

@@ -11,11 +11,14 @@ from typing import Final
 
 import pytest
 
+from mq9.cli.cluster_session import ClusterSession
+from mq9.cli.cluster_status import ClusterStatus
 from mq9.features import FEATURE_LEVEL
 from tests.cluster import faults
 from tests.cluster.load import Load
 from tests.cluster.processes import Cluster
 from tests.cluster.replicas import wait_until_equal
+from tests.meta.cluster import until
 from tests.support.server import ROOT
 
 pytestmark = pytest.mark.anyio
@@ -90,6 +93,9 @@ class MixedCluster(Cluster):
         await asyncio.to_thread(subprocess.run, command, check=True)
         await faults.start(self, name)
 
+    async def status(self) -> ClusterStatus:
+        return await ClusterStatus.read(ClusterSession(meta=",".join(self.metas.addresses), cluster_token=self.token, timeout=60))
+
     async def feature_level(self) -> int:
         return (await self.view()).config.feature_level
 
@@ -113,6 +119,31 @@ async def test_upgrade_under_load_loses_nothing(tmp_path: Path, previous: Path) 
         (await load.check("rolling upgrade")).check()
         await wait_until_equal(cluster)
         assert await cluster.feature_level() == FEATURE_LEVEL
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("commit", "level"), [(PREVIOUS, PREVIOUS_LEVEL), ("b1f81583", 3)])
+async def test_upgrade_ends_by_itself_if_the_brokers_come_first(tmp_path: Path, commit: str, level: int) -> None:
+    """Kubernetes replaces both kinds at the same time."""
+    (tmp_path / "old").mkdir()
+    async with MixedCluster(tmp_path, release(commit, tmp_path / "old")) as cluster:
+        *first, last = cluster.metas.names
+        for name in (*cluster.names, *first):
+            await cluster.upgrade(name)
+            await cluster.settled()
+        assert await cluster.feature_level() == level
+        assert (
+            await cluster.status()
+        ).upgrade == f"feature level {FEATURE_LEVEL} waits until meta nodes {last} run the new release"
+        incarnations = {each.id: each.incarnation for each in (await cluster.view()).brokers}
+        await cluster.upgrade(last)
+
+        async def has_ended() -> bool:
+            return await cluster.feature_level() == FEATURE_LEVEL
+
+        await until("the new feature level", has_ended)
+        assert (await cluster.status()).upgrade == ""
+        assert {each.id: each.incarnation for each in (await cluster.view()).brokers} == incarnations
 
 
 @pytest.mark.slow

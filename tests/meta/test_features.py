@@ -18,7 +18,10 @@ from meta_service.engine import ClusterDefaults, Engine, EngineOptions
 from meta_service.integrity import MARK_VERSION, read_tables, seal
 from meta_service.state import CONFIG_KEY
 from meta_service.transport import Identity
+from meta_service.upgrades import plan_raise
 from mq9.errors import Mq9Error
+from mq9.features import FEATURE_LEVEL, RAISED_LEVELS
+from mq9.meta.upgrade import upgrade_text
 from mq9.features import FEATURE_LEVEL, MARKED_DATA
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
@@ -68,6 +71,52 @@ def test_removing_the_oldest_broker_raises_the_level() -> None:
     world.fence("b")
     world.run(rules.forget, meta.ForgetBroker(node="b"))
     assert world.view.config.feature_level == 1
+
+
+def heard(world: World, names: str, level: int = FEATURE_LEVEL) -> dict[str, meta.HeartbeatRequest]:
+    return {name: meta.HeartbeatRequest(incarnation=world.view.brokers[name].incarnation, feature_level=level) for name in names}
+
+
+def registered_at_old_meta_nodes() -> World:
+    world = World(brokers=3)
+    assert [join(world, name, 3) for name in "abc"] == [0, 0, 3]
+    return world
+
+
+def test_the_level_rises_when_the_last_meta_node_follows_the_brokers() -> None:
+    world = registered_at_old_meta_nodes()
+    heartbeats = heard(world, "abc")
+    assert plan_raise(world.view, heartbeats, meta_level=RAISED_LEVELS - 1) is None
+    assert plan_raise(world.view, heard(world, "ab") | heard(world, "c", level=0), FEATURE_LEVEL) is None
+    world.run(rules.raise_level, plan_raise(world.view, heartbeats, FEATURE_LEVEL))
+    assert world.view.config.feature_level == FEATURE_LEVEL
+    assert plan_raise(world.view, heartbeats, FEATURE_LEVEL) is None
+
+
+def test_the_level_does_not_rise_for_a_broker_that_has_returned_to_the_old_release() -> None:
+    world = registered_at_old_meta_nodes()
+    heartbeats = heard(world, "abc")
+    command = plan_raise(world.view, heartbeats, FEATURE_LEVEL)
+    join(world, "c", 3)
+    assert plan_raise(world.view, heartbeats, FEATURE_LEVEL) is None
+    world.run(rules.raise_level, command)
+    assert world.view.config.feature_level == 3
+
+
+@pytest.mark.parametrize(
+    ("brokers", "meta_level", "awaited"),
+    [
+        ("", 0, ""),
+        ("a", 0, "meta nodes m1, m2 and brokers b, c"),
+        ("abc", 7, "meta nodes m2"),
+        ("", 7, "meta nodes m2 and brokers a, b, c"),
+    ],
+)
+def test_the_status_names_what_an_upgrade_waits_for(brokers: str, meta_level: int, awaited: str) -> None:
+    world = registered_at_old_meta_nodes()
+    view = meta.Delta(config=world.view.config, brokers=world.view.brokers.values())
+    text = upgrade_text(view, heard(world, brokers, level=7), {"m1": meta_level, "m2": 0})
+    assert text == (awaited and f"feature level 7 waits until {awaited} run the new release")
 
 
 # --- Meta nodes -------------------------------------------------------------------------------------------------------

@@ -336,6 +336,7 @@ class BrokerSession:
             free_bytes=0 if self.without_storage else shutil.disk_usage(self._settings.data_dir).free,
             groups=[meta.GroupLag(**each._asdict()) for each in self._lag_reporter.worst()],
             archive_fails=self._has_archive_problem(), disk_full=self._lag_reporter.is_disk_full, lost_brokers=self._lost_brokers,
+            feature_level=FEATURE_LEVEL,
             other_clusters=[meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()],
         )  # fmt: skip
 

@@ -1,0 +1,28 @@
+"""Ends an upgrade in which brokers had the new release before the last meta node (decision 0113).
+
+Such a broker is recorded with the feature level of the meta nodes at its registration. Its heartbeats name its real level.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from meta_service.change import View
+from mq9.features import RAISED_LEVELS
+from mq9.meta.upgrade import level_of
+from mq9.v1 import meta_pb2 as meta
+from mq9.v1 import raft_pb2 as pb
+
+
+def plan_raise(view: View, heartbeats: Mapping[str, meta.HeartbeatRequest], meta_level: int) -> pb.RaiseLevel | None:
+    """The command that raises the level of the cluster, if all brokers and meta nodes support a higher one.
+
+    Until then, the log gets nothing that an older meta node cannot apply, so every process can return to its earlier release.
+    """
+    if meta_level < RAISED_LEVELS or meta_level <= view.config.feature_level:
+        return None
+    brokers = view.brokers.values()
+    level = min(meta_level, min((level_of(each, heartbeats) for each in brokers), default=0))
+    if level <= view.config.feature_level:
+        return None
+    return pb.RaiseLevel(level=level, incarnations=[each.incarnation for each in brokers])
