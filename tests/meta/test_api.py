@@ -8,14 +8,17 @@ import socket
 import subprocess
 import time
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Self
 
 import grpc
 import pytest
 
+from mq9.cli.cluster_session import ClusterSession
+from mq9.cli.cluster_status import ClusterStatus
 from mq9.errors import Mq9Error
-from mq9.features import SHARDS
+from mq9.features import FEATURE_LEVEL, SHARDS
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.rpc import CHANNEL_OPTIONS
 from mq9.v1 import meta_pb2 as meta
@@ -46,8 +49,9 @@ async def single(tmp_path: Path) -> AsyncIterator[MetaCluster]:
 class HeartbeatSender:
     """A broker that sends heartbeats until the context ends."""
 
-    def __init__(self, cluster: MetaCluster, name: str) -> None:
+    def __init__(self, cluster: MetaCluster, name: str, level: int = 0) -> None:
         self.client = cluster.client()
+        self.level = level
         self.name = name
         self.incarnation = 0
         self.renewed = 0
@@ -55,7 +59,7 @@ class HeartbeatSender:
         self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        self.incarnation = (await self.client.register(register(self.name))).incarnation
+        self.incarnation = (await self.client.register(register(self.name, feature_level=self.level))).incarnation
         self._task = asyncio.ensure_future(self._beat())
         return self
 
@@ -72,7 +76,8 @@ class HeartbeatSender:
             try:
                 while True:
                     seq += 1
-                    await stream.write(meta.HeartbeatRequest(node=self.name, incarnation=self.incarnation, seq=seq))
+                    beat = meta.HeartbeatRequest(node=self.name, incarnation=self.incarnation, seq=seq, feature_level=self.level)
+                    await stream.write(beat)
                     reply = await stream.read()
                     if reply is grpc.aio.EOF:
                         break
@@ -97,6 +102,28 @@ class HeartbeatSender:
 
 async def broker(client: MetaClient, name: str) -> meta.Broker:
     return next(each for each in (await client.view()).brokers if each.id == name)
+
+
+async def test_the_level_rises_without_a_registration_when_the_last_node_comes(tmp_path: Path) -> None:
+    """A node that has not connected counts as one of an old release."""
+    cluster = MetaCluster(tmp_path, **{**BRIEF, "lease_s": 300, "session_s": 600})
+    session = ClusterSession(meta=",".join(cluster.addresses), timeout=60)
+    async with AsyncExitStack() as stack:
+        stack.push_async_exit(cluster)
+        cluster.start("n0", "n1")
+        sender = await stack.enter_async_context(HeartbeatSender(cluster, "a", FEATURE_LEVEL))
+        await sender.renewals(2)
+        status = await ClusterStatus.read(session)
+        assert status.view.config.feature_level == 0
+        assert status.upgrade == f"feature level {FEATURE_LEVEL} waits until meta nodes n2 run the new release"
+        await asyncio.to_thread(cluster.start, "n2")
+
+        async def has_risen() -> bool:
+            return (await sender.client.view()).config.feature_level == FEATURE_LEVEL
+
+        await until("the new level", has_risen)
+        assert (await ClusterStatus.read(session)).upgrade == ""
+        assert (await broker(sender.client, "a")).incarnation == sender.incarnation
 
 
 async def test_a_broker_without_heartbeats_is_fenced(tmp_path: Path) -> None:
