@@ -104,13 +104,16 @@ async def broker(client: MetaClient, name: str) -> meta.Broker:
     return next(each for each in (await client.view()).brokers if each.id == name)
 
 
+@pytest.mark.long
 async def test_the_level_rises_without_a_registration_when_the_last_node_comes(tmp_path: Path) -> None:
     """A node that has not connected counts as one of an old release."""
     cluster = MetaCluster(tmp_path, **{**BRIEF, "lease_s": 300, "session_s": 600})
     session = ClusterSession(meta=",".join(cluster.addresses), timeout=60)
-    async with AsyncExitStack() as stack:
-        stack.push_async_exit(cluster)
+    async with cluster, AsyncExitStack() as stack:
+        await cluster.leader()
+        cluster.kill()
         cluster.start("n0", "n1")
+        await cluster.leader()
         sender = await stack.enter_async_context(HeartbeatSender(cluster, "a", FEATURE_LEVEL))
         await sender.renewals(2)
         status = await ClusterStatus.read(session)
