@@ -48,7 +48,7 @@ def _varint(number: int) -> bytes:
 
 # A serialized PeerBatch is a sequence of its messages, each after the tag of its field and its length.
 _TAGS: Final = {field.name: _varint(field.number << 3 | 2) for field in PeerBatch.DESCRIPTOR.fields if field.is_repeated}
-_REPLICATION: Final = frozenset(("appends", "acks", "copies", "releases"))
+_REPLICATION: Final = frozenset(("appends", "acks", "copies", "releases", "promises"))
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
