@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from broker_node.mailbox.model import Mailbox
     from broker_node.mailbox.reports.waiting import Obstacle
     from broker_node.partition import Partition
+    from broker_node.tenant_state import Owner, State
     from mq9.nats.frames import Publish
 
 T = TypeVar("T")
@@ -69,6 +70,10 @@ class PartitionPart:
     def listed(self, having: str, mailbox: Mailbox) -> object:
         """The value for MAILBOX.LS, if `having` names what this part keeps. It contains no secret."""
         return None
+
+    def state_of(self, tenant: Owner) -> State:
+        """All that the part keeps for a tenant, except for rows that end with a mailbox of the tenant."""
+        return iter(())
 
     def has_moving_clients(self) -> bool:
         """Whether a broker that stops should wait a moment, until clients have connected to another one."""

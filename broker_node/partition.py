@@ -49,6 +49,7 @@ from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import Commit, GroupCommit
 from broker_node.storage.interface import Row, Store
 from broker_node.storage.layout import slot_of
+from broker_node.tenant_state import Owner, State
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
@@ -237,6 +238,11 @@ class Partition:
     def listed(self, having: str, mailbox: Mailbox) -> object:
         """See `PartitionPart.listed`."""
         return next(filter(None, (part.listed(having, mailbox) for part in self._attached)), None)
+
+    def state_of(self, tenant: Owner) -> State:
+        """See `PartitionPart.state_of`."""
+        for part in self._attached:
+            yield from part.state_of(tenant)
 
     def request_leader(self, address: bytes, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
         """In a cluster: send a request to the broker that serves a mailbox with a name. It is repeated if a connection breaks."""

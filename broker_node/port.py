@@ -138,7 +138,8 @@ class Port(NullClient):
         if tenant is None:
             self._broker.on_command(self, self._prefix + command, self.expect(done), header, payload)
         else:
-            full = tenant.command(Publish(self._prefix + command, self.expect(done), header, payload))
+            reply_to = self.expect(lambda *reply: done(*tenant.delivered(*reply)))
+            full = tenant.command(Publish(self._prefix + command, reply_to, header, payload))
             self._broker.on_command(self, full.subject, full.reply, full.header, full.payload, tenant.request)
 
     def check(self, command: bytes, tenant: Tenant | None = None) -> Request:

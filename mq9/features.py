@@ -67,6 +67,9 @@ Add the level to the list below, and compare the level of the cluster with it wh
    COPY_RATE: the configuration can limit the speed of copies. Meta nodes of level 6 would drop this field.
    RAISED_LEVELS: the level can rise without a registration. Meta nodes of level 6 do not know this command.
    HELD_NAMES: the name of a stopped agent has a row. Brokers of level 6 would let other users register it.
+   CLUSTER_QUOTAS: brokers tell each other how much of each quota they use. Brokers of level 6 do not know this notice.
+   EXACT_NAMES: a `tenant` line can have `prefix=always`. Brokers of level 6 would reject the document.
+   TENANT_STATE: a leader finds and removes the rows of a tenant. Brokers of level 6 do not know this command.
    LINE_COMMENTS: a line of the access document can end with a comment. Brokers of level 6 would reject or misread it.
    AGENT_NAME_AS_ADDRESS: a mailbox can leave its address to an agent as a name. Brokers of level 6 would divert the mail.
    MARKED_DATA: meta nodes store the level in rows of a version that all earlier releases reject.
@@ -125,6 +128,9 @@ SHARDS: Final = 6
 STORED_VIEWS: Final = 7
 COPY_RATE: Final = 7
 RAISED_LEVELS: Final = 7
+CLUSTER_QUOTAS: Final = 7
+EXACT_NAMES: Final = 7
+TENANT_STATE: Final = 7
 LINE_COMMENTS: Final = 7
 MARKED_DATA: Final = 7
 PROMISES: Final = 7

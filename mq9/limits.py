@@ -84,6 +84,8 @@ CARD_VERIFICATIONS_MAX: Final = 64  #: attempts for one card, first with the key
 CARD_TEXTS_SCORED_MAX: Final = 8  #: parts of a card that the model reads, each like one message. A longer card is `unchecked`
 GRANTS_MAX: Final = 10_000  #: same as for credentials; the broker reads all of them in 0.1 s
 GRANT_CHARS_MAX: Final = 2048  #: the longest subject, the longest name, and all conditions
+QUOTA_REPORT_PARTS: Final = 16  # a broker tells the others at once when an account has used this part of its remaining quota
+TENANT_REMOVALS_MAX: Final = 256  # things of a tenant that one request removes, so that its reply comes in time
 
 # --- Content policy -------------------------------------------------------------------------------------------
 CHECK_LINES_MAX: Final = 200  #: lines with different kinds have an expression each, with up to 8 MiB of memory

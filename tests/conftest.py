@@ -43,6 +43,7 @@ from tests.support.nats_server import NatsServer
 from tests.support.process import end_processes, running_processes
 from tests.support.selection import pytest_ignore_collect  # noqa: F401  # a hook
 from tests.support.server import AGENT_KEY, ServerProcess
+from tests.support.tenants import selected_settings
 
 MakeServer = Callable[..., ServerProcess]
 Ts = TypeVarTuple("Ts")
@@ -210,7 +211,8 @@ def server(request: pytest.FixtureRequest, start_server: MakeServer) -> ServerPr
 @pytest.fixture(scope="session")
 def session_server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     """A ready server for the whole run. Use mailboxes, queue groups and subjects that no other test uses."""
-    server = _server(request.config, tmp_path_factory.mktemp("session-server"), monitor_port=0).start()
+    directory = tmp_path_factory.mktemp("session-server")
+    server = _server(request.config, directory, monitor_port=0, **selected_settings(directory)).start()
     yield server
     _finish(server)
 

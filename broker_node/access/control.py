@@ -24,7 +24,8 @@ from mq9.access.grants import Decision, Grant
 from mq9.access.passwords import IsWaiting, OnVerified, PasswordCheck, PasswordVerifier
 from mq9.access.policy import ANONYMOUS, LOCAL_OPERATOR, OPERATOR, Policy
 from mq9.access.principal import NO_ACCOUNT, Author, Credentials, Identity, Principal
-from mq9.access.quotas import Quota
+from mq9.access.quotas import NO_QUOTA, Quota, Terms
+from mq9.access.tenants import ACCOUNT_PREFIX, GROUP_PREFIX, NO_TENANT, Names, first_word
 from mq9.clock import Clock
 from mq9.disk import sync_file
 from mq9.errors import Mq9Error, error
@@ -44,6 +45,7 @@ _SHAPES_MAX: Final = 64  # of one client: see `Grants.shape`
 
 # Among the groups of an `Author` that has a `user` line. Without it, a removed user would look like a user of OAuth.
 _IN_DOCUMENT: Final = "$document"
+_OF_ALL_TENANTS: Final = (b"$mailboxes", b"$audit", b"$access")  # an error must not suggest to give a tenant a grant for them
 
 
 class Need(NamedTuple):
@@ -156,7 +158,8 @@ class ClientAccess:
     def reason(self, operation: str, where: bytes) -> str:
         """The text for a missing grant."""
         where = self.names.in_grants(where) if self.names is not None else where
-        return f"{self.author.name} may not {operation} {where.decode('utf-8', 'replace')}"
+        text = f"{self.author.name} may not {operation} {where.decode('utf-8', 'replace')}"
+        return f"{text}, which is for the operator of all tenants" if self.tenant and where.startswith(_OF_ALL_TENANTS) else text
 
 
 class _RemovedUser(ClientAccess):
@@ -194,6 +197,7 @@ class AccessControl:
         self.signer_of, self.signer_of_item = self.trust.signer_of, self.trust.signer_of_item
         self.findings: Counter[tuple[str, Action]] = Counter()  # how often it has found each kind, and what it did
         self.on_changed: Callable[[], None] = lambda: None  # the connection manager checks its clients again
+        self.on_new_quotas: Callable[[], None] = lambda: None  # before it
         self.watchers: set[Callable[[], None]] = set()  # these are called too; each must be quick
         # Whether a client may write the first document. In a cluster without a password, everybody could do it.
         self.can_begin = bool(settings.node_id and (settings.password or settings.token))
@@ -258,6 +262,7 @@ class AccessControl:
 
     def _on_new_policy(self) -> None:
         self._authors.clear()
+        self.on_new_quotas()
         self.on_changed()
         for watcher in list(self.watchers):
             watcher()
@@ -398,6 +403,39 @@ class AccessControl:
     def quota_of(self, account: Principal) -> Quota:
         """The limits of an account."""
         return self.policy.quotas.of(account) if self.policy is not None else Quota()
+
+    def terms_of(self, account: Principal) -> Terms:
+        """The quotas that apply to an account. Its groups may be old or missing, so those in the document replace them."""
+        if self.policy is None:
+            return Terms()
+        groups = self.policy.identities.groups_of(account.name)
+        if account.name.startswith(ACCOUNT_PREFIX):
+            groups = frozenset((account.name.removeprefix("group:"),))
+        user = Principal(account.name, account.groups if groups is None else groups)
+        tenant = self.policy.grants.tenant_of(user)
+        shared = self.policy.quotas.of(Principal("", frozenset((GROUP_PREFIX + tenant,)))) if tenant else NO_QUOTA
+        return Terms(self.policy.quotas.of(user), tenant, shared)
+
+    def tenant_at(self, address: str) -> str:
+        """The tenant that has this address or name of an agent; empty if there is none."""
+        name = first_word(address)
+        return name if self.policy is not None and name in self.policy.tenants else ""
+
+    def names_of(self, tenant: str) -> Names:
+        """How the names in a tenant are mapped. A client can also choose a tenant that no line declares."""
+        if not tenant:
+            return NO_TENANT
+        return (self.policy.names.get(tenant) if self.policy is not None else None) or Names(f"{tenant}.")
+
+    def shown_address(self, address: str) -> str:
+        """An address in content that the broker writes for the programs of its tenant."""
+        names = self.names_of(self.tenant_at(address))
+        return names.short(address) if names.is_exact else address
+
+    def payer_of(self, address: bytes, creator: Principal) -> Principal:
+        """The account of a new mailbox. A tenant pays for all mailboxes with its prefix."""
+        tenant = self.tenant_at(address.decode(errors="replace")) if self.policy is not None and self.policy.tenants else ""
+        return Principal(ACCOUNT_PREFIX + tenant) if tenant and tenant != self.terms_of(creator).tenant else creator
 
     def is_current(self, identity: Identity) -> bool:
         """Whether a client that is connected could still connect with the same credentials."""

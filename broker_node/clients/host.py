@@ -15,6 +15,7 @@ from broker_node.clients.turns import Turns
 from broker_node.commands.audit import Audit
 from broker_node.commands.request import Request
 from broker_node.extension import Api
+from broker_node.mailbox.accounts import Accounts
 from broker_node.pubsub.fanout import Fanout
 from broker_node.pubsub.publisher import Publisher
 from broker_node.pubsub.router import CoreRouter
@@ -35,6 +36,7 @@ class Commands(Protocol):
     core: CoreRouter
     commit: GroupCommit
     access: AccessControl
+    accounts: Accounts
     audit: Audit | None
     publisher: Publisher
     fanout: Fanout

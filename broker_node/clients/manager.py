@@ -25,6 +25,7 @@ from broker_node.clients.flusher import Flusher
 from broker_node.clients.host import Commands
 from broker_node.clients.session import Session
 from broker_node.clients.turns import Turns
+from broker_node.mailbox.quota_use import Use
 from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT, Actor, Principal
 from mq9.clock import Clock
@@ -171,16 +172,18 @@ class ConnectionManager:
 
     def change_account(self, session: AnySession, account: Principal) -> bool:
         """Count the connection for its account, or close it and return False if the account has too many."""
+        quotas = self.broker.accounts.quotas
         old, session.account = session.account.name, NO_ACCOUNT
         self.subscriptions.add(old, -len(session.subscriptions))
         self.subscriptions.add("", len(session.subscriptions))
         if old:
             self._connections.add(old, -1)
+            quotas.add(Principal(old), Use(connections=-1))
         if account.name:
-            quota = self.broker.access.quota_of(account).connections
+            room = quotas.room(account, "connections")
             self._connections.limit = self.max_connections  # it depends on the limit of file descriptors
-            is_full = self._connections.of(account.name) >= quota
-            if not is_full and quota == math.inf and not self._connections.has_room(account.name):
+            is_full = room <= 0
+            if room == math.inf and not self._connections.has_room(account.name):
                 is_full = True
                 self._warn_full()
             if is_full:
@@ -190,6 +193,7 @@ class ConnectionManager:
                     self.broker.audit.add_refusal(Actor(name, "", session.address), "CONNECT", result="LIMIT_EXCEEDED")
                 return False
             self._connections.add(account.name)
+            quotas.add(account, Use(connections=1))
             self.subscriptions.add("", -len(session.subscriptions))
             self.subscriptions.add(account.name, len(session.subscriptions))
             session.account = account

@@ -41,8 +41,9 @@ from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import Pauses
 from mq9.access.grants import has_name_prefix
 from mq9.access.lines import read_line
+from mq9.access.tenants import EXACT
 from mq9.errors import Mq9Error, error
-from mq9.features import ACCESS_DOCUMENT, CONTENT_POLICY, LINE_COMMENTS, SIGNED_CARDS, TENANTS
+from mq9.features import ACCESS_DOCUMENT, CONTENT_POLICY, EXACT_NAMES, LINE_COMMENTS, SIGNED_CARDS, TENANTS
 from mq9.settings import WILDCARDS, check_cluster, host_port
 from mq9.text_files import lines_of
 from mq9.v1 import meta_pb2 as meta
@@ -319,6 +320,8 @@ class ClusterNode:
             raise error("UNAVAILABLE", reason="signed cards need the newest release on all brokers")
         if self.feature_level < TENANTS and ("tenant" in kinds or any(has_name_prefix(line.text) for line in lines)):
             raise error("UNAVAILABLE", reason="tenants, and grants such as $js.acme_*, need the newest release on all brokers")
+        if self.feature_level < EXACT_NAMES and any(line.kind == "tenant" and EXACT in line.words for line in lines):
+            raise error("UNAVAILABLE", reason=f"{EXACT} needs the newest release on all brokers")
         stored = self.session.config.access if self.session.config is not None else ""
         if self.feature_level < LINE_COMMENTS and any(line.kind and line.comment not in stored for line in lines):
             raise error("UNAVAILABLE", reason="a comment at the end of a line needs the newest release on all brokers")

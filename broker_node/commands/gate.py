@@ -69,7 +69,7 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
     if command.scope is Scope.BROKER and command.grant_object == AGENTS:
         sight_of(access)  # a grant for some agents is enough
         return
-    if request.prefix and command.name == "MAILBOX.LS":  # it lists only addresses with this prefix
+    if request.prefix and command.name in ("MAILBOX.LS", "TASK.FIND"):  # they list only addresses with this prefix
         access.check(Permission.RECEIVE, f"{request.prefix}>".encode())
         return
     where = request.argument if command.scope is Scope.ADDRESS else _object(request)

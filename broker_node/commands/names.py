@@ -13,7 +13,6 @@ from broker_node.registry.agents import order_at
 from broker_node.registry.clients import MailboxOwner
 from broker_node.registry.records import Hold
 from broker_node.registry.registry import Registry
-from mq9.access.tenants import with_prefix
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import clean_name, hashed_address
 
@@ -104,7 +103,9 @@ def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callab
     Otherwise the oldest claim does, so that no later client can divert the mail. The hash is without the `prefix` of a tenant.
     """
     claims: list[tuple[int, str]] = []
-    hashed = with_prefix(prefix, hashed_address(name.removeprefix(prefix)))
+    hashed = broker.access.names_of(prefix[:-1]).full(hashed_address(name.removeprefix(prefix)))
+    # Any user of a tenant could create a mailbox with the hash of a name outside it.
+    is_in_other_tenant = broker.access.tenant_at(hashed) != broker.access.tenant_at(name)
 
     def on_name(uses: Uses | Mq9Error) -> None:
         if isinstance(uses, Mq9Error):
@@ -123,7 +124,7 @@ def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callab
         if isinstance(uses, Mq9Error):
             fail(uses)
             return
-        if uses.order is not None and uses.agent in ("", clean_name(name)):
+        if uses.order is not None and (uses.agent == clean_name(name) or not (uses.agent or is_in_other_tenant)):
             claims.append((uses.order, hashed))
         if claims:
             broker.agents.find_mailbox_owner(name, on_reservation)

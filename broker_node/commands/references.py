@@ -73,12 +73,15 @@ def parse_named(request: Request, value: bytes) -> Named:
 
 def _full_address(request: Request, address: bytes, link: Link) -> bytes:
     """The references of a tenant lack its prefix. Other users could name another object so than the content policy has read."""
+    access = request.broker.access.access_of_author(request.author)
+    if access is not None and (names := request.broker.access.names_of(access.tenant)).is_exact and b"@" not in address:
+        return names.full(address.decode()).encode()
     name, _, short = link.address.partition(b".")
     if short != address:
         return address
-    access = request.broker.access.access_of_author(request.author)
     is_short = access is None or access.author.name == OPERATOR_NAME or access.tenant.encode() == name
-    return link.address if is_short and not short.startswith(name + b".") else address
+    full = request.broker.access.names_of(name.decode(errors="replace")).full(short.decode(errors="replace"))
+    return full.encode() if is_short else address
 
 
 def _check_reference(request: Request, named: Named, link: Link, value: bytes) -> None:

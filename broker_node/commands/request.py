@@ -40,6 +40,7 @@ from broker_node.registry.requests import parse_agent
 from broker_node.registry.sight import Sight
 from broker_node.storage.layout import owner_of_ids
 from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
+from mq9.access.tenants import NO_TENANT, Names
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
@@ -221,7 +222,7 @@ class Request:
                  "subject")  # fmt: skip
 
     partition: Partition  # set before the handler runs; commands of Scope.BROKER have none
-    prefix: str = ""  # of the tenant, on the broker of the client: see tenants.py
+    names: Names = NO_TENANT  # on the broker of the client: see tenants.py
     is_remote: ClassVar = False  # the client is connected to another broker
 
     def __init__(self, broker: Broker, client: Client, route: Route, reply_to: bytes, header: bytes, payload: bytes) -> None:
@@ -252,6 +253,11 @@ class Request:
     def address(self) -> str:
         """The address as the client wrote it, with its owner token."""
         return self.subject.split(b".", 4)[4].decode("utf-8", "replace")
+
+    @property
+    def prefix(self) -> str:
+        """That of the tenant of the client."""
+        return self.names.prefix
 
     @property
     def account(self) -> Principal:

@@ -60,6 +60,7 @@ from broker_node.commands.handlers import (
     taskgroup_cancel,
     taskgroup_create,
     taskgroup_get,
+    tenant_state,
     wait_end,
 )
 from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope
@@ -134,6 +135,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"ACCESS", b"CHECK"): Command(access_check.handle, _S.BROKER, None),
     (b"ACCESS", b"GET"): Command(access_get.handle, _S.BROKER, _P.MANAGE, b"$access"),
     (b"ACCESS", b"SET"): Command(access_set.handle, _S.BROKER, _P.MANAGE, b"$access"),
+    (b"TENANT", b"STATE"): Command(tenant_state.handle, _S.SLOT, _P.MANAGE, b"$access", _R.ALWAYS),
     (b"AUDIT", b"READ"): Command(audit_read.handle, _S.SLOT, _P.RECEIVE, b"$audit", _R.ALWAYS),
     # Only the v1 dialect has these.
     (b"MAILBOX", b"MSG"): Command(mailbox_msg.handle, _S.ADDRESS_AND_PRIORITY, _P.SEND, repeat=_R.WITH_ID, dialect=_D.V1),

@@ -1,7 +1,7 @@
 """Adds the prefix of a tenant to the addresses and names in its commands, and removes it from the replies.
 
-This happens before the gate, on the broker of the client, and decides nothing: only grants keep tenants apart. A text that has
-the prefix keeps it, so a client can use the full addresses in headers. A body that is not valid stays as it is, for its handler.
+This happens before the gate, on the broker of the client, and decides nothing: only grants keep tenants apart. `Names` maps
+each text. A body that is not valid stays as it is, for its handler.
 """
 
 from __future__ import annotations
@@ -18,18 +18,24 @@ from msgspec import Raw
 from broker_node.client import Client
 from broker_node.commands.request import Broker, Request, Route
 from broker_node.registry.requests import URI_PREFIX, address_in_card
-from mq9.access.tenants import inbox_prefix, with_prefix, without_prefix
+from mq9.access.tenants import Names, inbox_prefix
 from mq9.errors import Mq9Error
 from mq9.json_depth import shallow
 from mq9.limits import AGENT_RECORD_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import check_address, new_secret
+from mq9.protocol.message import Fetched
 from mq9.protocol.requests import sends_decoder
 
 Fields = dict[str, Raw]  # the values that have no address keep their bytes
 
 _HEADERS: Final = ("mq9-session", "mq9-alternatives", "mq9-files")
 _HEADER_LINES: Final = re.compile(rf"(?i)(\r\n(?:{'|'.join(_HEADERS)})[ \t]*+:)([^\r\n]*+)")
+_DELIVERED: Final = (*_HEADERS, "mq9-to", "mq9-dead-letter-from")  # only the broker writes the last two
+_DELIVERED_LINES: Final = re.compile(rf"(?i)(\r\n(?:{'|'.join(_DELIVERED)})[ \t]*+:)([^\r\n]*+)")
+_MESSAGES: Final = b'{"error":"","messages":['  # begins the reply to FETCH and QUERY
+_is_not_found: Final = re.compile(rb'\{"error":"(?:[^"\\]|\\.)++","code":"(?:OBJECT|MAILBOX)_NOT_FOUND"').match
+_FULL_ALREADY: Final = ("AUDIT.READ", "TENANT.STATE", "MSG.DONE")  # two name a partition, and the broker has written the last
 # In replies: the fields with addresses or names, and those that contain such fields. Others can have data of users.
 _SHOWN: Final = frozenset((
     "mail_address", "mail_id", "mailbox", "agent", "dead_letter", "session", "moved_to", "addresses",
@@ -46,10 +52,10 @@ _encode: Final = msgspec.json.encode
 class Tenant:
     """Translates the commands of one connection."""
 
-    def __init__(self, name: str, naming: str) -> None:
-        self.name = name
-        self.prefix = f"{name}."
-        self.inboxes = f"{inbox_prefix(name)}.".encode()
+    def __init__(self, names: Names, naming: str) -> None:
+        self.names = names
+        self.name, self.prefix = names.tenant, names.prefix
+        self.inboxes = f"{inbox_prefix(self.name)}.".encode()
         self._naming = naming
 
     def command(self, message: Publish) -> Publish:
@@ -65,21 +71,22 @@ class Tenant:
         """Like `Request`, for the result of `command`."""
         if route.command.name == "MSG.FETCH":  # its replies can be payloads, and relayed_windows.py needs this class
             return Request(broker, client, route, *message)
-        request = _TenantRequest(broker, client, route, *message)
-        request.prefix = self.prefix
+        is_download = self.names.is_exact and route.command.name == "OBJECT.GET"
+        request = (_Download if is_download else _TenantRequest)(broker, client, route, *message)
+        request.names = self.names
         return request
 
     def subject(self, subject: bytes) -> bytes:
         """The subject of a command, or of a subscription to a mailbox, with the full address."""
         tokens = subject.decode("latin-1").split(".", 4)
-        if len(tokens) == 5 and tokens[2] != "AUDIT":  # which names a partition
+        if len(tokens) == 5 and f"{tokens[2]}.{tokens[3]}" not in _FULL_ALREADY:
             tokens[4] = self._address(tokens[4])
         return ".".join(tokens).encode("latin-1")
 
     def _command(self, message: Publish, subject: bytes) -> Publish:
         header, payload = message.header, message.payload
         if 0 < len(header) <= HEADERS_BYTES_MAX:
-            header = _HEADER_LINES.sub(lambda line: line[1] + self._list(line[2]), header.decode("latin-1")).encode("latin-1")
+            header = _map_lines(_HEADER_LINES, self._address, header)
         translate = _BODIES.get(b".".join(subject.split(b".", 4)[2:4]))
         if translate is not None:
             with suppress(msgspec.MsgspecError, UnicodeError):
@@ -90,12 +97,45 @@ class Tenant:
 
     def _address(self, text: str) -> str:
         """Addresses of the broker and of other clusters have no prefix."""
-        return text if text.startswith("$") or "@" in text else with_prefix(self.prefix, text)
+        return text if text.startswith("$") or "@" in text else self.names.full(text)
 
-    def _list(self, text: str) -> str:
-        """The value of a header: the last word of each entry is an address."""
-        entries = (entry.replace("\t", " ").rstrip(" ").rpartition(" ") for entry in text.split(","))
-        return ",".join(before + space + self._address(address) for before, space, address in entries)
+    # --- Messages for the client: with exact names, their headers have short addresses ------------------------------
+
+    def delivered(self, header: bytes, payload: bytes) -> tuple[bytes, bytes]:
+        """Any reply, as the client gets it."""
+        if not self.names.is_exact:
+            return header, payload
+        if header:  # of a streamed FETCH, unless JetStream has replied
+            return self._short_header(header) if b"\r\nmq9-create-time: " in header else header, payload
+        if payload.startswith(_MESSAGES) and self.prefix.encode() in payload:
+            fields = _objects.decode(payload)
+            payload = _encode(fields | {"messages": [self._short_message(each) for each in _lists.decode(fields["messages"])]})
+        return header, payload
+
+    def fetched(self, messages: list[Fetched]) -> list[Fetched]:
+        """The messages of a streamed FETCH, or of a window."""
+        return [self._short_fetched(each) for each in messages] if self.names.is_exact else messages
+
+    def _short_fetched(self, fetched: Fetched) -> Fetched:
+        header = self._short_header(fetched.message.header)
+        return fetched if header is fetched.message.header else fetched._replace(message=fetched.message._replace(header=header))
+
+    def _short_address(self, text: str) -> str:
+        """The inverse of `_address`."""
+        return text if "@" in text else self.names.short(text)
+
+    def _short_header(self, header: bytes) -> bytes:
+        return _map_lines(_DELIVERED_LINES, self._short_address, header) if self.prefix.encode() in header else header
+
+    def _short_message(self, message: Raw) -> object:
+        fields = _objects.decode(message)
+        if self.prefix.encode() not in bytes(fields.get("headers", b"")):
+            return message
+        headers = msgspec.json.decode(fields["headers"])
+        changes: dict[str, object] = {"headers": _map_headers(_DELIVERED, self._short_address, headers)}
+        if "header" in fields:
+            changes["header"] = list(self._short_header(bytes(msgspec.json.decode(fields["header"]))))
+        return fields | changes
 
     # --- Bodies: each function returns the new values; an empty one changes nothing ---------------------------------
 
@@ -106,13 +146,13 @@ class Tenant:
         return {"mail_address": self._address(_text(fields, "mail_address"))}
 
     def in_name(self, fields: Fields) -> dict[str, Any]:
-        return {"name": with_prefix(self.prefix, _text(fields, "name").strip())}
+        return {"name": self.names.full(_text(fields, "name").strip())}
 
     def in_search(self, fields: Fields) -> dict[str, Any]:
-        return self.in_name(fields) | {"prefix": with_prefix(self.prefix, _text(fields, "prefix").strip()) or self.prefix}
+        return self.in_name(fields) | {"prefix": self.names.full(_text(fields, "prefix").strip()) or self.prefix}
 
     def in_create(self, fields: Fields) -> dict[str, Any]:
-        changes = self.in_addresses(fields) | {"agent": with_prefix(self.prefix, _text(fields, "agent").strip())}
+        changes = self.in_addresses(fields) | {"agent": self.names.full(_text(fields, "agent").strip())}
         if _texts.decode(fields.get("name", b"null")) is None:
             return changes | {"name": self.prefix + new_secret().decode(), "private": True}
         return changes | {"name": self._address(_text(fields, "name"))}
@@ -120,7 +160,7 @@ class Tenant:
     def in_agent(self, fields: Fields) -> dict[str, Any]:
         mailbox = _text(fields, "mailbox").strip() or self._mailbox_in_card(_encode(fields))
         address = mailbox.removeprefix(URI_PREFIX).partition("/")[2] if mailbox.startswith(URI_PREFIX) else mailbox
-        return self.in_name(fields) | {"mailbox": mailbox.removesuffix(address) + with_prefix(self.prefix, address)}
+        return self.in_name(fields) | {"mailbox": mailbox.removesuffix(address) + self.names.full(address)}
 
     def _mailbox_in_card(self, body: bytes) -> str:
         """A card can be signed, and must not change. So `mailbox` of the body replaces its address."""
@@ -135,7 +175,7 @@ class Tenant:
         for item in items:
             item.to = self._address(item.to)
             if item.headers:
-                item.headers |= {name: self._list(text) for name, text in item.headers.items() if name.lower() in _HEADERS}
+                item.headers |= _map_headers(_HEADERS, self._address, item.headers)
         return {"sends": items}
 
 
@@ -154,20 +194,34 @@ def _text(fields: Fields, name: str) -> str:
     return _texts.decode(fields.get(name, b"null")) or ""
 
 
+def _map_list(mapping: Callable[[str], str], text: str) -> str:
+    """The value of a header: the last word of each entry is an address."""
+    entries = (entry.replace("\t", " ").rstrip(" ").rpartition(" ") for entry in text.split(","))
+    return ",".join(before + space + mapping(address) for before, space, address in entries)
+
+
+def _map_lines(lines: re.Pattern[str], mapping: Callable[[str], str], header: bytes) -> bytes:
+    return lines.sub(lambda line: line[1] + _map_list(mapping, line[2]), header.decode("latin-1")).encode("latin-1")
+
+
+def _map_headers(wanted: tuple[str, ...], mapping: Callable[[str], str], headers: dict[str, str]) -> dict[str, str]:
+    return {name: _map_list(mapping, text) if name.lower() in wanted else text for name, text in headers.items()}
+
+
 class _TenantRequest(Request):
     """A request whose reply has short addresses."""
 
-    __slots__ = ("prefix",)
+    __slots__ = ("names",)
 
     def respond(self, payload: bytes, header: bytes = b"") -> None:
         super().respond(bytes(self._shown(Raw(payload), _SHOWN)), header)
 
     def _shown(self, value: Raw, names: frozenset[str]) -> Raw:
         text = bytes(value)
-        if b'"%b' % self.prefix.encode() not in text:
+        if self.prefix.encode() not in text or not text.startswith((b'"', b"[", b"{")):
             return value
         if text.startswith(b'"'):
-            return Raw(_encode(without_prefix(self.prefix, _texts.decode(text) or "")))
+            return Raw(_encode(self._short(_texts.decode(text) or "")))
         if text.startswith(b"["):
             return Raw(_encode([self._shown(each, names) for each in _lists.decode(text)]))
         fields = _objects.decode(text)
@@ -178,3 +232,26 @@ class _TenantRequest(Request):
         for name in names.intersection(fields):
             fields[name] = self._shown(fields[name], _SHOWN_OF_AGENT if name == "agents" else names)
         return Raw(_encode(fields))
+
+    def _short(self, text: str) -> str:
+        if not (self.names.is_exact and text.startswith(URI_PREFIX)):
+            return self.names.short(text)
+        host, slash, address = text.removeprefix(URI_PREFIX).partition("/")
+        return URI_PREFIX + host + slash + self.names.short(address)
+
+
+class _Download(Request):
+    """OBJECT.GET with exact names. A sender outside the tenant has written the full address into its reference."""
+
+    __slots__ = ("names",)
+
+    def respond(self, payload: bytes, header: bytes = b"") -> None:
+        start, prefix = b"$mq9.AI.OBJECT.GET.", self.prefix.encode()
+        if not (self.subject.startswith(start + 2 * prefix) and _is_not_found(payload)):
+            super().respond(payload, header)
+            return
+        self.end()
+        route = self.broker.route(start + self.subject.removeprefix(start + prefix))
+        again = Request(self.broker, self.client, route, self.reply_to, self.header, self.payload)
+        again.is_admitted = True  # the id of an object is the permission
+        self.broker.process(again)

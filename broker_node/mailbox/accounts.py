@@ -1,7 +1,8 @@
 """How many mailboxes and bytes each account has, and whether it may have more.
 
 The account of a mailbox is the user that created it or, without access control, the network of this client. The table
-ACCOUNT contains the numbers of each slot. `Accounts` contains the sums over the slots that this broker serves.
+ACCOUNT contains the numbers of each slot. `Accounts` contains the sums over the slots that this broker serves, and
+quota_use.py those of the whole cluster.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from typing import Final
 
 import msgspec
 
+from broker_node.access.control import AccessControl
+from broker_node.mailbox.quota_use import QuotaUse, Use
 from broker_node.storage.interface import Batch, Store, StoreStat, Table
 from broker_node.storage.layout import account_key, shard_range
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Principal
-from mq9.access.quotas import Quota
+from mq9.access.quotas import Terms
 from mq9.errors import StorageError, error
 from mq9.shares import Shares, share_of_one
 
@@ -48,9 +51,10 @@ _rows: Final = msgspec.msgpack.Decoder(AccountRow)
 class Accounts:
     """The sums of all accounts on this broker."""
 
-    def __init__(self, quota_of: Callable[[Principal], Quota], mailboxes_max: int) -> None:
+    def __init__(self, terms_of: Callable[[Principal], Terms], mailboxes_max: int) -> None:
         self.full: dict[str, str] = {}  # accounts that may store no messages and agents -> the code of the error
-        self._quota_of = quota_of
+        self.quotas = QuotaUse(terms_of, self.full)
+        self.on_tick: Callable[[], None] = lambda: None  # a cluster sends its reports then
         self._mailboxes = Shares(mailboxes_max)
         self._sums: dict[str, AccountRow] = {}
         self._changed: set[str] = set()  # since the last `update`
@@ -58,9 +62,9 @@ class Accounts:
 
     def check_mailboxes(self, account: Principal) -> None:
         """Raise LIMIT_EXCEEDED if the account may not create a mailbox."""
-        count = self._mailboxes.of(account.name)
-        quota = self._quota_of(account).mailboxes
-        if count >= quota or (quota == inf and not self._mailboxes.has_room(account.name)):
+        room = self.quotas.room(account, "mailboxes")
+        if room <= 0 or (room == inf and not self._mailboxes.has_room(account.name)):
+            count = self._mailboxes.of(account.name) if room == inf else "the quota of"
             raise error("LIMIT_EXCEEDED", reason=f"{count} mailboxes of {account.name}; retry when one is removed or has expired")
 
     def add(self, row: AccountRow, mailboxes: int, size_bytes: int) -> None:
@@ -69,8 +73,8 @@ class Accounts:
         total = self._sums.get(name)
         if total is None:
             total = self._sums[name] = AccountRow(name)
-        if mailboxes > 0:
-            total.groups = row.groups
+        groups = frozenset(row.groups if mailboxes > 0 else ())
+        self.quotas.add(Principal(name, groups), Use(0, mailboxes, size_bytes))
         total.add(mailboxes, size_bytes)
         if mailboxes:
             self._mailboxes.add(name, mailboxes)
@@ -83,21 +87,30 @@ class Accounts:
             self.add(AccountRow(account), 0, difference)
 
     def update(self, stat: StoreStat) -> None:
-        """Find the accounts that have too many bytes. Without a quota, an account may use most of the disk `stat`."""
+        """Find the accounts without a quota that have too many bytes: each may use most of the disk `stat`."""
+        self.quotas.tick()
+        self.on_tick()
         room = stat.file_bytes + stat.disk_free_bytes - stat.reserve_bytes  # deletes free pages inside the file
         total_bytes = max(self._size_bytes, 1)
-        for name in self._changed | self.full.keys():
+        for name in self._changed | (self.full.keys() & self._sums.keys()):
             row = self._sums[name]
-            quota = self._quota_of(Principal(name, frozenset(row.groups))).bytes
             used_bytes = row.size_bytes * stat.used_bytes // total_bytes  # rows need more space than their content
             share = share_of_one(room, stat.used_bytes - used_bytes)
-            is_full = row.size_bytes >= quota if quota < inf else used_bytes > share
-            self.full.pop(name, None)
+            is_full = used_bytes > share and not self.quotas.has_byte_quota(name)
             if is_full:
-                self.full[name] = "LIMIT_EXCEEDED" if quota < inf else "STORAGE_FULL"
+                self.full[name] = "STORAGE_FULL"
+            elif self.full.get(name) == "STORAGE_FULL":
+                del self.full[name]
             if not (row.mailboxes or row.size_bytes or is_full):
                 del self._sums[name]
         self._changed.clear()
+
+
+def open_accounts(access: AccessControl, mailboxes_max: int) -> Accounts:
+    """Accounts whose quotas follow the access document."""
+    accounts = Accounts(access.terms_of, mailboxes_max)
+    access.on_new_quotas = accounts.quotas.on_new_terms
+    return accounts
 
 
 class ShardAccounts:
@@ -133,7 +146,8 @@ class ShardAccounts:
         """The account creates a mailbox. Raises LIMIT_EXCEEDED if it has too many."""
         if account.name:
             self._accounts.check_mailboxes(account)
-            self._row((account.name, slot)).groups = tuple(account.groups)
+            row = self._row((account.name, slot))
+            row.groups = tuple(account.groups) or row.groups  # the broker creates some mailboxes without knowing them
             self.add((account.name, slot), 1, 0)
 
     def _row(self, account: AccountInSlot) -> AccountRow:
@@ -182,7 +196,7 @@ class ShardAccounts:
     def close(self) -> None:
         """Subtract the slots from the sums of the broker. The last commits still write rows, so they get sums of their own."""
         self._subtract()
-        self._accounts = Accounts(lambda _: Quota(), 1 << 62)
+        self._accounts = Accounts(lambda _: Terms(), 1 << 62)
         for row in self._rows.values():
             self._accounts.add(row, row.mailboxes, row.size_bytes)
 

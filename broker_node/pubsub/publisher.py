@@ -155,6 +155,11 @@ class Publisher:
         for sink in self.sinks:
             sink.store(client, message, terms, done)
 
+    def tap(self, client: Client, message: Publish) -> bool:
+        """Show a publication only to its `Tap`. Returns whether that counts as a subscriber."""
+        tap = self.taps.get(message.subject[:TAP_BYTES])
+        return tap is not None and tap.on_publication(client, message)
+
     def on_subscription(self, client: Client, sub: Subscription) -> None:
         """See `Tap`."""
         if sub.subject[:TAP_BYTES] in self.taps:

@@ -339,7 +339,7 @@ class AgentTable:
         for rule in sight.rules:
             if not rule.is_for_mailboxes and "" not in (beginnings := rule.may.beginnings()):
                 named = [self.by_name[name] for name in rule.may.exact if name in self.by_name]
-                return named + [agent for prefix in beginnings for agent in self._with_prefix(prefix)]
+                return named + [agent for prefix in beginnings for agent in self.with_prefix(prefix)]
         return self.by_name.values()
 
     def available_among(self, visible: dict[str, int] | None) -> int:
@@ -373,7 +373,7 @@ class AgentTable:
             tagged = min((self._by_tag.get(tag, {}) for tag in params.tags), key=len)
             candidates = sorted(tagged.values(), key=lambda each: -each.order)
         elif params.prefix:
-            candidates = sorted(self._with_prefix(params.prefix), key=lambda each: -each.order)
+            candidates = sorted(self.with_prefix(params.prefix), key=lambda each: -each.order)
         else:
             candidates = self.newest_first()
         return (agent for agent in candidates if self.matches(agent, params, now_ms))
@@ -396,7 +396,8 @@ class AgentTable:
             return status_matches(params.statuses, agent.status_at(now_ms))
         return params.state == REVOKED or agent.is_available(now_ms)
 
-    def _with_prefix(self, prefix: str) -> Iterator[Agent]:
+    def with_prefix(self, prefix: str) -> Iterator[Agent]:
+        """The agents whose names begin like this, also those that are offline or revoked."""
         if self._names is None:
             self._names = sorted(self.by_name)
         for index in range(bisect_left(self._names, prefix), len(self._names)):

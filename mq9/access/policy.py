@@ -24,7 +24,7 @@ from mq9.access.lines import lines_of_kind, read_line
 from mq9.access.principal import OPERATOR_NAME, Identity, Principal
 from mq9.access.quotas import Quotas
 from mq9.access.signers import Signers
-from mq9.access.tenants import check_name
+from mq9.access.tenants import Names, names_in
 from mq9.errors import Mq9Error, error
 from mq9.limits import ACCESS_DOCUMENT_BYTES_MAX
 from mq9.policy.checks import Checks
@@ -68,7 +68,8 @@ class Policy:
         self.quotas = Quotas(lines)
         self.checks = Checks(lines)
         self.signers = Signers(lines)
-        self.tenants = frozenset(_tenants(lines))
+        self.names = {names.tenant: names for names in _tenants(lines)}  # by tenant
+        self.tenants = frozenset(self.names)
         self.grants = Grants(_grants(lines), self.tenants)
 
     def check_new_lines(self, previous: str) -> None:
@@ -78,10 +79,10 @@ class Policy:
                 raise line.invalid(problem)
 
 
-def _tenants(lines: list[str]) -> Iterator[str]:
+def _tenants(lines: list[str]) -> Iterator[Names]:
     for line in lines_of_kind(lines, "tenant"):
         try:
-            yield check_name(" ".join(line.words[1:]))
+            yield names_in(line.words)
         except Mq9Error as failure:
             raise line.invalid(failure.text.partition(": ")[2]) from None
 

@@ -7,6 +7,8 @@ limit  anyone         mailboxes=100
 
 from __future__ import annotations
 
+import re
+from decimal import Decimal
 from math import inf
 from typing import Final, NamedTuple
 
@@ -15,6 +17,7 @@ from mq9.access.principal import Principal, is_name
 from mq9.errors import Mq9Error, error
 
 _UNITS: Final = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
+_SIZE: Final = re.compile(r"(?ai)([0-9]{1,20}(?:\.[0-9]{1,20})?) *(?:([kmgt])(i)?)?b?")
 
 
 class Quota(NamedTuple):
@@ -23,6 +26,17 @@ class Quota(NamedTuple):
     connections: float = inf
     mailboxes: float = inf
     bytes: float = inf
+
+
+NO_QUOTA: Final = Quota()
+
+
+class Terms(NamedTuple):
+    """The limits of one user, and those that it shares with the other users of its tenant."""
+
+    quota: Quota = NO_QUOTA
+    tenant: str = ""
+    shared: Quota = NO_QUOTA
 
 
 def _parse(line: str) -> tuple[str, Quota]:
@@ -43,8 +57,22 @@ def _parse(line: str) -> tuple[str, Quota]:
 def _amount(name: str, text: str) -> int:
     number, unit = (text[:-3], _UNITS[text[-3:]]) if name == "bytes" and text[-3:] in _UNITS else (text, 1)
     if not (number.isascii() and number.isdecimal()):
+        if name == "bytes":
+            raise error("INVALID_REQUEST", reason=f"bytes needs a whole number with {', '.join(_UNITS)} or no unit, as in 10GiB")
         raise ValueError(text)
     return int(number) * unit
+
+
+def size_for_line(text: str) -> str:
+    """A size as people write it, such as `10 GB` or `1.5gib`, in the form of a `limit` line. Raises INVALID_REQUEST."""
+    found = _SIZE.fullmatch(text.strip())
+    if found is None:
+        raise error("INVALID_REQUEST", reason=f"{text!r} is no size: write a number and a unit, such as 500MB or 10GiB")
+    number, letter, is_binary = found.groups()
+    power = "kmgt".index(letter.lower()) + 1 if letter else 0
+    size = int(Decimal(number) * (1024 if is_binary else 1000) ** power)
+    unit = next((unit for unit, factor in reversed(_UNITS.items()) if size and not size % factor and is_binary), "")
+    return f"{size // _UNITS.get(unit, 1)}{unit}"
 
 
 class Quotas:

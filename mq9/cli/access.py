@@ -7,7 +7,7 @@ of the others stay.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from json import detect_encoding
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import click
 
 from mq9.access.lines import lines_of_kind, read_line
+from mq9.access.tenants import check_agent, tenant_in
 from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
@@ -191,7 +192,7 @@ async def remove_user(
     output.result({"removed": name}, None, as_json=session.json)
     users = users_in(lines)
     note_if_open(lines)
-    if _principal(name, users) not in users and any(each.who == name for each in _grants(lines)):
+    if _principal(name, users) not in users and any(each.who == name for each in grants_in(lines)):
         output.note(f"The grants of {name} are still there: mq9 grant list {name}")
 
 
@@ -260,8 +261,16 @@ async def grant_agent(
         _check_name(each, users_in(lines))
 
 
+def agents_in(grants: Iterable[Grant]) -> list[str]:
+    """The agents that these lines permit to run, by their whole names."""
+    places = (each.where.decode() for each in grants if "manage" in each.operations and not each.is_never)
+    return [each.removeprefix("$agents.") for each in places if each.startswith("$agents.") and set(each).isdisjoint("*>")]
+
+
 def _with_grants(lines: Lines, added: list[Grant]) -> Lines:
-    present = _grants(lines)
+    present, tenants = grants_in(lines), set(map(tenant_in, lines)) - {""}
+    for agent in agents_in(each for each in added if each not in present):
+        check_agent(agent, tenants)
     return [*lines, *[str(each) for each in added if each not in present]]
 
 
@@ -271,9 +280,9 @@ async def remove_grant(session: Session, line: GrantLine) -> None:
     removed = _parse(line)
 
     def edit(lines: Lines) -> Lines:
-        if removed not in _grants(lines):
+        if removed not in grants_in(lines):
             raise error("INVALID_REQUEST", reason="there is no such grant; `mq9 grant list` shows all")
-        return [each for each in lines if removed not in _grants([each])]
+        return [each for each in lines if removed not in grants_in([each])]
 
     await change_document(session, edit)
     output.result({"removed": str(removed)}, None, as_json=session.json)
@@ -286,7 +295,7 @@ async def list_grants(
 ) -> None:
     """List the grants."""
     lines = await read_lines(session)
-    grants = _grants(lines)
+    grants = grants_in(lines)
     if name is not None:
         users = users_in(lines)
         _check_name(name, users)
@@ -352,7 +361,8 @@ def _parse(words: tuple[str, ...]) -> Grant:
         raise
 
 
-def _grants(lines: Lines) -> list[Grant]:
+def grants_in(lines: Lines) -> list[Grant]:
+    """The grants of a document."""
     from mq9.access.grants import parse_grant  # noqa: PLC0415  # --help does not need it
 
     return [parse_grant(line.text) for line in lines_of_kind(lines, "grant")]

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
 import click
 
-from mq9.access.tenants import with_prefix
 from mq9.cli import output
 from mq9.cli.command import MailboxSession, command
 from mq9.cli.mailbox_search import mailboxes_having
@@ -15,6 +15,7 @@ from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Forbidden, NotFound
 
 if TYPE_CHECKING:
+    from mq9.client.client import Client
     from mq9.client.message import Message
 
 app = Verbs(help="Show messages that failed too often, and return them to their mailboxes.")
@@ -27,17 +28,30 @@ Source = Annotated[str | None, option("--from", metavar="ADDRESS", help="Only me
 Error = Annotated[str | None, option("--error", metavar="TEXT", help="Only messages whose last error contains this text.")]
 
 
-def _is_selected(session: MailboxSession, message: Message, source: str | None, text: str | None) -> bool:
+async def _origins(session: MailboxSession, client: Client, source: str | None) -> set[str] | None:
+    """What the header of a letter from this mailbox can contain. In a tenant without `prefix=always`, it has the full address."""
+    if source is None:
+        return None
+    address = source.partition("~")[0]
+    if not session.tenant:
+        return {address}
+    full = f"{session.tenant}.{address}"
+    with suppress(NotFound):
+        if (await client.command("AGENT.RESOLVE", fields={"name": full}))["mail_address"] == full:  # another mailbox
+            return {address}
+    return {address, full}
+
+
+def _is_selected(message: Message, origins: set[str] | None, text: str | None) -> bool:
     headers = message.headers
-    prefix = session.tenant and f"{session.tenant}."  # headers have full addresses
-    is_from_source = source is None or headers.get(PREFIX + "from") == with_prefix(prefix, source.partition("~")[0])
+    is_from_source = origins is None or headers.get(PREFIX + "from") in origins
     return PREFIX + "from" in headers and is_from_source and (text or "") in headers.get(PREFIX + "error", "")
 
 
 @command(app, "ls")
 async def ls(
     session: MailboxSession,
-    address: Annotated[str | None, argument("Dead-letter mailbox, or its agent; default: all, only for operators.")] = None,
+    address: Annotated[str | None, argument("Dead-letter mailbox, or its agent; default: all mailboxes.")] = None,
     from_: Source = None,
     error: Error = None,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1, 1000), help="Messages to read per mailbox.")] = 1000,
@@ -45,6 +59,7 @@ async def ls(
     """List the dead letters of a mailbox or of all mailboxes, with the origin and the reason of each one."""
     rows: list[tuple[object, ...]] = []
     async with session.open(address, dead_letters=True) as client:
+        origins = await _origins(session, client, from_)
         for mailbox in [address] if address is not None else await mailboxes_having(client, "dead_letters"):
             try:
                 messages = await client.query(mailbox, limit=limit)
@@ -54,7 +69,7 @@ async def ls(
                 output.note(f"{mailbox} is left out: {failure.text}")
                 continue
             where = {} if address else {"mail_address": mailbox}
-            kept = (each for each in messages if _is_selected(session, each, from_, error))
+            kept = (each for each in messages if _is_selected(each, origins, error))
             if session.json:
                 for message in kept:
                     output.message_json(message, **where)
@@ -107,10 +122,10 @@ async def redrive(
     async with session.open(address, dead_letters=True) as client:
         from mq9.cli.redrive import GROUP, Redrive  # noqa: PLC0415  # --help does not need it
 
-        letters = Redrive(client, address)
+        letters, origins = Redrive(client, address), await _origins(session, client, from_)
         while messages := await letters.fetch(BATCH):
             for message in messages:
-                if _is_selected(session, message, from_, error) and (not msg_id or message.msg_id in msg_id):
+                if _is_selected(message, origins, error) and (not msg_id or message.msg_id in msg_id):
                     await letters.send_back(message)
                     count += 1
                 else:

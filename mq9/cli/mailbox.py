@@ -125,7 +125,7 @@ async def update(
 async def ls(
     session: Session,
     text: Annotated[str | None, argument("Only addresses that contain this text, in upper or lower case.")] = None,
-    all_: Annotated[bool, option("--all", "-a", help="Also the mailboxes that are not public. Only for operators.")] = False,
+    all_: Annotated[bool, option("--all", "-a", help="Also those that are not public. For operators and tenants.")] = False,
     prefix: Annotated[str | None, option(help="Only addresses with this prefix.")] = None,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of mailboxes.")] = 1000,
 ) -> None:

@@ -309,7 +309,7 @@ async def answer_all(
     session: MailboxSession,
     question: Annotated[str, argument("A part of the question, in upper or lower case.")],
     payload: Answer = None,
-    mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: all mailboxes, only for operators.")] = None,
+    mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: all mailboxes, for operators and tenants.")] = None,
     type_: AnswerType = None,
 ) -> None:
     """Give the same answer to all waiting tasks whose question contains a text, and print their ids."""

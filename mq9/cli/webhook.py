@@ -48,7 +48,7 @@ def _read_secret(path: str) -> str:
 
 @command(app, "ls")
 async def ls(session: Session) -> None:
-    """List the webhooks of all mailboxes. Only for operators."""
+    """List the webhooks of all mailboxes. For operators and tenants."""
     async with session.client() as client:
         webhooks = await mailboxes_having(client, "webhook")
     if session.json:

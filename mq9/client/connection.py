@@ -118,7 +118,7 @@ class Connection:
         self.generation = 0
         self.is_closed = True  # also before `open`, and after the last attempt to reconnect
         self._inboxes = inbox_prefix(tenant) if (tenant := options.get("tenant")) else options.get("inbox_prefix", "_INBOX")
-        self.nats = PubSub(self, self._inboxes)
+        self.nats = PubSub(self, self._inboxes, tenant or "")
         self.urls = urls
         self.payload_max: int = PAYLOAD_BYTES_MAX  # of the latest server
         self._options = options

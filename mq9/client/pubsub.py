@@ -12,6 +12,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
+from mq9.access.tenants import with_prefix
 from mq9.nats import replies
 from mq9.nats.replies import Delivery, header_block, read_headers
 
@@ -79,11 +80,12 @@ class Subscription:
 class PubSub:
     """See the module."""
 
-    def __init__(self, connection: Connection, inbox_prefix: str) -> None:
+    def __init__(self, connection: Connection, inbox_prefix: str, tenant: str = "") -> None:
         self.stats = {"in_msgs": 0}  # all messages that have arrived, also the replies to requests
         self._subscriptions: dict[bytes, Subscription] = {}  # by id
         self._connection = connection
         self._inbox_prefix = inbox_prefix
+        self._prefix = tenant and f"{tenant}."
         self._last_sid = 1  # that of the inbox for replies
         self._waiting_bytes = 0  # in the queues of the subscriptions
         self._is_paused = False
@@ -91,6 +93,10 @@ class PubSub:
     def new_inbox(self) -> str:
         """A random subject, which other clients cannot guess."""
         return f"{self._inbox_prefix}.{secrets.token_hex(11)}"
+
+    def in_tenant(self, subject: str) -> str:
+        """The subject with the prefix of the tenant of the client, which the broker does not add to plain subjects."""
+        return with_prefix(self._prefix, subject)
 
     async def publish(self, subject: str, payload: bytes, reply: str = "", headers: Mapping[str, str] | None = None) -> None:
         """Send a message. If the client is not connected, the message is lost."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
@@ -28,17 +29,43 @@ from tests.support.idle_fixture import (  # noqa: F401  # for every test
 )
 from tests.support.selection import pytest_ignore_collect  # noqa: F401  # a hook
 from tests.support.server import ServerProcess
+from tests.support.tenants import SELECTED, key_of
 
 BEHAVIOURS = re.compile(r"[A-Z]\d+(?:, [A-Z]\d+)*(?=: )")
+WITH_TENANTS = {"shared_server", "clocked"}  # the fixtures whose brokers have the tenants of MQ9_TEST_TENANTS
+NOT_IN_TENANTS = {
+    **dict.fromkeys(("test_tenant", "test_sealed_copy_in_a_tenant"), "it chooses its own tenants"),
+    **dict.fromkeys(
+        ("test_later_runs_get_the_results", "test_rejected_webhooks", "test_only_programs_with_the_key_read_the_mail"),
+        "in a tenant, grants replace owner tokens",
+    ),
+}
 RESULTS: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))  # by behaviour and SDK
 
 
+@pytest.fixture(scope="session", params=SELECTED or None)
+def tenant(request: pytest.FixtureRequest) -> Iterator[None]:
+    """With MQ9_TEST_TENANTS, all clients get the name and the key of each of these tenants in turn, and no other change."""
+    with pytest.MonkeyPatch.context() as patch:
+        if SELECTED:
+            patch.setenv("MQ9_TENANT", request.param)
+        yield
+
+
 @pytest.fixture(scope="session", params=LANGUAGES)
-def driver_process(request: pytest.FixtureRequest) -> Iterator[Driver]:
+def driver_process(request: pytest.FixtureRequest, tenant: None) -> Iterator[Driver]:
     """The driver of each SDK, one process for all tests."""
     driver = Driver(request.param, driver_command(request.param))
     yield driver
     driver.close()
+
+
+@pytest.fixture(autouse=bool(SELECTED))
+def key_of_tenant(request: pytest.FixtureRequest, tenant: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For the Python clients that a test uses beside the driver."""
+    for name in WITH_TENANTS.intersection(request.fixturenames):
+        monkeypatch.setenv("MQ9_URL", request.getfixturevalue(name).url)
+        monkeypatch.setenv("MQ9_TOKEN", key_of(os.environ["MQ9_TENANT"]))
 
 
 @pytest.fixture
@@ -78,6 +105,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if not isinstance(item, pytest.Function) or not hasattr(item, "callspec"):
             continue
+        if SELECTED and WITH_TENANTS.isdisjoint(item.fixturenames):
+            item.add_marker(pytest.mark.skip(reason="it has no broker with tenants"))
+        if SELECTED and item.originalname in NOT_IN_TENANTS:
+            item.add_marker(pytest.mark.skip(reason=NOT_IN_TENANTS[item.originalname]))
         exceptions = EXCEPTIONS.get(str(item.callspec.params.get("driver_process")), {})
         behaviours = BEHAVIOURS.match(item.function.__doc__ or "")
         for behaviour in behaviours[0].split(", ") if behaviours else ():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import os
 import signal
 import subprocess
 import threading
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import mq9
+from tests.support.tenants import SELECTED, key_of
 
 DEADLINE_S = 20  # only a call that hangs reaches it
 
@@ -165,6 +167,8 @@ class Driver:
 
     async def connect(self, servers: str | list[str] | None, **options: Any) -> Any:
         """A connected client of the SDK. `close_clients` closes it."""
+        if SELECTED and options.keys().isdisjoint(("token", "user", "credentials")):  # MQ9_TOKEN counts only for MQ9_URL
+            options["token"] = key_of(os.environ["MQ9_TENANT"])
         client = await self.call("", "connect", servers, **options)
         self._clients.append(client)
         return client

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from mq9.testing.server import MemoryServer
 from sdk.conformance.driver import DEADLINE_S, Driver
+from tests.support.tenants import selected_settings
 
 DAY_S = 86_400
 
@@ -21,9 +23,9 @@ def model() -> str:
 
 
 @pytest.fixture
-def clocked() -> Iterator[MemoryServer]:
+def clocked(tmp_path: Path) -> Iterator[MemoryServer]:
     """A broker whose clock the test moves. Tests request it before `sdk`, so that clients can close in an orderly way."""
-    with MemoryServer() as server:
+    with MemoryServer(**selected_settings(tmp_path)) as server:
         yield server
 
 

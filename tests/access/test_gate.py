@@ -84,6 +84,7 @@ GRANTS: Final = {
     "ACCESS.CHECK": "no grant",  # it tells the client only its own rights
     "ACCESS.GET": "manage $access",
     "ACCESS.SET": "manage $access",
+    "TENANT.STATE": "manage $access",
     "AUDIT.READ": "receive $audit",
     "PEER.HELLO": "no grant",  # only for the users that --peers names. Their calls need grants: see tests/features/federation
     "PEER.DATA": "no grant",  # only after PEER.HELLO
@@ -134,6 +135,8 @@ PLACES: Final = {
     "broker_node/commands/handlers/mailbox_remove.py": "the id of a mailbox, with a grant for $mailboxes.ID",
     "broker_node/commands/handlers/msg_send.py": "`Request.mailbox`",
     "broker_node/commands/handlers/object_get.py": "only for the name in the audit log",
+    "broker_node/commands/handlers/tenant_state.py": "a user who may manage $access can give itself each grant",
+    "broker_node/tenant_state.py": "the same",
     "broker_node/commands/handlers/wait_end.py": "only to see whether a commit is in progress",
     "broker_node/protocols/mqtt/sessions/session_store.py": "creates the queue of a session, whose address contains the user",
     "broker_node/mailbox/reports/stuck.py": "only counts and codes, for the monitoring",

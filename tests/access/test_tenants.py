@@ -1,4 +1,4 @@
-"""Two tenants use the same names, and neither finds or reaches the other. tests/cli/test_tenant.py runs a whole program."""
+"""Two tenants use the same names, and neither finds or reaches the other. Their lines are those of earlier releases."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_each_tenant_has_its_own_mailboxes(scene: Scene) -> None:
     assert call(acme, "MAILBOX.INFO.acme.jobs")["messages"] == 3
     assert call(acme, "MSG.SEND.acme2.jobs")["code"] == "MAILBOX_NOT_FOUND"
     assert call(acme, "MAILBOX.LS", prefix="acme2")["mailboxes"] == []
-    assert call(acme, "MAILBOX.LS", all=True)["code"] == call(acme, "TASK.FIND")["code"] == "FORBIDDEN"
+    assert [each["mail_address"] for each in call(acme, "MAILBOX.LS", all=True)["mailboxes"]] == ["jobs"]
     assert "may not use the tenant acme2" in call(connect(scene, "acme", "acme2"), "MSG.SEND.jobs")["error"]
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import mq9
+from mq9.access.tenants import grants_of
 from mq9.cli.jetstream import call_api
 from tests.cli.conftest import COMMAND, Cli
 from tests.support.server import ServerProcess
@@ -93,13 +94,25 @@ def test_an_interrupted_removal_continues(operator: Cli, server: ServerProcess, 
     assert "exists" in operator("tenant", "add", "acme").err
     assert "already has lines" in operator("tenant", "add", "anna").err
     assert "--yes" in operator("tenant", "rm", "acme").err
-    operator.ok("grant", "add", "anyone never receive $mailboxes")
-    assert operator("tenant", "rm", "acme", "--yes").code == 4
+    assert "x and acme.x are one name" in operator.ok("tenant", "ls").err
+    assert server.raw(auth_token=key).call(b"$mq9.AI.MAILBOX.INFO.acme.jobs", {})["mail_address"] == "jobs"
+    interrupted = [DOCUMENT.strip(), "tenant acme", *grants_of("acme", "never"), "anna may send acme.jobs"]
+    change = {"document": "\n".join(interrupted), "previous": document.read_text()}
+    assert server.raw(auth_token=TOKEN).call(b"$mq9.AI.ACCESS.SET", change)["error"] == ""
     assert operator.ok("tenant", "ls", "--json").json["tenants"][0]["state"] == "removing"
-    assert server.raw(auth_token=key).call(b"$mq9.AI.MSG.SEND.jobs", {})["code"] == "FORBIDDEN"
-    operator.ok("grant", "remove", "anyone never receive $mailboxes")
-    assert operator.ok("tenant", "rm", "acme", "--yes").lines == ["removed mailboxes: 1"]
-    assert document.read_text() == DOCUMENT
+    removed = operator.ok("tenant", "rm", "acme", "--yes")
+    assert (removed.lines, "Line 3 of the access document" in removed.err) == (["removed mailboxes: 1"], True)
+    assert document.read_text() == DOCUMENT + "anna may send acme.jobs\n"
+
+
+def test_names_that_collide_are_refused(operator: Cli) -> None:
+    assert "Celery" in operator("tenant", "add", "celery").err
+    operator.ok("grant", "agent", "anna", "billing-desk")
+    assert "the agent 'billing-desk'" in operator("tenant", "add", "billing", "--adopt").err
+    operator.ok("tenant", "add", "shop", "--bytes", "10GB")
+    assert "the tenant shop could read" in operator("grant", "agent", "anna", "shop-helper").err
+    [shop] = operator.ok("tenant", "ls", "--json").json["tenants"]
+    assert (shop["quota"].split()[-1], shop["collisions"]) == ("bytes=10000000000", [])
 
 
 def test_watch_follows_a_pattern(operator: Cli) -> None:

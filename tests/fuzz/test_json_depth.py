@@ -35,7 +35,7 @@ WITHOUT_JSON = {
     "INFO", "STREAM.DELETE",
 }  # fmt: skip
 # Without access control and peers, nobody reads their bodies.
-FORBIDDEN = {"ACCESS.SET", "AUDIT.READ", "PEER.HELLO", "TASK.FIND", "TASK.FLOWS"}
+FORBIDDEN = {"ACCESS.SET", "AUDIT.READ", "PEER.HELLO", "TASK.FIND", "TASK.FLOWS", "TENANT.STATE"}
 STATUSES = {"CONSUMER.MSG.NEXT": "400 Bad Request", "DIRECT.GET": "408 Malformed Request"}
 
 

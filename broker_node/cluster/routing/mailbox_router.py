@@ -25,6 +25,7 @@ from broker_node.cluster.routing.envelopes import RETURNED, RETURNING, Reply, re
 from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.routing.placement import slot_for, slot_of_mailbox
 from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
+from broker_node.cluster.routing.quota_reports import QUOTA_USE, QuotaReports
 from broker_node.cluster.routing.relayed_windows import RelayedWindows
 from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteRequest, RemoteRequestHandler, client_error
 from broker_node.cluster.view import ClusterView, PeerLink
@@ -84,9 +85,12 @@ class MailboxRouter:
         self._lists = PublicMailboxLists(view, self.partitions_here, self.forwarder, broker.scans)
         self.list_public = self._lists.find
         self.change_access = change_access
+        self._quotas = QuotaReports(broker.accounts.quotas, view, self._links, broker.hooks)
+        broker.accounts.on_tick = self._quotas.tick  # also on a broker without slots
         self.notices: dict[bytes, Callable[[PeerLink, bytes], None]] = {  # extensions add their own
             RETURNING: lambda link, slot: self.forwarder.on_returning(link, int(slot)),
             RETURNED: lambda link, slot: self.forwarder.on_all_returned(link, int(slot)),
+            QUOTA_USE: self._quotas.on_notice,
         }
         self.internal_handlers: dict[bytes, InternalHandler] = {  # the monitoring and extensions add their own
             LIST_PUBLIC: self._lists.on_request,
@@ -327,6 +331,7 @@ class MailboxRouter:
         link.send_row("replies", notice, notice.size)
         for extension in self._extensions:
             extension.on_link_up(link)
+        self._quotas.send()
         self.subscriptions.on_link_up(link)
         self.forwarder.on_link_up(link)
 
@@ -334,6 +339,7 @@ class MailboxRouter:
         """A link closed, whichever broker had opened it."""
         if self._links.get(link.node) is link:
             del self._links[link.node]
+        self._quotas.on_link_down(link)
         self.subscriptions.on_link_down(link)
         self.forwarder.on_link_down(link)
         self.subscribers.on_link_down(link)

@@ -9,7 +9,9 @@ from broker_node.commands.registrants import registrant_of
 from broker_node.commands.request import Request
 from broker_node.registry.requests import AgentBody, parse_agent
 from mq9.access.principal import OPERATOR_NAME
+from mq9.access.tenants import check_agent
 from mq9.errors import Mq9Error, error
+from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.replies import success
 
 
@@ -36,6 +38,9 @@ def _verify(request: Request, payload: bytes, *, may_wait: bool) -> bool:
     check_addresses(body.fields)
     current = broker.registry.mailbox_of(body.name) if trust.policy.signers else None
     mailbox = body.address(broker.settings.naming, current[1] if current is not None else "")
+    names = broker.access.names_of(broker.access.tenant_at(mailbox))
+    if names.is_exact and mailbox == hashed_address(body.name):  # other tenants can have such agents from earlier releases
+        check_agent(body.name, (names.tenant,))
     agent = broker.registry.table.by_name.get(body.name)
     result = trust.verify(body.fields, body.name, mailbox, _presenter(request), agent.signing_keys if agent is not None else ())
     signers = trust.signers_of(result.proofs)
@@ -83,6 +88,7 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
         except Mq9Error as raised:
             request.fail(raised)
 
+    request.partition.mailboxes.quotas.note(request.account)
     client = registrant_of(request)._replace(signing_keys=result.proofs)
     hold, audit = broker.registry.obstacle(body, client), request.partition.audit
     if hold is None:

@@ -12,7 +12,6 @@ from broker_node.commands.gate import authorize
 from broker_node.commands.request import Permission, Request
 from broker_node.commands.sight import sight_of
 from broker_node.mailbox.writing.admission import TO_AGENT
-from mq9.access.tenants import with_prefix, without_prefix
 from mq9.errors import Mq9Error, error
 from mq9.limits import ALTERNATIVES_MAX, CAPABILITY_BYTES_MAX
 from mq9.protocol.headers import NEW_TASK, with_lines, without_lines
@@ -60,7 +59,7 @@ def handle(request: Request) -> None:
             reason = 'needs JSON with prefix, owner, verified or tags, such as {"verified": true}'
             raise error("INVALID_HEADER", name="mq9-agent-filter", reason=reason) from None
         request.header = without_lines(request.header, _FILTER_LINES)
-    query["prefix"] = with_prefix(request.prefix, str(query.get("prefix") or "")) or request.prefix
+    query["prefix"] = request.names.full(str(query.get("prefix") or "")) or request.prefix
     request.broker.agents.discover(
         msgspec.json.encode(query),
         request.client.id,
@@ -112,7 +111,7 @@ class AgentRequest(Request):
     def respond(self, payload: bytes, header: bytes = b"") -> None:
         fields = msgspec.json.decode(payload)
         if not fields.pop("error", ""):
-            agent, short = self._agents[0], partial(without_prefix, self._original.prefix)
+            agent, short = self._agents[0], self._original.names.short
             payload = success(**fields, agent=short(agent.name), mail_address=short(agent.mailbox))
         super().respond(payload, header)
 

@@ -17,6 +17,7 @@ from broker_node.partition import Partition
 from broker_node.registry.clients import MailboxOwner
 from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT
+from mq9.access.tenants import check_agent
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
 from mq9.features import AGENT_NAME_AS_ADDRESS
@@ -52,6 +53,7 @@ def _create(
         _check_agent_name(request, body, address)
     mailbox = partition.mailboxes.lookup(address)
     owner_hash, agent = hash_token(token), _agent(body)
+    _check_tenants(request, agent, mailbox, (address.decode(), body.dead_letter or ""))
     present = mailbox.definition if mailbox is not None else reservation
     if present is not None:
         is_permitted = request.owner_hash is None  # by a grant, which replaces the owner token
@@ -102,6 +104,12 @@ def _check_new_address(request: Request, body: CreateRequest, address: bytes) ->
         check_public_address(address)
     else:
         check_address(address, request.partition.settings.naming)
+
+
+def _check_tenants(request: Request, agent: str, existing: Mailbox | None, addresses: tuple[str, str]) -> None:
+    """Raise FORBIDDEN if the name of the agent puts one of its mailboxes into a tenant, unless it has them already."""
+    if agent and (existing is None or existing.definition.agent != agent):
+        check_agent(agent, {request.broker.access.tenant_at(each) for each in addresses} - {""})
 
 
 def _reply(request: Request, mailbox: Mailbox, token: bytes, *, is_new: bool) -> bytes:

@@ -1,6 +1,6 @@
 """MAILBOX.LS: a list of mailboxes, one page for each request. Not in the published protocol.
 
-A private address is a secret, so only an operator gets it, with `all`.
+A private address is a secret, so only an operator gets it, with `all`. A tenant is the operator of its own mailboxes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from broker_node.commands.handlers.task_list import parse_states
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.reports.having import TABLES
 from broker_node.mailbox.reports.listing import Page, Search
-from mq9.access.tenants import with_prefix
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import ListRequest, bounded, decode, list_decoder
@@ -28,7 +27,7 @@ def handle(request: Request) -> None:
     body = decode(list_decoder, request.payload)
     limit = bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX)
     limit = min(limit, _HAVING_PAGE_MAX) if body.having else limit
-    prefix = (with_prefix(request.prefix, body.prefix or "") or request.prefix).encode()
+    prefix = (request.names.full(body.prefix or "") or request.prefix).encode()
     try:
         after = base64.urlsafe_b64decode(body.after) if body.after else b""
     except (binascii.Error, ValueError):
@@ -36,7 +35,7 @@ def handle(request: Request) -> None:
 
     def on_page(failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes) -> None:
         if body.all:
-            found = [each for each in found if may_manage(request, each["id"])]
+            found = [each for each in found if may_list(request, each)]
         if body.having:
             found = [each for each in found if each.get(body.having) and _may_manage_address(request, each["mail_address"])]
         if failure is not None:
@@ -56,16 +55,32 @@ def _search(request: Request, body: ListRequest) -> Search | None:
     if body.task_state and not body.all:
         raise error("INVALID_REQUEST", reason="task_state needs all")
     if body.all:
-        check_operator(request)
+        check_search(request)
     if not (body.all or body.contains):
         return None
     states = parse_states(body.task_state) if body.task_state else frozenset()
     return Search((body.contains or "").casefold(), bool(body.all), states, having=body.having or "")
 
 
+def check_search(request: Request) -> None:
+    """Raise FORBIDDEN unless the client may search among all mailboxes with the prefix of the request."""
+    access = request.client.access
+    if request.prefix and access is not None and not may_manage(request, "0"):
+        access.check(Permission.MANAGE, f"{request.prefix}>".encode())
+    else:
+        check_operator(request)
+
+
+def may_list(request: Request, mailbox: dict[str, Any]) -> bool:
+    """Whether the client may learn the address of a mailbox that such a search has found."""
+    return may_manage(request, mailbox["id"]) or (bool(request.prefix) and _may_manage_address(request, mailbox["mail_address"]))
+
+
 def check_operator(request: Request) -> None:
     """Raise FORBIDDEN unless the client may search among all mailboxes."""
     if not may_manage(request, "0"):
+        if (access := request.client.access) is not None and access.tenant:
+            raise access.forbidden(Permission.MANAGE, b"$mailboxes")
         reason = "a list of all mailboxes needs the grant `manage $mailboxes.>`, or the key of `mq9 console --key` as the token"
         raise error("FORBIDDEN", reason=reason)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.storage.layout import id_in_address
+from mq9.access.principal import Principal
 from mq9.errors import error
 
 
@@ -27,6 +28,15 @@ def find(request: Request) -> Mailbox:
         raise error("FORBIDDEN", reason="the id of a mailbox can be used only with access control")
     for backend in (mailboxes.durable, mailboxes.memory):
         mailbox = mailboxes.by_mailbox_id(backend, number)
-        if mailbox is not None:
+        if mailbox is not None and not _is_of_others(request, mailbox):
             return mailbox
     raise error("MAILBOX_NOT_FOUND", name=f"with the id {number}")
+
+
+def _is_of_others(request: Request, mailbox: Mailbox) -> bool:
+    """A grant for ids names the mailboxes of all tenants, but a user of a tenant reaches only its own."""
+    control = request.broker.access
+    access = control.access_of_author(request.author)
+    if access is None or not access.tenant:
+        return False
+    return access.tenant != (control.tenant_at(mailbox.name) or control.terms_of(Principal(mailbox.definition.account)).tenant)

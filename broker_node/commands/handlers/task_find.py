@@ -1,4 +1,4 @@
-"""TASK.FIND: the tasks of all mailboxes, for operators.
+"""TASK.FIND: the tasks of all mailboxes, for operators; in a tenant, those of its mailboxes.
 
 There is no index. One request gets a page of MAILBOX.LS, and runs TASK.LIST for these mailboxes with the rights of its client.
 """
@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from broker_node.commands.gate import authorize
-from broker_node.commands.handlers.mailbox_ls import check_operator, may_manage
+from broker_node.commands.handlers.mailbox_ls import check_search, may_list
 from broker_node.commands.handlers.task_list import page_limit, parse_states
 from broker_node.commands.request import Request
 from broker_node.mailbox.reports.listing import Page, Search
@@ -41,7 +41,7 @@ _decoder: Final = msgspec.json.Decoder(FindRequest)
 
 def handle(request: Request) -> None:
     """Reply: that of TASK.LIST, with `mail_address` and `agent` in each task. A page can be empty before the end."""
-    check_operator(request)
+    check_search(request)
     body = decode(_decoder, request.payload)
     try:
         cursor = msgspec.msgpack.decode(base64.urlsafe_b64decode(body.after), type=_Cursor) if body.after else _Cursor()
@@ -71,8 +71,8 @@ class _Finder:
 
     def _is_wanted(self, mailbox: dict[str, Any]) -> bool:
         text = (self._body.agent or "").casefold()
-        has_text = text in mailbox["agent"].casefold() or text in mailbox["mail_address"].casefold()
-        return has_text and self._cursor.begun.get(mailbox["id"]) != "" and may_manage(self._request, mailbox["id"])
+        has_text = any(text in self._request.names.short(mailbox[field]).casefold() for field in ("agent", "mail_address"))
+        return has_text and self._cursor.begun.get(mailbox["id"]) != "" and may_list(self._request, mailbox)
 
     def _list_next(self) -> None:
         if not self._mailboxes:

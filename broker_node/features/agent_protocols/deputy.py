@@ -20,6 +20,9 @@ from broker_node.base.holdings import holds
 from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.broker import Broker
 from broker_node.client import Client
+from broker_node.clients.session import Session
+from broker_node.commands.tenants import Tenant
+from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.port import ClientPort, failure_in
 from broker_node.pubsub.sublist import NO_MATCH, Subscription
 from mq9.errors import Mq9Error, error
@@ -96,6 +99,7 @@ class Deputy:
             raise error("LIMIT_EXCEEDED", reason="agents and calls of other agent protocols")
         self.broker, self.client = broker, client
         self.port = ClientPort(broker, PROTOCOL, client, next(_ids))
+        self._tenant = tenant_of(client)
         self.is_closed = False
         self._running: set[Steps] = set()
         self._current: Steps | None = None
@@ -178,7 +182,7 @@ class Deputy:
         replies: Queue[bytes] = Queue(self.broker)
         tries = itertools.count(1)
         while True:
-            self.port.relay(command.encode(), header, payload, lambda _, reply: replies.put(reply))
+            self.port.relay(command.encode(), header, payload, lambda _, reply: replies.put(reply), self._tenant)
             reply = await replies.get() or b""
             if (failure := failure_in(reply)) is None:
                 return msgspec.json.decode(reply, type=Json)
@@ -188,7 +192,11 @@ class Deputy:
 
     def tell(self, command: str, body: Json) -> None:
         """Send a command whose result changes nothing for the deputy."""
-        tell(self.broker, self.client, command, body)
+        _tell(self.broker, self.client, command, body, self._tenant)
+
+    def full(self, name: str) -> str:
+        """An address or the name of an agent, as grants name it."""
+        return name if self._tenant is None else self._tenant.names.full(name)
 
     # --- Subjects -------------------------------------------------------------------------------------------------
 
@@ -198,10 +206,11 @@ class Deputy:
 
     def watch(self, subject: bytes, on_message: Callable[[Publish], None]) -> bytes:
         """Subscribe without a grant, and return the subject. The client must not get these messages."""
-        sub = Subscription(self, subject, b"", b"")
-        self._listeners[sub] = on_message
-        self.broker.core.subscribe(sub)
-        return sub.subject
+        for each in forms_of(self.client, subject):
+            sub = Subscription(self, each, b"", b"")
+            self._listeners[sub] = on_message
+            self.broker.core.subscribe(sub)
+        return subject
 
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
         if sub in self._listeners:
@@ -215,12 +224,35 @@ def once(once_id: str = "") -> bytes:
 
 def tell(broker: Broker, client: Client, command: str, body: Json) -> None:
     """Send a command with the rights of a client. It continues after the end of the connection."""
-    ClientPort(broker, PROTOCOL, client).relay(command.encode(), once(), msgspec.json.encode(body), lambda _header, _reply: None)
+    _tell(broker, client, command, body, tenant_of(client))
+
+
+def _tell(broker: Broker, client: Client, command: str, body: Json, tenant: Tenant | None) -> None:
+    ClientPort(broker, PROTOCOL, client).relay(command.encode(), once(), msgspec.json.encode(body), ignore_result, tenant)
+
+
+def tenant_of(client: Client) -> Tenant | None:
+    """The tenant of a client that has its own copy of the subjects of the protocol. All others use full names."""
+    return client.tenant if isinstance(client, Session) and client.own_subjects is not None else None
+
+
+def forms_of(client: Client, subject: bytes) -> list[bytes]:
+    """The subjects in the router to which this client can publish with `subject`."""
+    own = client.own_subjects if isinstance(client, Session) else None
+    return [subject] if own is None else [subject, own.space + subject]
+
+
+def queue_groups(broker: Broker, client: Client, subject: bytes) -> set[bytes]:
+    """The queue groups that get a publication of this client."""
+    own = client.own_subjects if isinstance(client, Session) else None
+    return broker.core.queue_groups(own.space + subject if own is not None and own.has("publish", subject) else subject)
 
 
 def subscription_of(broker: Broker, client: Client, subject: bytes) -> Subscription | None:
     """The most exact subscription with which this client gets the subject."""
-    subs = (sub for sub in (broker.core.sublist.match(subject) or NO_MATCH).candidates() if sub.client is client)
+    subs = [sub for sub in (broker.core.sublist.match(subject) or NO_MATCH).candidates() if sub.client is client]
+    if isinstance(client, Session) and client.own_subjects is not None:
+        subs += client.own_subjects.subscriptions(subject)
     return max(subs, key=lambda sub: (len(sub.subject), sub.queue), default=None)
 
 

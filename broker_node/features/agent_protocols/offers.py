@@ -60,8 +60,8 @@ class Caller(Deputy):
             try:
                 return await self.call(command, body)
             except Mq9Error as failure:
-                access = self.client.access
-                if not (failure.code == "FORBIDDEN" and access and access.decide("send", self.address.encode()).is_permitted):
+                access, address = self.client.access, self.full(self.address).encode()
+                if not (failure.code == "FORBIDDEN" and access and access.decide("send", address).is_permitted):
                     raise
             await self.sleep(1)  # the period of a rate
         return await self.call(command, body)

@@ -80,8 +80,8 @@ class Worker(Deputy, ABC):
 
     def _check_rights(self) -> None:
         if (access := self.client.access) is not None:
-            access.check("manage", f"$agents.{self.name}".encode())
-            access.check("receive", self.address.encode())
+            access.check("manage", f"$agents.{self.full(self.name)}".encode())
+            access.check("receive", self.full(self.address).encode())
 
     async def _report(self) -> None:
         self._check_rights()
@@ -99,7 +99,7 @@ class Worker(Deputy, ABC):
     async def _create_mailbox(self) -> None:
         body = {"name": self.address, "agent": self.name, "exist_ok": True, "max_deliver": FOREIGN_AGENT_ATTEMPTS_MAX}
         access, dead = self.client.access, dead_letter_address(self.address)
-        if access is None or access.decide("send", dead.encode()).is_permitted:
+        if access is None or access.decide("send", self.full(dead).encode()).is_permitted:
             body["dead_letter"] = dead
         with suppress(Mq9Error):  # an operator may have created it; otherwise the FETCH fails
             await self.call("MAILBOX.CREATE", body)

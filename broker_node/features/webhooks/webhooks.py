@@ -342,7 +342,7 @@ class Webhooks(PartitionPart):
     def _body(self, mailbox: Mailbox, work: Work) -> bytes:
         timestamp = datetime.fromtimestamp(self._clock.real_ms() / 1000, UTC).isoformat(timespec="milliseconds")
         groups = sorted(work.waiting.keys() - {NO_GROUP})[:_GROUPS_NAMED]
-        data = {"mail_address": mailbox.name, "groups": groups}
+        data = {"mail_address": self._mailboxes.access.shown_address(mailbox.name), "groups": groups}
         return msgspec.json.encode({"type": EVENT_TYPE, "timestamp": timestamp.replace("+00:00", "Z"), "data": data})
 
     def _on_called(self, watch: _Watch, called: Webhook, outcome: Outcome) -> None:

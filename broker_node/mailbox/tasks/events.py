@@ -39,6 +39,7 @@ class SessionCopies:
     def __init__(self, mailboxes: Mailboxes, transfers: Transfers) -> None:
         self._clock = mailboxes.clock
         self._stops = mailboxes.stops
+        self._access = mailboxes.access
         self._transfers = transfers
 
     def may_copy(self, mailbox: Mailbox, task: Task) -> bool:
@@ -51,7 +52,9 @@ class SessionCopies:
             return
         opening = task.head.opening
         header = b"NATS/1.0\r\nmq9-to: %b\r\n\r\n" % mailbox.address
-        fields = {"mail_address": mailbox.name, "task": task.id.decode()} | event_fields(task.head.generation, event, self._clock)
+        is_inside = self._access.tenant_at(opening.session.decode()) == self._access.tenant_at(mailbox.name)
+        address = self._access.shown_address(mailbox.name) if is_inside else mailbox.name
+        fields = {"mail_address": address, "task": task.id.decode()} | event_fields(task.head.generation, event, self._clock)
 
         def stage(**more: object) -> bool:
             payload, options = msgspec.json.encode(fields | more), SendOptions(tags=_EVENT_TAG)

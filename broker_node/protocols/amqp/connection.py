@@ -49,6 +49,7 @@ from broker_node.server_extension import ServerHost
 from mq9 import __version__
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity
+from mq9.access.tenants import NO_TENANT, Names
 from mq9.limits import (
     AMQP_CHANNELS_MAX,
     AMQP_FRAME_BYTES_MAX,
@@ -101,6 +102,7 @@ class AmqpConnection(BaseSession[Input]):
     numbers: Iterator[int] = field(default_factory=partial(itertools.count, 1))  # for consumers
     user: str = ""  # as the client has named it
     tenant: str = ""
+    names: Names = NO_TENANT
     frame_bytes_max: int = AMQP_FRAME_BYTES_MAX
     accepts_cancel: bool = False
     has_ended: bool = False
@@ -229,11 +231,6 @@ class AmqpConnection(BaseSession[Input]):
         if not self.holds and self._pending_frames is not None and not self._is_turn_over:
             self._wait_for_turn()  # not at once: the caller can be in the middle of a commit
 
-    @property
-    def prefix(self) -> str:
-        """That of the addresses of its tenant; empty without one."""
-        return self.tenant and f"{self.tenant}."
-
     def take_place(self) -> bool:
         """Count a channel, a consumer or an awaited task like a subscription. False: the connection has ended."""
         places = self._manager.subscriptions
@@ -308,7 +305,8 @@ class AmqpConnection(BaseSession[Input]):
     def _on_logged_in(self, options: ConnectOptions) -> None:
         self.caller.access, self.caller.actor, self.caller.account = self.access, self.actor, self.account
         self.tenant = self.access.tenant if self.access is not None else ""
-        self.routing = Routing(self.broker, self.caller, self.prefix)
+        self.names = self.broker.access.names_of(self.tenant)
+        self.routing = Routing(self.broker, self.caller, self.names)
         self.extension.connections += 1
         self.link.probe_when_silent()
         self.link.send(method_frame(0, commands.Connection.Tune, AMQP_CHANNELS_MAX, AMQP_FRAME_BYTES_MAX, AMQP_HEARTBEAT_S))

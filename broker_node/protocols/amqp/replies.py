@@ -14,7 +14,7 @@ from broker_node.protocols.amqp.wire.messages import delivery_of
 from broker_node.protocols.amqp.wire.properties import Values, write_properties
 from broker_node.pubsub.publisher import Terms
 from broker_node.pubsub.sublist import Subscription
-from mq9.access.tenants import inbox_prefix, with_prefix, without_prefix
+from mq9.access.tenants import inbox_prefix
 from mq9.errors import Mq9Error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
@@ -44,7 +44,7 @@ class Asked(NamedTuple):
 
 def answer_queue(connection: AmqpConnection, asked: Asked) -> str:
     """The `reply_to` of a question. It says all about the question, so that any connection can answer."""
-    address = without_prefix(connection.prefix, public_address(asked.address.decode(errors="replace")))
+    address = connection.names.short(public_address(asked.address.decode(errors="replace")))
     return f"{ANSWER_PREFIX}{asked.task.decode()}.{asked.question}.{address}"
 
 
@@ -52,7 +52,7 @@ def asked_in(connection: AmqpConnection, queue: str) -> Asked | None:
     """The inverse of `answer_queue`; None for any other name."""
     if (found := _ANSWER.fullmatch(queue)) is None:
         return None
-    address = with_prefix(connection.prefix, found["address"]).encode(errors="replace")
+    address = connection.names.full(found["address"]).encode(errors="replace")
     return Asked(address, found["task"].encode(), found["question"]) if is_valid_publication(address) else None
 
 

@@ -17,7 +17,6 @@ from broker_node.protocols.amqp.replies import Asked, answer_queue, asked_in, pe
 from broker_node.protocols.amqp.wire.codec import Target
 from broker_node.protocols.amqp.wire.messages import delivery_of, header_of
 from broker_node.protocols.amqp.wire.properties import text_entry, write_table
-from mq9.access.tenants import without_prefix
 from mq9.errors import Mq9Error, NotFound, TaskChanged, TaskEnded
 from mq9.limits import AMQP_RETRY_S, FETCH_WAIT_MS_MAX
 from mq9.nats.frames import Publish
@@ -203,7 +202,7 @@ class AwaitedTask:
                 self._passed.add(question.id)
                 self._connection.broker.hooks.call_later(0, partial(self._pass_on_questions, task))
 
-        question.agent = without_prefix(self._connection.prefix, question.agent)
+        question.agent = self._connection.names.short(question.agent)
         reply_to = answer_queue(self._connection, Asked(self._address, self._task, question.id))
         self._reply(self._message(msgspec.json.encode(question), {b"task-state": question.state}, reply_to), on_passed)
 

@@ -41,7 +41,8 @@ class HttpCaller:
         self._rights.log_in(identity, request.remote or "")
         self.port = ClientPort(self.broker, "http", self._rights, server.clients.new_id())
         access = self.port.access
-        self._tenant = Tenant(access.tenant, server.settings.naming) if access is not None and access.tenant else None
+        names = self.broker.access.names_of(access.tenant if access is not None else "")
+        self._tenant = Tenant(names, server.settings.naming) if names.prefix else None
         self._is_address = False
         self._waits: dict[asyncio.Queue[bytes | Mq9Error], bytes] = {}  # with their commands
         self._refusal: Mq9Error | None = None

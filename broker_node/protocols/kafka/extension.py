@@ -6,7 +6,10 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
+from broker_node.extension import PartitionPart
+from broker_node.partition import Partition
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
+from broker_node.tenant_state import Owner, State
 from mq9.limits import KAFKA_CONNECTIONS_MAX
 from mq9.settings import Settings, host_port
 
@@ -14,11 +17,26 @@ if TYPE_CHECKING:
     from broker_node.protocols.kafka.server import KafkaServer
 
 
+class KafkaRows(PartitionPart):
+    """A broker without --kafka-port can lead offsets too."""
+
+    def __init__(self, partition: Partition) -> None:
+        self._partition = partition
+
+    def state_of(self, tenant: Owner) -> State:
+        from broker_node.protocols.kafka import offsets  # noqa: PLC0415  # see `KafkaExtension`
+
+        return offsets.state_of(self._partition, tenant)
+
+
 class KafkaExtension(ServerExtension):
     """Only a broker with --kafka-port loads the other modules of this folder."""
 
     _address = ""  # that clients use
     _server: KafkaServer | None = None
+
+    def open(self, partition: Partition) -> KafkaRows:
+        return KafkaRows(partition)
 
     def reserved_descriptors(self) -> int:
         return KAFKA_CONNECTIONS_MAX if self.broker.settings.kafka_port >= 0 else 0

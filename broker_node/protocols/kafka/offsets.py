@@ -8,11 +8,13 @@ group has a row with the day on which it was last used, and a digest of the acco
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
 import msgspec
 
+from broker_node.mailbox.model import STREAM_PREFIX
 from broker_node.partition import Partition
 from broker_node.protocols.kafka.futures import finish
 from broker_node.storage.interface import Table
@@ -27,6 +29,8 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.records import seal, unseal
+from broker_node.tenant_state import Done, Owned, Owner, State, slots_of
+from mq9.access.tenants import stream_prefixes
 from mq9.errors import Mq9Error, error
 from mq9.limits import KAFKA_GROUPS_PER_SLOT_MAX, KAFKA_GROUPS_PER_USER_MAX, KAFKA_OFFSETS_KEPT_DAYS, KAFKA_OFFSETS_PER_GROUP_MAX
 from mq9.shares import has_room
@@ -174,11 +178,31 @@ def delete_unused(partition: Partition, slot: int) -> None:
     for use_key, row in durable.store.scan(Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX):
         if _unpack_use(unseal(use_key, row))[0] >= oldest_day:
             continue
-        start = use_key[:2] + use_key[-16:]
-        for key in durable.store.keys(Table.KAFKA_OFFSET, start, start + b"\xff" * 5, KAFKA_OFFSETS_PER_GROUP_MAX):
-            durable.commit.batch.delete(Table.KAFKA_OFFSET, key)
-        durable.commit.batch.delete(Table.KAFKA_OFFSET, use_key)
-        durable.commit.then(_ignore)
+        _delete(partition, [*_offset_keys(partition, use_key), use_key], _ignore)
+
+
+def state_of(partition: Partition, tenant: Owner) -> State:
+    """The offsets for the mailboxes and streams of a tenant, by group."""
+    store = partition.durable.store
+    topics = (tenant.prefix.encode(), *(STREAM_PREFIX + each.encode() for each in stream_prefixes(tenant.name)))
+    for slot in slots_of(partition):
+        for use_key in store.keys(Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX):
+            keys = _offset_keys(partition, use_key)
+            owned = [key for key in keys if unpack_kafka_offset_key(key)[0].startswith(topics)]
+            ended = [use_key] if owned == keys else []
+            yield Owned("Kafka groups", partial(_delete, partition, [*owned, *ended])) if owned else None
+        yield None
+
+
+def _offset_keys(partition: Partition, use_key: bytes) -> list[bytes]:
+    start = use_key[:2] + use_key[-16:]
+    return partition.durable.store.keys(Table.KAFKA_OFFSET, start, start + b"\xff" * 5, KAFKA_OFFSETS_PER_GROUP_MAX)
+
+
+def _delete(partition: Partition, keys: list[bytes], done: Done) -> None:
+    for key in keys:
+        partition.durable.commit.batch.delete(Table.KAFKA_OFFSET, key)
+    partition.durable.commit.then(done)
 
 
 def _ignore(_: Mq9Error | None) -> None:

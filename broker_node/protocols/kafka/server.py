@@ -15,6 +15,7 @@ from broker_node.base.memory import available_bytes
 from broker_node.clients.farewell import end_requests
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls_first import take_socket
+from broker_node.mailbox.quota_use import Use
 from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
@@ -23,7 +24,7 @@ from broker_node.protocols.kafka.group_requests import GroupRequests
 from broker_node.protocols.kafka.producers import Producers
 from broker_node.protocols.kafka.relay import KafkaRelay
 from broker_node.protocols.kafka.topic_requests import TopicRequests
-from mq9.access.principal import Actor
+from mq9.access.principal import NO_ACCOUNT, Actor, Principal
 from mq9.limits import KAFKA_CONNECTIONS_MAX, KAFKA_MEMORY_SHARE
 from mq9.shares import has_room
 
@@ -58,6 +59,7 @@ class KafkaServer:
         self._tls = tls
         self._memory_bytes = int((broker.settings.max_memory or available_bytes()) * KAFKA_MEMORY_SHARE)
         # By their task, oldest first. During the TLS handshake, the value is None.
+        self._accounts: dict[KafkaClient, Principal] = {}  # for whose quota each connection counts
         self.connections: dict[asyncio.Task[None], Connection | None] = {}
 
     def accept(self) -> asyncio.Protocol:
@@ -111,23 +113,22 @@ class KafkaServer:
                 transport.abort()
             elif transport is not None:
                 transport.close()
+            self.broker.accounts.quotas.add(self._accounts.pop(client, NO_ACCOUNT), Use(connections=-1))
             client.port.close()
 
     def on_authenticated(self, connection: Connection) -> None:
         """A client has authenticated. Raises ProtocolError if its account has too many connections."""
         account = connection.client.port.account
-        quota = self.broker.access.quota_of(account).connections
+        room = self.broker.accounts.quotas.room(account, "connections")
         open_connections = (each for each in self.connections.values() if each is not None and each.is_open)
         others = [each.client.port.account.name for each in open_connections if each is not connection]
-        has_place = (
-            others.count(account.name) < quota
-            if quota < math.inf
-            else has_room(account.name, KAFKA_CONNECTIONS_MAX, len(others), others)
-        )
+        has_place = room > 0 if room < math.inf else has_room(account.name, KAFKA_CONNECTIONS_MAX, len(others), others)
         if account.name and not has_place:
             if self.broker.audit is not None:
                 self.broker.audit.add_refusal(connection.client.port.actor, "CONNECT", result="LIMIT_EXCEEDED")
             raise ProtocolError("too many connections of this account")
+        self._accounts[connection.client] = account
+        self.broker.accounts.quotas.add(account, Use(connections=1))
 
     async def delay_error(self, client: KafkaClient, credentials: int) -> None:
         """The credentials of the client are wrong. Return when it may learn this."""

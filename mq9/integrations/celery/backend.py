@@ -67,7 +67,7 @@ class Results:
         return f"{self.link.target.namespace}.results.{zlib.crc32(key) % SHARDS}", text if is_plain else digest(text)
 
     def subject(self, key: bytes) -> str:
-        return f"{self.link.target.namespace}.state.{digest(self._place(key)[1])}"
+        return self.link.nats.in_tenant(f"{self.link.target.namespace}.state.{digest(self._place(key)[1])}")
 
     def try_get(self, key: bytes) -> list[bytes] | None:
         return self.link.try_find(*self._place(key))

@@ -265,7 +265,7 @@ class Router:
         return bindings
 
     def _subject(self, exchange: str, token: str) -> str:
-        return f"{self._target.name('exchange', exchange)}.{token}"
+        return self._link.nats.in_tenant(f"{self._target.name('exchange', exchange)}.{token}")
 
     async def _on_live(self, live: LiveQueue, msg: Msg) -> None:
         payload = msg.data

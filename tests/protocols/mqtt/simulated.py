@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterable
 from typing import Any
 
 from broker_node.base.holdings import holds
@@ -49,6 +50,7 @@ class SimulatedDevice:
         *,
         is_clean: bool = False,
         user: str = "",
+        groups: Iterable[str] = (),
         will: Publish | None = None,
         **properties: Any,
     ) -> None:
@@ -59,7 +61,9 @@ class SimulatedDevice:
         timers = TimerHeap(lambda _: None, lambda _: None)  # only for grants that end
         self.permissions = SessionAccess(host.broker.access, _ADDRESS, host.clock, timers, lambda: None)
         self.user, self.closed_for = user, ""
-        self.caller.access = self.permissions.begin(Identity(Principal(user), "key", "") if user else ANONYMOUS)
+        self.caller.access = self.permissions.begin(
+            Identity(Principal(user, frozenset(groups)), "key", "") if user else ANONYMOUS
+        )
         self.caller.account = Principal(user)
         self.packets: list[Outgoing] = []
         connect = Connect(

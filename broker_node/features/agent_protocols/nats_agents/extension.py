@@ -10,7 +10,7 @@ from broker_node.base.holdings import holds
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.extension import Extension
-from broker_node.features.agent_protocols.deputy import subscription_of
+from broker_node.features.agent_protocols.deputy import queue_groups, subscription_of
 from broker_node.features.agent_protocols.nats_agents import services, wire
 from broker_node.features.agent_protocols.nats_agents.calls import Call, refuse
 from broker_node.features.agent_protocols.nats_agents.instance import Instance
@@ -77,7 +77,7 @@ class NatsAgents(Extension):
                 call.spawn(call.list_services(start.partition(b".")[2].decode(), wire.name_of(token)))
 
     def _on_request(self, client: Client, message: Publish) -> bool:
-        if wire.SERVICE in self.broker.core.queue_groups(message.subject):
+        if wire.SERVICE in queue_groups(self.broker, client, message.subject):
             return False  # a service has this subject, and replies
         name = wire.name_of(message.subject.split(b".", 4)[4])
         try:

@@ -11,7 +11,7 @@ import msgspec
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.features.agent_protocols.attempt import Attempt, Failure
-from broker_node.features.agent_protocols.deputy import Queue, hand_to, subscription_of
+from broker_node.features.agent_protocols.deputy import Queue, hand_to, queue_groups, subscription_of
 from broker_node.features.agent_protocols.nats_agents import wire
 from broker_node.features.agent_protocols.worker import Worker
 from broker_node.pubsub.sublist import Subscription
@@ -60,7 +60,7 @@ class Instance(Worker):
         return self._left_s() > 0 and self._has_endpoint()
 
     def has_other_instances(self) -> bool:
-        return not self._has_endpoint() and wire.SERVICE in self.broker.core.queue_groups(self._prompt.subject.encode())
+        return not self._has_endpoint() and wire.SERVICE in queue_groups(self.broker, self.client, self._prompt.subject.encode())
 
     def _has_endpoint(self) -> bool:
         return bool(self.name) and subscription_of(self.broker, self.client, self._prompt.subject.encode()) is not None

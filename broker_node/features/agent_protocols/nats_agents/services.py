@@ -11,6 +11,7 @@ import msgspec
 
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.broker import Broker
+from broker_node.clients.tenant_subjects import space_of
 from broker_node.features.agent_protocols.deputy import PROTOCOL, Json
 from broker_node.features.agent_protocols.nats_agents import wire
 from broker_node.features.agent_protocols.offers import port_of
@@ -97,6 +98,11 @@ class Heartbeats:
             self._forget(agent)
             return
         self._plan(agent, wire.INTERVAL_S)
+        names = self._broker.access.names_of(self._broker.access.tenant_at(agent.name))
+        if names.is_exact:
+            name = names.short(agent.name)
+            subject = space_of(names.tenant) + subject_of("hb", name).encode()
+            self._broker.core.publish(subject, b"", b"", heartbeat(self._broker, name), None)
         message = Publish(subject_of("hb", agent.name).encode(), b"", b"", heartbeat(self._broker, agent.name))
         with suppress(Mq9Error):  # without the grant, callers can still find and call the agent
             port_of(self._broker, agent).publish(message, Terms())

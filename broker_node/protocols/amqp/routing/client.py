@@ -22,7 +22,7 @@ from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.model import Ask, Binding, Copies, refused
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from broker_node.protocols.amqp.routing.steps import gather, spawn, wait
-from mq9.access.tenants import with_prefix
+from mq9.access.tenants import Names
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.features import AMQP
 from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_RUN_MAX, HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
@@ -65,9 +65,9 @@ def _flags(method: Frame) -> model.Options:
 class Routing:
     """Each `done` is called once, at once or later, with a result or a `Failure`."""
 
-    def __init__(self, broker: Broker, port: Port, prefix: str) -> None:
-        """`prefix`: that of a tenant, or empty."""
-        self._broker, self._port, self._prefix = broker, port, prefix
+    def __init__(self, broker: Broker, port: Port, names: Names) -> None:
+        """`names`: those of the tenant of the client."""
+        self._broker, self._port, self._names = broker, port, names
         self._extension = broker.parts[RoutingExtension]
         self._id = f"{self._extension.node} {secrets.token_hex(8)}"
         self._extension.open_connections.add(self._id)
@@ -80,7 +80,7 @@ class Routing:
         self._on_sent_all: Callable[[], None] = ignore_result
 
     def address(self, queue: str) -> bytes:
-        return self._addresses.get(queue) or model.queue_address(self._prefix, queue)
+        return self._addresses.get(queue) or model.queue_address(self._names, queue)
 
     def find(self, queue: str, done: Callable[[Any], None]) -> None:
         """`address`, also for the name of an agent."""
@@ -144,10 +144,9 @@ class Routing:
         if self._broker.feature_level < AMQP:
             raise error("UNAVAILABLE", reason="AMQP needs the newest release on all brokers")
         address, token = (address, b"") if address.startswith(model.EXCHANGES) else split_token(address)
+        ask = Ask(name, self._names.prefix, self._id, hash_token(token), is_exact=self._names.is_exact, **fields)
         try:
-            return await model.call(
-                self._port, command, address, Ask(name, self._prefix, self._id, hash_token(token), **fields), kind
-            )
+            return await model.call(self._port, command, address, ask, kind)
         except Mq9Error as failure:
             if failure.code != "MAILBOX_NOT_FOUND":
                 raise
@@ -159,8 +158,8 @@ class Routing:
         address, access = self.address(queue), self._port.access
         if queue not in self._addresses:
             if queue and not queue.startswith((_GENERATED, "$")) and "~" not in queue:
-                name = with_prefix(self._prefix, queue)
-                found = (await wait(lambda done: resolve(self._broker, name, done, done, self._prefix))).encode()
+                name = self._names.full(queue)
+                found = (await wait(lambda done: resolve(self._broker, name, done, done, self._names.prefix))).encode()
                 if found and (access is None or any(access.decide(each, found).is_permitted for each in Permission)):
                     address = address if found == name.encode() else found
             if len(self._addresses) >= _NAMES_MAX:
@@ -171,7 +170,7 @@ class Routing:
     def _exchange(self, name: str) -> bytes:
         if not name:
             raise AmqpError(Code.ACCESS_REFUSED, "operation not permitted on the default exchange")
-        return model.exchange_address(self._prefix, name)
+        return model.exchange_address(self._names, name)
 
     # --- Methods --------------------------------------------------------------------------------------------------
 

@@ -244,7 +244,7 @@ class QueueKeeper:
         if key not in routes:
             routes[key] = await self._route(key)
             self._partition.check_open()
-        circle = {model.queue_address(declared.prefix, name) for name in passed}
+        circle = {model.queue_address(declared.names, name) for name in passed}
         queues = [each.queue for each in routes[key] if each.queue not in circle]
         needs = [*letter_needs(mailbox.address, declared), *(need("send", each) for each in queues)]
         if not mailboxes.stops.permits(MOVES, mailbox.address, "amqp", declared.author, needs):
@@ -266,8 +266,8 @@ class QueueKeeper:
 
     async def _route(self, key: str) -> list[Binding]:
         if not self._exchange:
-            return [Binding(split_token(model.queue_address(self.declared.prefix, key))[0])]
-        address, ask = model.exchange_address(self.declared.prefix, self._exchange), Ask(self._exchange, keys=[key])
+            return [Binding(split_token(model.queue_address(self.declared.names, key))[0])]
+        address, ask = model.exchange_address(self.declared.names, self._exchange), Ask(self._exchange, keys=[key])
         try:
             return (await model.call(self._queues.port, "ROUTE", address, ask, list[list[Binding]]))[0]
         except AmqpError:
@@ -279,9 +279,9 @@ def letter_needs(address: bytes, declared: Declared) -> list[Need]:
     exchange, key = declared.get("x-dead-letter-exchange"), declared.get("x-dead-letter-routing-key")
     needs = [] if exchange is None else [need("receive", address)]
     if exchange:
-        needs.append(need("publish", model.exchange_address(declared.prefix, exchange)))
+        needs.append(need("publish", model.exchange_address(declared.names, exchange)))
     elif key is not None:
-        needs.append(need("send", model.queue_address(declared.prefix, key)))
+        needs.append(need("send", model.queue_address(declared.names, key)))
     return needs
 
 

@@ -16,7 +16,7 @@ from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing.steps import wait
 from mq9 import limits
 from mq9.access.principal import Author
-from mq9.access.tenants import with_prefix
+from mq9.access.tenants import Names
 from mq9.errors import error
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines, without_lines
@@ -65,6 +65,11 @@ class Declared(msgspec.Struct, array_like=True):
     owner: str = ""  # the connection that has an exclusive queue
     consumers: dict[str, int] = {}  # by connection; -1: one exclusive consumer
     exchanges: list[bytes] = []  # those that may have bindings of the queue
+    is_exact: bool = False  # see `Names`
+
+    @property
+    def names(self) -> Names:
+        return Names(self.prefix, self.is_exact)
 
     def get(self, option: str, default: object = None) -> Any:
         return (self.options or {}).get(option, default)
@@ -111,6 +116,11 @@ class Ask(msgspec.Struct, omit_defaults=True):
     keys: list[str] = []
     binding: Binding | None = None
     messages: list[Copies] = []
+    is_exact: bool = False  # see `Names`
+
+    @property
+    def names(self) -> Names:
+        return Names(self.prefix, self.is_exact)
 
 
 def refused(text: str) -> AmqpError:
@@ -137,22 +147,22 @@ def check_arguments(arguments: Options) -> Options:
     }
 
 
-def _address(start: bytes, prefix: str, name: str) -> bytes:
-    address = start + with_prefix(prefix, _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", name) or "%").encode()
+def _address(start: bytes, names: Names, name: str) -> bytes:
+    address = start + names.full(_ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", name) or "%").encode()
     if len(address) <= limits.ADDRESS_BYTES_MAX_EXTENDED:
         return address
     return f"{address[: limits.ADDRESS_BYTES_MAX].decode(errors='ignore')}%%{sha256(address).hexdigest()}".encode()
 
 
-def queue_address(prefix: str, name: str) -> bytes:
+def queue_address(names: Names, name: str) -> bytes:
     """The name, with %XX for what an address cannot contain. An owner token stays."""
     end = token.start() if "~" in name and (token := _TOKEN.search(name)) else len(name)
-    return _address(b"", prefix, name[:end]) + name[end:].encode()
+    return _address(b"", names, name[:end]) + name[end:].encode()
 
 
-def exchange_address(prefix: str, name: str) -> bytes:
+def exchange_address(names: Names, name: str) -> bytes:
     """That of its internal mailbox."""
-    return _address(EXCHANGES, prefix, name)
+    return _address(EXCHANGES, names, name)
 
 
 def scaled(header: bytes, max_priority: int) -> bytes:

@@ -19,6 +19,7 @@ from broker_node.protocols.amqp.routing.keeper import STEP, QueueKeeper, count_r
 from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared, declared_in, need, refused, require
 from broker_node.protocols.amqp.routing.steps import gather, spawn, wait
 from broker_node.storage.layout import TIERS, ExpiryKind, pack_u64
+from broker_node.tenant_state import Owner, State, owned_mailboxes
 from mq9.errors import error
 from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_QUEUE_USERS_MAX
 
@@ -39,6 +40,10 @@ class Queues(PartitionPart):
         self._opened_ms = partition.clock.wall_ms()
         self._used_ms: dict[int, int] = {}  # this and the next one: by mailbox id
         self._alarms_ms: dict[int, int] = {}
+
+    def state_of(self, tenant: Owner) -> State:
+        """Its exchanges. Queues are ordinary mailboxes."""
+        return owned_mailboxes(self.partition, model.EXCHANGES + tenant.prefix.encode(), "exchanges")
 
     # --- Events ---------------------------------------------------------------------------------------------------
 
@@ -181,7 +186,7 @@ class Queues(PartitionPart):
 
     def _create(self, request: Request, ask: Ask, done: Done) -> None:
         name = ask.name.rpartition("~")[0] if ask.owner_hash else ask.name
-        declared = Declared(ask.options, name, ask.prefix, request.author, secrets.token_hex(8))
+        declared = Declared(ask.options, name, ask.prefix, request.author, secrets.token_hex(8), is_exact=ask.is_exact)
         declared.owner = ask.connection if declared.get("exclusive") else ""
         for each in (need("manage", request.argument), *letter_needs(request.argument, declared)):
             require(request, each)
@@ -251,7 +256,7 @@ class Queues(PartitionPart):
 
     async def bind(self, request: Request, ask: Ask) -> None:
         """The queue notes the exchange first, so that its removal finds all bindings."""
-        exchange = model.exchange_address(ask.prefix, ask.exchange)
+        exchange = model.exchange_address(ask.names, ask.exchange)
         require(request, need("subscribe", exchange))
         mailbox, declared = await self._find(request, ask, "manage")
         if mailbox.definition.memory:
@@ -276,4 +281,4 @@ class Queues(PartitionPart):
     async def unbind(self, request: Request, ask: Ask) -> None:
         mailbox, declared = await self._find(request, ask, "manage")
         removal = Ask(keys=ask.keys, binding=Binding(mailbox.address, declared.birth))
-        await model.call(self.port, "REMOVE", model.exchange_address(ask.prefix, ask.exchange), removal, bool)
+        await model.call(self.port, "REMOVE", model.exchange_address(ask.names, ask.exchange), removal, bool)

@@ -112,7 +112,7 @@ def _retain(request: Request, call: Call) -> None:
     )
     new = admit(request.partition.mailboxes, offer)
     message = stream.record_of(subject, replace(new, header=with_account(new.header, request.account.name)), int(ttl_s))
-    RetainedSpace.of(stream).check(message, request.broker.access.quota_of(request.account).bytes)
+    RetainedSpace.of(stream).check(message, request.partition.mailboxes.quotas.room(request.account, "bytes"))
     check_room(stream, message, b"")
     store(stream, message, {}, lambda failure, _: request.finish(failure))
 

@@ -1,4 +1,4 @@
-"""How much space the retained messages of each user need, so that no user can take all of it.
+"""How much space the retained messages of each user need, so that no user can take all of it. It counts for the quota too.
 
 The first header line of a stored message names its account. A new leader counts the messages in the background, and until then
 it permits too much rather than too little.
@@ -6,14 +6,17 @@ it permits too much rather than too little.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator
 from typing import Final
 from urllib.parse import quote, unquote
 
 from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.quota_use import Use
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_writer import Step
 from broker_node.protocols.jetstream.streams.subjects import ALL
+from mq9.access.principal import Principal
 from mq9.errors import error
 from mq9.limits import MQTT_RETAINED_BYTES_MAX, STREAM_STEP_ROWS
 from mq9.protocol.message import StoredMessage
@@ -46,6 +49,7 @@ class RetainedSpace:
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._bytes = Shares(MQTT_RETAINED_BYTES_MAX)
+        self._in_quotas: Counter[str] = Counter()
         self._uncounted = range(1, stream.last_seq + 1)
         stream.watchers.append(self)
         if self._uncounted:
@@ -60,7 +64,7 @@ class RetainedSpace:
             entries, position = self._stream.read_after(left.start - 1, ALL, STREAM_STEP_ROWS)
             for entry in entries:
                 if entry.seq in left:
-                    self._bytes.add(*_usage(entry.message))
+                    self._add(*_usage(entry.message))
             self._uncounted = range(position + 1, left.stop)
             yield len(entries)
 
@@ -68,22 +72,39 @@ class RetainedSpace:
         """A message was added or removed."""
         if step.seq not in self._uncounted:
             account, size = _usage(step.message)
-            self._bytes.add(account, size if step.is_added else -size)
+            self._add(account, size if step.is_added else -size)
 
-    def check(self, message: StoredMessage, quota_bytes: float) -> None:
+    def _add(self, account: str, size: int) -> None:
+        self._bytes.add(account, size)
+        if not self._stream.is_closed:
+            self._count_in_quota(account, size)
+
+    def _count_in_quota(self, account: str, size: int) -> None:
+        self._stream.partition.mailboxes.quotas.add(Principal(account), Use(bytes=size))
+        self._in_quotas[account] += size
+        if not self._in_quotas[account]:
+            del self._in_quotas[account]
+
+    def close(self) -> None:
+        """This broker does not serve the stream any more."""
+        for account, size in list(self._in_quotas.items()):
+            self._count_in_quota(account, -size)
+
+    def check(self, message: StoredMessage, room_bytes: float) -> None:
         """Raise LIMIT_EXCEEDED if its account has no room for the message. It can always replace a larger one of its own."""
         account, size = _usage(message)
-        if self._has_room(account, size, quota_bytes):
+        if self._has_room(account, size, room_bytes):
             return
         writer = self._stream.writer
         seq = writer.head(message.reply)[0]
         replaced = writer.find(seq) if seq else None
         owner, freed = _usage(replaced.message) if replaced is not None else (None, 0)
-        if owner != account or (size > freed and not self._has_room(account, size - freed, quota_bytes)):
+        if owner != account or (size > freed and not self._has_room(account, size - freed, room_bytes)):
             used = self._bytes.of(account)
             raise error(
-                "LIMIT_EXCEEDED", reason=f"the retained messages of {account or 'the operator'} need {used} bytes already"
+                "LIMIT_EXCEEDED",
+                reason=f"the retained messages of {account or 'the operator'} need {used} bytes already",
             )
 
-    def _has_room(self, account: str, size: int, quota_bytes: float) -> bool:
-        return self._bytes.has_room(account, size) and self._bytes.of(account) + size <= quota_bytes
+    def _has_room(self, account: str, size: int, room_bytes: float) -> bool:
+        return self._bytes.has_room(account, size) and size <= room_bytes

@@ -17,7 +17,7 @@ import msgspec
 from broker_node.base.holdings import holds
 from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import Done, ignore_result
-from broker_node.mailbox.model import FOREVER, STREAM_PREFIX, Definition, Mailbox
+from broker_node.mailbox.model import FOREVER, RETAINED_ADDRESS, STREAM_PREFIX, Definition, Mailbox
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
 from broker_node.protocols.jetstream.streams.config import (
     RESTORING,
@@ -31,11 +31,15 @@ from broker_node.protocols.jetstream.streams.copies import check_places
 from broker_node.protocols.jetstream.streams.directory import SlotDirectory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
 from broker_node.protocols.jetstream.streams.host import StreamHost
+from broker_node.protocols.jetstream.streams.retained_space import RetainedSpace
 from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.subjects import Filter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_key
 from broker_node.storage.records import unseal
+from broker_node.tenant_state import Owned, Owner, State, owned_mailboxes
 from mq9.access.principal import Author, Principal
+from mq9.access.tenants import stream_prefixes
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import SLOTS, STREAMS_MAX
 from mq9.shares import has_room
@@ -59,6 +63,7 @@ class Streams(PartitionPart):
         self.streams: dict[str, Stream] = {}  # those that are loaded
         self.last_matches: dict[Stream, dict[bytes, int]] = {}  # see wide_conditions.py
         self._is_closed = False
+        self._retained: RetainedSpace | None = None
         self._unloaded: set[str] = set()
         self._accounts: defaultdict[int, dict[str, str]] = defaultdict(dict)  # by slot and stream; also of staged streams
         self._directories = {
@@ -127,6 +132,8 @@ class Streams(PartitionPart):
                 self.host.steps.run_later(stream.account, partial(self.discard_unfinished, stream))
             self._unloaded.discard(stream.name)
             stream.trimmer.start()
+            if mailbox.address == RETAINED_ADDRESS:
+                self._retained = RetainedSpace.of(stream)
 
     def get(self, name: str) -> Stream | None:
         """The stream with this name, also if it is hidden. Raises an Mq9Error if it cannot be loaded."""
@@ -157,6 +164,17 @@ class Streams(PartitionPart):
         reserved, is_memory = max(stream.config.max_bytes, 0), stream.config.storage == "memory"
         return *stream.usage(), reserved * is_memory, reserved * (not is_memory)
 
+    def state_of(self, tenant: Owner) -> State:
+        """Streams with their consumers, and the retained messages of MQTT."""
+        for prefix in stream_prefixes(tenant.name):
+            yield from owned_mailboxes(self.partition, STREAM_PREFIX + prefix.encode(), "streams")
+        stream = self.get(RETAINED_ADDRESS.removeprefix(STREAM_PREFIX).decode())
+        if stream is None:
+            return
+        for heads in stream.heads(Filter([f"{tenant.prefix}>".encode()])):
+            yield from (Owned("retained messages", partial(stream.remove, (head.last,))) for head in heads)
+            yield None
+
     def has_moving_clients(self) -> bool:
         return any(stream.consumers.has_absent_clients() for stream in self.streams.values())
 
@@ -170,6 +188,8 @@ class Streams(PartitionPart):
             directory.close()
         for stream in self.streams.values():
             stream.close(is_deleted=False)
+        if self._retained is not None:
+            self._retained.close()
 
     def _reserve(self, config: StreamConfig, account: str, then: Callable[[], None], done: Done) -> None:
         """Call `then` when no other stream can get the subjects. `done` gets an error of both."""
@@ -292,6 +312,8 @@ class Streams(PartitionPart):
         if self.streams.get(stream.name) is stream:
             del self.streams[stream.name], self._accounts[self._slot_of(stream.name)][stream.name]
         stream.close(is_deleted=True)
+        if self._retained is not None and stream.mailbox.address == RETAINED_ADDRESS:
+            self._retained.close()
 
     def _on_deleted(self, failure: Mq9Error | None, stream: Stream) -> None:
         if failure is None and RESTORING not in stream.config.metadata:

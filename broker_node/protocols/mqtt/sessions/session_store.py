@@ -46,6 +46,7 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 from broker_node.protocols.mqtt.sessions.session_wills import Wills
 from broker_node.protocols.mqtt.turns import portions
 from broker_node.protocols.mqtt.wire.packets import Filter
+from broker_node.tenant_state import Done, Owned, Owner, State
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_RETRY_S
 
@@ -141,6 +142,20 @@ class SlotSessions:
             return {}
         details = {} if queue is None else details_of(queue, session.filters, clock)
         return summary_of(session.head, session.filters, clock) | details
+
+    def state_of(self, tenant: Owner) -> State:
+        """Its sessions, and then its wills, which the end of a session can leave behind."""
+        if not self.is_loaded:
+            raise _moved()
+        for address in list(self._sessions):
+            head = self._head_of(address)
+            is_owned = head is not None and tenant.has_user(head.author)
+            yield Owned("sessions", partial(self._remove, address)) if is_owned else None
+        yield from self._wills.state_of(tenant)
+
+    def _remove(self, address: bytes, done: Done) -> None:
+        self._stage(address, self._end)
+        self._commit.then(done)
 
     # --- The state in memory --------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from broker_node.protocols.mqtt.publishing import needs_of
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import Kind, Rows, Will
 from broker_node.protocols.mqtt.turns import longer
+from broker_node.tenant_state import Done, Owned, Owner, State
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_RETRY_S
 
@@ -75,6 +76,18 @@ class Wills:
         self._is_closed = True
         for due in [due for wills in self._due.values() for due in wills.values()]:
             self._forget(due)
+
+    def state_of(self, tenant: Owner) -> State:
+        """The wills whose connections have ended."""
+        for due in [due for wills in self._due.values() for due in wills.values()]:
+            row = next(self._rows.read(Kind.WILL, Will, due.address, due.key), None)
+            is_owned = row is not None and self._is_known(due) and tenant.has_user(row[2].author)
+            yield Owned("wills", partial(self._remove, due)) if is_owned else None
+
+    def _remove(self, due: _Due, done: Done) -> None:
+        self.discard(due.address, due.key)
+        self._partition.durable.commit.then(done)
+        self._forget(due)
 
     def _of(self, address: bytes) -> list[_Due]:
         return list(self._due.get(address, {}).values())

@@ -11,6 +11,7 @@ from broker_node.extension import PartitionPart
 from broker_node.mailbox.model import QUEUE_PREFIX, Mailbox
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
+from broker_node.tenant_state import Owner, State
 from mq9.errors import StorageError
 
 if TYPE_CHECKING:
@@ -62,6 +63,10 @@ class ShardSessions(PartitionPart):
     def search(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]:
         session = self._sessions_of(address).describe(address) if address.startswith(QUEUE_PREFIX) else {}
         return {"mqtt": session} if session and has_text(session["client_id"].encode()) else {}
+
+    def state_of(self, tenant: Owner) -> State:
+        for sessions in self._slots.values():
+            yield from sessions.state_of(tenant)
 
     def close(self) -> None:
         self._is_closed = True

@@ -63,8 +63,8 @@ class Site:
 class Service:
     """An instance of the agent. With `interval_s` 0, it has connected again, and its next heartbeat is not due."""
 
-    def __init__(self, site: Site, interval_s: int = 1000, **declared: str) -> None:
-        self.site, self.nats = site, site.listener.connect()
+    def __init__(self, site: Site, interval_s: int = 1000, key: str = "", **declared: str) -> None:
+        self.site, self.nats = site, site.listener.connect(key)
         self.nats.subscribe("$SRV.INFO.agents.ID")
         self.nats.subscribe(f"agents.prompt.{NAME}", "agents")
         self.reply_to = ""

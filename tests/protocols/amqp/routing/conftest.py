@@ -17,6 +17,7 @@ from broker_node.protocols.amqp.errors import amqp_error
 from broker_node.protocols.amqp.routing.client import Routing
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from mq9.access.principal import Identity, Principal
+from mq9.access.tenants import Names
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict
 from mq9.testing.broker import InProcessBroker
@@ -37,7 +38,7 @@ class Connection:
         self.host, self.port = host, Port(host.broker, "amqp", next(_numbers))
         if user:
             self.port.log_in(Identity(Principal(user), "", ""), "127.0.0.1")
-        self.routing = Routing(host.broker, self.port, prefix)
+        self.routing = Routing(host.broker, self.port, Names(prefix))
 
     def call(self, start, *args, **fields):
         results = []

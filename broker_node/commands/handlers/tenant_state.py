@@ -1,0 +1,138 @@
+"""TENANT.STATE.{partition}: count or remove what a tenant has in one partition. Not in the published protocol."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from broker_node.base.scans import Scan
+from broker_node.commands.request import Request
+from broker_node.mailbox.model import Mailbox
+from broker_node.registry.clients import Registrant
+from broker_node.storage.layout import slot_of
+from broker_node.tenant_state import Done, Owned, Owner, State, mailboxes_with
+from mq9.access.tenants import check_name, tenant_with_mail_of
+from mq9.errors import Mq9Error, error
+from mq9.features import TENANT_STATE
+from mq9.limits import TENANT_REMOVALS_MAX
+from mq9.protocol.agent_names import dead_letter_address
+from mq9.protocol.replies import success
+from mq9.protocol.requests import decode
+
+_WORK: Final = 8  # of one thing, for the turns of scans
+
+
+class StateRequest(msgspec.Struct):
+    """The body of the request."""
+
+    name: str = ""
+    remove: bool = False
+    users: frozenset[str] = frozenset()
+    keep: frozenset[str] = frozenset()  # addresses of mailboxes that are not those of the tenant
+
+
+_decoder: Final = msgspec.json.Decoder(StateRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, found: {KIND: COUNT}, collisions: {AGENT: [ADDRESS]}, next?}`; `next` is a partition."""
+    policy = request.broker.access.policy
+    if request.owner_hash is not None or policy is None:  # no grant permits the request
+        raise error("FORBIDDEN", reason="tenants need access control; docs/run/access.md explains how to turn it on")
+    if request.broker.feature_level < TENANT_STATE:  # as the older brokers of this cluster would reply
+        raise error("UNKNOWN_COMMAND", subject=request.subject.decode())
+    body = decode(_decoder, request.payload)
+    if check_name(body.name) not in policy.tenants and body.remove:
+        raise error("INVALID_REQUEST", reason=f"there is no tenant {body.name}")
+    request.broker.registry.after_moves(_Search(request, body).start)
+
+
+class _Search:
+    """One request. The reply follows the scan, and all removals that it has begun."""
+
+    def __init__(self, request: Request, body: StateRequest) -> None:
+        self._request, self._body = request, body
+        self._partition = request.partition
+        self._owner = Owner(body.name, body.users)
+        self._found: Counter[str] = Counter()
+        self._collisions: dict[str, list[str]] = {}
+        self._open = 1  # the scan, and the removals that are not durable
+        self._failure: Mq9Error | None = None
+        self._is_complete = True
+
+    def start(self) -> None:
+        request = self._request
+        self._partition.mailboxes.scans.run(request.client.id, self._scan(), self._on_done, request.account.name)
+
+    def _scan(self) -> Scan:
+        self._partition.check_open()
+        for owned in chain(self._agents(), self._mailboxes(), self._partition.state_of(self._owner)):
+            if owned is not None:
+                self._found[owned.kind] += 1
+                if self._body.remove:
+                    self._remove(owned)
+            if self._body.remove and self._found.total() >= TENANT_REMOVALS_MAX:
+                self._is_complete = False
+                break
+            yield _WORK
+            self._partition.check_open()
+        self._on_done(None)
+
+    def _remove(self, owned: Owned) -> None:
+        self._open += 1
+        try:
+            owned.remove(self._on_done)
+        except Mq9Error as failure:
+            self._on_done(failure)
+
+    def _agents(self) -> State:
+        """Those that are registered, and the names of stopped ones."""
+        registry, prefix = self._request.broker.registry, self._owner.prefix
+        for agent in list(registry.table.with_prefix(prefix)):
+            is_live = self._is_here(agent.name) and not (agent.gone or agent.is_unregistering)
+            yield Owned("agents", partial(self._unregister, agent.name)) if is_live else None
+        for hold in [each for each in registry.held if each.name.startswith(prefix)]:
+            yield Owned("agents", partial(registry.release, hold)) if self._is_here(hold.name) else None
+
+    def _is_here(self, name: str) -> bool:
+        shard = self._partition.shard
+        return shard is None or slot_of(name.encode(), self._partition.mailboxes.slots) in shard
+
+    def _unregister(self, name: str, done: Done) -> None:
+        """Without a mailbox in the body, this also releases the name."""
+        operator = Registrant(has_grant=lambda _mailbox: True)
+        self._request.broker.registry.unregister(msgspec.json.encode({"name": name}), done, client=operator)
+
+    def _mailboxes(self) -> State:
+        mailboxes = self._partition.mailboxes
+        if (namesake := mailboxes.lookup(self._owner.name.encode())) is not None:
+            self._note_collision(namesake)
+        for mailbox in mailboxes_with(self._partition, self._owner.prefix.encode()):
+            if mailbox is None or self._note_collision(mailbox) or mailbox.name in self._body.keep:
+                yield None
+            else:
+                yield Owned("mailboxes", partial(mailboxes.remove, mailbox))
+
+    def _note_collision(self, mailbox: Mailbox) -> bool:
+        """Returns whether this is the mailbox of an agent outside the tenant."""
+        agent = mailbox.definition.agent
+        if not agent or tenant_with_mail_of(agent) != self._owner.name:
+            return False
+        self._collisions[agent] = [mailbox.name, dead_letter_address(mailbox.name)]
+        return True
+
+    def _on_done(self, failure: Mq9Error | None) -> None:
+        self._failure = self._failure or failure
+        self._open -= 1
+        if self._open:
+            return
+        shard, following = self._partition.shard, {}
+        if not self._is_complete:
+            following = {"next": max(self._request.slot, 0)}
+        elif shard is not None and shard.stop < self._partition.mailboxes.slots:
+            following = {"next": shard.stop}
+        self._request.finish(self._failure, success(found=self._found, collisions=self._collisions, **following))

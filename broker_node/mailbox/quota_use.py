@@ -1,0 +1,229 @@
+"""How much of its quota each account uses: on all brokers, and together with the other accounts of its tenant.
+
+accounts.py adds what this broker has, and cluster/routing/quota_reports.py what the others have. Decision 0120 has the reasons.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, Literal
+
+import msgspec
+
+from mq9.access.principal import Principal
+from mq9.access.quotas import NO_QUOTA, Quota, Terms
+from mq9.limits import QUOTA_REPORT_PARTS
+
+Measure = Literal["connections", "mailboxes", "bytes"]  # the fields of `Quota`
+
+_EXCEEDED: Final = "LIMIT_EXCEEDED"
+
+
+class Use(msgspec.Struct, array_like=True):
+    """Brokers send it: append fields with defaults."""
+
+    connections: int = 0
+    mailboxes: int = 0
+    bytes: int = 0
+
+    def add(self, other: Use, sign: int = 1) -> None:
+        self.connections += sign * other.connections
+        self.mailboxes += sign * other.mailboxes
+        self.bytes += sign * other.bytes
+
+
+class Report(msgspec.Struct, array_like=True):
+    """What an account has on one broker. Brokers send it: append fields with defaults."""
+
+    name: str
+    groups: frozenset[str]
+    use: Use
+
+
+_NOTHING: Final = Use()
+
+
+@dataclass(slots=True, eq=False)
+class _Tenant:
+    """The accounts that share a quota."""
+
+    quota: Quota
+    use: Use = field(default_factory=Use)
+    accounts: set[_Account] = field(default_factory=set)
+
+
+@dataclass(slots=True, eq=False)
+class _Account:
+    user: Principal
+    quota: Quota = NO_QUOTA
+    tenant: _Tenant | None = None
+    here: Use = field(default_factory=Use)
+    use: Use = field(default_factory=Use)  # on all brokers
+    reported: Use = field(default_factory=Use)  # `here`, as the other brokers know it
+
+    def room(self, measure: Measure) -> float:
+        """A higher limit of the user also raises that of its tenant, but only for this user."""
+        limit: float = getattr(self.quota, measure)
+        room: float = limit - getattr(self.use, measure)
+        if self.tenant is None or (shared := getattr(self.tenant.quota, measure)) == inf:
+            return room
+        return min(room, max(limit, shared) - int(getattr(self.tenant.use, measure)))
+
+
+class QuotaUse:
+    """See the module."""
+
+    def __init__(self, terms_of: Callable[[Principal], Terms], full: dict[str, str]) -> None:
+        """It keeps the accounts that have reached their quota of bytes in `full`, with the code of the error."""
+        self.on_urgent: Callable[[], None] = lambda: None  # the other brokers need `take_reports` before the next tick
+        self._terms_of = terms_of
+        self._full = full
+        self._accounts: dict[str, _Account] = {}
+        self._tenants: dict[str, _Tenant] = {}
+        self._changed: set[_Account] = set()  # since the last tick
+        self._unreported: set[_Account] = set()
+        self._of_others: dict[str, dict[str, Use]] = {}  # by broker and account
+
+    def room(self, user: Principal, measure: Measure) -> float:
+        """How much more the account may have; `inf` without such a quota."""
+        return self._account(user).room(measure) if user.name else inf
+
+    def note(self, user: Principal) -> None:
+        """The user may be new here: make `full` know it."""
+        if user.name:
+            self._account(user)
+
+    def has_byte_quota(self, name: str) -> bool:
+        return name in self._accounts and self._accounts[name].quota.bytes < inf
+
+    def add(self, user: Principal, more: Use) -> None:
+        """The account has so much more on this broker. `user` needs no groups if an earlier call had them."""
+        if user.name:
+            account = self._account(user)
+            account.here.add(more)
+            if account.quota != NO_QUOTA:
+                self._unreported.add(account)
+            self._count(account, more)
+
+    def _account(self, user: Principal) -> _Account:
+        account = self._accounts.get(user.name)
+        if account is None:
+            account = self._accounts[user.name] = _Account(user)
+            self._apply_terms(account)
+        elif user.groups and user.groups != account.user.groups:
+            account.user = user
+            self._apply_terms(account)
+        return account
+
+    def _apply_terms(self, account: _Account) -> None:
+        terms = self._terms_of(account.user)
+        if account.tenant is not None:
+            account.tenant.accounts.remove(account)
+            account.tenant.use.add(account.use, -1)
+        account.quota, account.tenant = terms.quota, None
+        if terms.tenant:
+            tenant = account.tenant = self._tenants.setdefault(terms.tenant, _Tenant(terms.shared))
+            tenant.quota = terms.shared
+            tenant.accounts.add(account)
+            tenant.use.add(account.use)
+        self._changed.add(account)
+        self._judge(account)
+
+    def _count(self, account: _Account, more: Use) -> None:
+        account.use.add(more)
+        self._changed.add(account)
+        tenant = account.tenant
+        if tenant is not None:
+            was_full = tenant.use.bytes >= tenant.quota.bytes
+            tenant.use.add(more)
+            if was_full != (tenant.use.bytes >= tenant.quota.bytes):
+                for each in tenant.accounts:
+                    self._judge(each)
+        if account.quota != NO_QUOTA:
+            self._judge(account)
+
+    def _judge(self, account: _Account) -> None:
+        name, here, reported = account.user.name, account.here, account.reported
+        room = account.room("bytes")
+        if room <= 0:
+            self._full[name] = _EXCEEDED
+        elif self._full.get(name) == _EXCEEDED:
+            del self._full[name]
+        if account in self._unreported:
+            has_new_counts = (here.connections, here.mailboxes) != (reported.connections, reported.mailboxes)
+            if has_new_counts or abs(here.bytes - reported.bytes) * QUOTA_REPORT_PARTS > room:
+                self.on_urgent()
+
+    def on_new_terms(self) -> None:
+        """The access document has changed."""
+        for account in self._accounts.values():
+            self._apply_terms(account)
+            if account.quota != NO_QUOTA or account.reported != _NOTHING:
+                self._unreported.add(account)
+        self.tick()
+        self.on_urgent()
+
+    def tick(self) -> None:
+        """Compare the other accounts of the tenants that have changed, and forget accounts without anything."""
+        changed, self._changed = self._changed, set()
+        for tenant in {account.tenant for account in changed}:
+            for account in tenant.accounts if tenant is not None else ():
+                self._judge(account)
+        for account in changed:
+            if account.use == account.here == account.reported == _NOTHING:
+                self._forget(account)
+        if changed:
+            self._tenants = {name: tenant for name, tenant in self._tenants.items() if tenant.accounts}
+
+    def _forget(self, account: _Account) -> None:
+        del self._accounts[account.user.name]
+        self._unreported.discard(account)
+        if self._full.get(account.user.name) == _EXCEEDED:
+            del self._full[account.user.name]
+        if account.tenant is not None:
+            account.tenant.accounts.remove(account)
+
+    # --- In a cluster ---------------------------------------------------------------------------------------------
+
+    def take_reports(self) -> list[Report]:
+        """What has changed on this broker since the last call."""
+        accounts, self._unreported = self._unreported, set()
+        reports = []
+        for account in accounts:
+            use = Use() if account.quota == NO_QUOTA else msgspec.structs.replace(account.here)
+            if use != account.reported:
+                account.reported = use
+                self._changed.add(account)
+                reports.append(Report(*account.user, use))
+        return reports
+
+    def all_reports(self) -> list[Report]:
+        """The results of all calls of `take_reports`, for a broker that has missed them."""
+        return [Report(*each.user, each.reported) for each in self._accounts.values() if each.reported != _NOTHING]
+
+    def on_reports(self, node: str, reports: Iterable[Report]) -> None:
+        """Another broker has this now."""
+        known = self._of_others.setdefault(node, {})
+        for report in reports:
+            more = msgspec.structs.replace(report.use)
+            more.add(known.pop(report.name, _NOTHING), -1)
+            if report.use != _NOTHING:
+                known[report.name] = report.use
+            self._count(self._account(Principal(report.name, report.groups)), more)
+        if not known:
+            del self._of_others[node]
+
+    def drop(self, node: str, *, keeps_mailboxes: bool = False) -> None:
+        """The reports of this broker do not count any more."""
+        kept = {
+            name: Use(0, use.mailboxes, use.bytes) if keeps_mailboxes else Use()
+            for name, use in self._of_others.get(node, {}).items()
+        }
+        self.on_reports(node, [Report(name, frozenset(), use) for name, use in kept.items()])
+
+    @property
+    def reporters(self) -> list[str]:
+        """The other brokers whose reports count."""
+        return list(self._of_others)
