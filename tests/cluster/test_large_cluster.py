@@ -16,6 +16,7 @@ import pytest
 
 import mq9
 from mq9.v1 import meta_pb2 as meta
+from tests.cluster.load import pause
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 
@@ -25,6 +26,7 @@ MESSAGES = int(os.environ.get("MQ9_LARGE_MESSAGES", "1000000"))
 PAYLOAD_BYTES = 2200
 BOXES = [f"box{number}" for number in range(100)]
 STEP_S = 3600
+ASK_S = 0.5  # frequent questions would take processor time from the cluster
 
 
 class Steps:
@@ -47,10 +49,16 @@ class Steps:
         pages = filter(None, [await self.cluster.varz(name) for name in self.cluster.names])
         return Counter({page["server_id"]: page["cluster"]["copied_bytes"] for page in pages})
 
+    async def view(self) -> meta.Delta:
+        """The copies can make the machine so busy that the meta service needs seconds."""
+        await pause(ASK_S)
+        async with self.cluster.client(STEP_S) as client:
+            return await client.view()
+
     async def is_at_rest(self) -> bool:
+        view = await self.view()
         async with self.cluster.client() as client:
-            view = await client.view()
-            jobs = (await client.status(client.leader)).jobs
+            jobs = (await client.status(client.leader, timeout_s=STEP_S)).jobs
         return not jobs and all(slot.primary and len(slot.isr) == len(slot.replicas) == 3 for slot in view.slots)
 
     async def measure(self, name: str, step: Callable[[], Awaitable[object]]) -> None:
@@ -69,7 +77,7 @@ class Steps:
         print(f"{name}: {time.monotonic() - began_s:.0f} s, {megabytes:.0f} MB in snapshots, longest wait {longest_s:.1f} s")  # noqa: T201  # the result
 
     async def holds(self, name: str) -> int:
-        return sum(name in slot.replicas and name in slot.isr for slot in (await self.cluster.view()).slots)
+        return sum(name in slot.replicas and name in slot.isr for slot in (await self.view()).slots)
 
     async def join(self) -> None:
         async def has_share() -> bool:
@@ -81,7 +89,7 @@ class Steps:
 
     async def lose_disk(self) -> None:
         async def is_fenced() -> bool:
-            return any(broker.id == "b1" and broker.state == meta.FENCED for broker in (await self.cluster.view()).brokers)
+            return any(broker.id == "b1" and broker.state == meta.FENCED for broker in (await self.view()).brokers)
 
         self.cluster.kill("b1")
         self.cluster.wipe("b1")
@@ -92,7 +100,7 @@ class Steps:
         async def is_empty() -> bool:
             return not await self.holds("b2")
 
-        async with self.cluster.client() as client:
+        async with self.cluster.client(STEP_S) as client:
             await client.admin(meta.AdminRequest(drain=meta.Drain(node="b2")))
         await until("b2 to give all slots away", is_empty, STEP_S)
 
