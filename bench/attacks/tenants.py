@@ -24,7 +24,7 @@ def tenant_lines() -> list[str]:
     """The lines of the access document, apart from the users."""
     lines = [f"limit group:{GROUP_PREFIX}loud connections={CONNECTIONS} mailboxes={MAILBOXES} bytes={MIB}MiB"]
     for name in ("loud", "quiet"):
-        lines += (f"tenant {name}", *grants_of(name), f"group:{GROUP_PREFIX}{name} may publish, subscribe r.>")
+        lines += (f"tenant {name} prefix=always", *grants_of(name), f"group:{GROUP_PREFIX}{name} may publish, subscribe r.>")
     return lines
 
 

@@ -21,7 +21,7 @@ __all__ = ["start_gateway"]
 
 KEYS = {name: new_api_key(name) for name in ("acme", "beta", "partner", "reader")}
 DOCUMENT = "\n".join((
-    *(line for name in ("acme", "beta") for line in (f"tenant {name}", *grants_of(name))),
+    *(line for name in ("acme", "beta") for line in (f"tenant {name} prefix=always", *grants_of(name))),
     *(line.replace(" key=", f" groups=tenant:{name} key=") for name, (_, line) in KEYS.items()),
     "partner may send acme.payroll",
     "reader may receive acme.payroll",

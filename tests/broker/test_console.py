@@ -7,6 +7,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,8 @@ from websockets.sync.client import connect
 from websockets.typing import Origin
 
 from mq9.access.passwords import hash_password
+from tests.access.test_gateways import DOCUMENT as TENANTS
+from tests.access.test_gateways import KEYS
 from tests.broker.conftest import Host
 from tests.cli.conftest import Cli
 from tests.conftest import MakeServer
@@ -389,3 +392,31 @@ def test_person_reads_and_removes_a_stream(chromium: Browser, start_server: Make
     chromium.run(_click("Remove the stream"))
     chromium.run(_confirm())
     chromium.wait_for(_text_has("There is no stream"))
+
+
+@pytest.mark.slow
+def test_tenant_sees_its_own_things_by_name_and_nothing_else(chromium: Browser, start_server: MakeServer, tmp_path: Path) -> None:
+    (tmp_path / "access").write_text(TENANTS)
+    server = start_server(access_file=str(tmp_path / "access"), monitor_port=0)
+    for name, box in (("acme", "research"), ("beta", "rivals")):
+        client = server.raw(auth_token=KEYS[name][0], name=f"{box} program")
+        client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": f"{box}.open", "public": True})
+        _command(client, f"MSG.SEND.{box}.open", b"unread")
+        _command(client, "MAILBOX.CREATE", {"name": box})
+        task = _command(client, f"MSG.SEND.{box}", b"which study?", mq9_task="new")["task"]
+        fetch = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
+        fence = _command(client, f"MSG.FETCH.{box}", fetch)["messages"][0]["fence"]
+        _command(client, f"TASK.UPDATE.{box}.{task}", {"fence": fence, "state": "input-required", "event": "Which year?"})
+
+    chromium.open(f"{server.monitor_url}/")
+    chromium.wait_for(_text_has("Log in first"))
+    chromium.run(_click("Log in", "header"))
+    chromium.run(_fill("secret", KEYS["acme"][0]))
+    chromium.run(_confirm())
+    chromium.wait_for(_text_has("1 task waits for an answer in research"))
+    for page, text in (("mailboxes", "2 mailboxes"), ("tasks", "Which year?"), ("brokers", "1 message in research.open")):
+        chromium.run(f"location.hash = '#/{page}'")
+        chromium.wait_for(_text_has(text))
+        chromium.wait_for("!/rivals|beta|Brokers/.test(document.body.innerText)")
+    chromium.wait_for(_click("Log out acme", "header"))
+    chromium.wait_for(_text_has("Log in first"))
