@@ -29,7 +29,8 @@ from mq9.nats import replies
 
 FACTORS: Final = (1, 2, 10)
 CAPACITY_PRODUCERS: Final = 6
-WARM_UP_S: Final = 1.0
+WARM_UP_S: Final = 3.0  # until the buffers of all sockets are full, this takes a part of the processor time
+REST_S: Final = 1.0
 PACE_S: Final = 0.02  # between two rounds of the producers
 PROBE_S: Final = 0.1  # between two messages of the other client
 FILE_PARTS: Final = 8
@@ -178,7 +179,7 @@ def run(cluster: Mq9Cluster, name: str, factors: list[int], producers: int, seco
         used = boxes if factor else boxes[: 1 + CAPACITY_PRODUCERS]
         result = asyncio.run(measure(cluster.ports, used, kind, factor * capacity, seconds))
         capacity = capacity or result.rate
-        time.sleep(WARM_UP_S)  # the brokers store what they have read
+        time.sleep(REST_S)  # the brokers store what they have read
         changed = sum(slot.ver != ver for slot, ver in zip(cluster.view().slots, versions, strict=True))
         rates = f"{result.rate:,.0f} | {result.rate * kind.size / 1e6:.1f}"
         cells = (name, factor or "capacity", rates, result.refused, f"{result.longest_wait_s:.2f}", changed)
@@ -191,7 +192,7 @@ def main() -> None:
     parser.add_argument("--kinds", nargs="+", choices=list(KINDS), default=list(KINDS))
     parser.add_argument("--factors", nargs="+", type=int, default=list(FACTORS), help="offered load, in times the capacity")
     parser.add_argument("--producers", type=int, default=100)
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement")
+    parser.add_argument("--seconds", type=float, default=3.0, help="of each measurement")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="mq9-overload-") as directory, ExitStack() as stack:
         cluster = Mq9Cluster(Path(directory), stack)
