@@ -34,7 +34,7 @@ from meta_service.frames import Message
 from meta_service.raft import RaftNode
 from meta_service.state import Changed, State
 from meta_service.transport import Address, Identity, NodeInfo, Transport
-from mq9 import limits
+from mq9 import __version__, limits
 from mq9.errors import Mq9Error, error
 from mq9.features import FEATURE_LEVEL
 from mq9.v1 import meta_pb2 as meta
@@ -203,7 +203,7 @@ class Engine:
             commit_index=raft.raftCommitIndex, applied_index=self.state.applied, first_index=raft.journal.first_index,
             last_index=raft.journal.last_index, connected=raft.connected,
             cluster_id=self.state.view.config.cluster_id, fsyncs=self.disk.commits,
-            feature_level=FEATURE_LEVEL, peer_levels=self._peer_levels,
+            feature_level=FEATURE_LEVEL, peer_levels=self._peer_levels, release=__version__,
         )  # fmt: skip
 
     def _submit(self, request: Callable[[Future[Any]], None]) -> Future[Any]:

@@ -152,9 +152,9 @@ class ClusterStatus:
         output.line(
             output.Problem("; ".join(filter(None, (*problems, self.upgrade)))) if problems else self._healthy(), is_bold=True
         )
-        names = ("node", "address", "role", "term", "commit_index", "applied_index")
+        names = ("node", "address", "role", "term", "commit_index", "applied_index", "release")
         rows = [[_state(node.get(name, "-")) for name in names] for node in self.meta_nodes]
-        output.table(("META", "ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED"), rows)
+        output.table(("META", "ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED", "RELEASE"), rows)
         self._print_brokers()
         if 0 < len(shards) <= SHARDS_SHOWN_MAX:
             output.table(("SHARD", "LEADER", "IN SYNC", "REPLICAS", "ADDING", "REMOVING"), [_shard_row(each) for each in shards])
@@ -181,7 +181,7 @@ class ClusterStatus:
         for row in rows:
             if row["without_storage"]:
                 row.update(leads="-", follows="-", not_in_sync="-", offsets_lag="-", disk_free="no storage")
-        output.table(columns, [[_state(row[name]) for name in names] for row in rows])
+        output.table((*columns, "RELEASE"), [[_state(row[name]) for name in (*names, "release")] for row in rows])
 
     def _broker(self, broker: meta.Broker) -> dict[str, Any]:
         """One broker with its slots, and with the unsent consumer
@@ -192,6 +192,7 @@ class ClusterStatus:
             "client": broker.client_address, "peer": broker.peer_address, "incarnation": broker.incarnation,
             "weight": broker.weight, "without_storage": broker.without_storage, **share_fields(self.summary.shares[broker.id]),
             "offsets_lag": heartbeat.offsets_waiting if heartbeat else 0, "disk_free": heartbeat.free_bytes if heartbeat else 0,
+            "release": heartbeat.release if heartbeat else "",
         }  # fmt: skip
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -222,7 +223,14 @@ async def _meta_node(client: MetaClient, address: str, known: meta.StatusReply) 
     known.MergeFrom(status)
     known.peer_levels.setdefault(status.node, status.feature_level)
     numbers = {name: getattr(status, name) for name in ("term", "commit_index", "applied_index", "fsyncs")}
-    return {"node": status.node, "address": address, "role": status.role, "leader": status.leader, **numbers}
+    return {
+        "node": status.node,
+        "address": address,
+        "role": status.role,
+        "leader": status.leader,
+        **numbers,
+        "release": status.release,
+    }
 
 
 def meta_leader(nodes: list[dict[str, Any]]) -> str:

@@ -274,7 +274,7 @@ class GroupLag(_message.Message):
     def __init__(self, mailbox: _Optional[int] = ..., address: _Optional[str] = ..., group: _Optional[str] = ..., lag: _Optional[int] = ..., oldest_age_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers", "feature_level")
+    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers", "feature_level", "release")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
@@ -290,6 +290,7 @@ class HeartbeatRequest(_message.Message):
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     LOST_BROKERS_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     seq: int
@@ -305,7 +306,8 @@ class HeartbeatRequest(_message.Message):
     lease_ms: int
     lost_brokers: _containers.RepeatedScalarFieldContainer[str]
     feature_level: int
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ...) -> None: ...
+    release: str
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class OtherCluster(_message.Message):
     __slots__ = ("name", "connected", "links", "release", "waiting_messages", "waiting_bytes", "oldest_s", "sent", "refused", "expired", "received", "problem")
@@ -742,7 +744,7 @@ class WrongClock(_message.Message):
     def __init__(self, node: _Optional[str] = ..., error_ms: _Optional[int] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("node", "leader", "leader_address", "role", "term", "commit_index", "applied_index", "first_index", "last_index", "connected", "cluster_id", "fsyncs", "heard", "wrong_clocks", "jobs", "feature_level", "peer_levels")
+    __slots__ = ("node", "leader", "leader_address", "role", "term", "commit_index", "applied_index", "first_index", "last_index", "connected", "cluster_id", "fsyncs", "heard", "wrong_clocks", "jobs", "feature_level", "peer_levels", "release")
     class PeerLevelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -767,6 +769,7 @@ class StatusReply(_message.Message):
     JOBS_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     PEER_LEVELS_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     node: str
     leader: str
     leader_address: str
@@ -784,4 +787,5 @@ class StatusReply(_message.Message):
     jobs: _containers.RepeatedCompositeFieldContainer[Job]
     feature_level: int
     peer_levels: _containers.ScalarMap[str, int]
-    def __init__(self, node: _Optional[str] = ..., leader: _Optional[str] = ..., leader_address: _Optional[str] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[bytes] = ..., fsyncs: _Optional[int] = ..., heard: _Optional[_Iterable[_Union[HeartbeatRequest, _Mapping]]] = ..., wrong_clocks: _Optional[_Iterable[_Union[WrongClock, _Mapping]]] = ..., jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., feature_level: _Optional[int] = ..., peer_levels: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    release: str
+    def __init__(self, node: _Optional[str] = ..., leader: _Optional[str] = ..., leader_address: _Optional[str] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[bytes] = ..., fsyncs: _Optional[int] = ..., heard: _Optional[_Iterable[_Union[HeartbeatRequest, _Mapping]]] = ..., wrong_clocks: _Optional[_Iterable[_Union[WrongClock, _Mapping]]] = ..., jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., feature_level: _Optional[int] = ..., peer_levels: _Optional[_Mapping[str, int]] = ..., release: _Optional[str] = ...) -> None: ...

@@ -36,6 +36,7 @@ from broker_node.cluster.membership.without_storage import check_cluster_level
 from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.tasks import uncancelled
 from broker_node.mailbox.reports.lag_reporter import LagReporter
+from mq9 import __version__
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import FEATURE_LEVEL, PROMISES
@@ -332,7 +333,7 @@ class BrokerSession:
 
     def _heartbeat(self) -> meta.HeartbeatRequest:
         return meta.HeartbeatRequest(
-            node=self.node, incarnation=self.incarnation, offsets_waiting=self._offset_reporter.waiting,
+            node=self.node, incarnation=self.incarnation, offsets_waiting=self._offset_reporter.waiting, release=__version__,
             free_bytes=0 if self.without_storage else shutil.disk_usage(self._settings.data_dir).free,
             groups=[meta.GroupLag(**each._asdict()) for each in self._lag_reporter.worst()],
             archive_fails=self._has_archive_problem(), disk_full=self._lag_reporter.is_disk_full, lost_brokers=self._lost_brokers,
