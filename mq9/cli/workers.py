@@ -36,7 +36,10 @@ from mq9.settings import Settings, check_access, env, host_port
 from mq9.text_files import read_text
 from mq9.v1 import meta_pb2 as meta
 
-_META_FLAGS: Final = ["--slots", str(SLOTS), "--replication-factor", "1", "--min-in-sync", "1"]
+_META_FLAGS: Final = [
+    *("--slots", str(SLOTS), "--replication-factor", "1", "--min-in-sync", "1"),
+    *("--monitor-host", cluster_files.HOST),  # the variables of the image name all addresses
+]
 _POLL_S: Final = 0.2
 
 
@@ -56,6 +59,8 @@ def run(settings: Settings) -> None:
         os.environ.pop(env(name), None)
     with cluster_files.lock(root):
         if (root / DATA_FILE).exists():
+            if settings.access_file and not (document or server_data.carried_users(root)):
+                _require_credentials(settings)  # a single server can still use the data
             _convert(root, settings.port)
         asyncio.run(_Workers(settings, root, document).run())
 
@@ -84,11 +89,18 @@ def _read_access(settings: Settings) -> str:
     document = read_text(settings.access_file) if Path(settings.access_file).exists() else ""
     Policy(document)  # raises an error for a wrong line
     try:
-        check_access(replace(settings, access_file=""))
+        check_access(replace(settings, access_file="", node_id=cluster_files.FIRST_BROKER))
     except Mq9Error as failure:
         reason = f"workers read --access-file only when they start for the first time. So they need more: {failure.text}"
         raise error("INVALID_REQUEST", reason=reason) from None
     return document
+
+
+def _require_credentials(settings: Settings) -> None:
+    """Raise INVALID_REQUEST if only --access-file, which is empty, keeps strangers out."""
+    if not (settings.password or settings.token or settings.oauth_issuer):
+        reason = f"{settings.access_file} is empty, and the workers would accept everybody: set MQ9_TOKEN"
+        raise error("INVALID_REQUEST", reason=reason)
 
 
 def _convert(root: Path, port: int) -> None:
@@ -130,10 +142,12 @@ class _Workers:
 
     async def run(self) -> None:
         """Run until SIGTERM or SIGINT."""
+        flags = {name: ["--host", self._settings.host] for name in self._files.brokers}
+        flags[cluster_files.FIRST_BROKER] += ["--monitor-host", self._settings.monitor_host]
         async with self._client:
             await local_cluster.run(
                 self._files, _META_FLAGS, on_meta_ready=self._load_access, on_ready=self._on_ready, restart=True,
-                broker_flags={name: ["--host", self._settings.host] for name in self._files.brokers},
+                broker_flags=flags,
             )  # fmt: skip
 
     async def _load_access(self) -> None:
@@ -152,9 +166,8 @@ class _Workers:
             )
         elif self._document:
             await set_users(self._client, self._document, "")
-        elif not (settings.password or settings.token or settings.oauth_issuer):
-            reason = f"{settings.access_file} is empty, and the workers would accept everybody: set MQ9_TOKEN"
-            raise error("INVALID_REQUEST", reason=reason)
+        else:
+            _require_credentials(settings)
 
     async def _on_ready(self, brokers: local_cluster.Brokers) -> None:
         """All slots have a leader: change the number of workers."""

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import selectors
 import signal
+import subprocess
+import sys
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from jwt.algorithms import ECAlgorithm
 
 import mq9
+from broker_node.storage.lmdb_store import LmdbStore
 from mq9.cli import exits
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.support.certificates import Authority, SecretVolume
@@ -91,3 +99,51 @@ def test_workers_with_certificates_for_clients(tmp_path: Path) -> None:
     finally:
         code = server.stop()
     assert code == 0, server.log
+
+
+def _releases(data: Path) -> list[str]:
+    status = Cli(None).ok("cluster", "status", "--json", "--data-dir", str(data)).json
+    return [each["release"] for each in (*status["meta"], *status["brokers"])]
+
+
+def _status(host: str, port: int, path: str) -> int:
+    with closing(HTTPConnection(host, port, timeout=60)) as connection:
+        connection.request("GET", path)
+        return connection.getresponse().status
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux supports all addresses of 127.0.0.0/8")
+def test_monitoring_of_workers_is_at_the_monitor_host(tmp_path: Path) -> None:
+    """The directory has a worker, and the command has no --workers, as after `helm rollback`. Access tokens work too."""
+    host, (monitor, metrics) = "127.0.0.2", free_ports(2)
+    key = ECAlgorithm.to_jwk(ec.generate_private_key(ec.SECP256R1()).public_key(), as_dict=True)
+    (tmp_path / "keys").write_text(json.dumps({"keys": [key]}))
+    flags = ["--port", "0", "--monitor-host", host, "--monitor-port", str(monitor), "--metrics-port", str(metrics)]
+    flags += ["--oauth-issuer", "https://issuer.invalid", "--oauth-audience", "mq9", "--oauth-keys", str(tmp_path / "keys")]
+    flags += ["--access-file", str(tmp_path / "access"), "--embedding", "none", "--data-dir", str(tmp_path / "data")]
+    prepare_cluster(tmp_path / "data", brokers=1, metas=1, is_shared=True)
+    server = Process([*COMMAND, "server", *flags], tmp_path / "server.log", environment())
+    server.spawn()
+    try:
+        assert " workers=1 " in server.read_line(60), server.log
+        assert (_status(host, monitor, "/varz"), _status(host, metrics, "/metrics")) == (200, 200)
+        while not all(releases := _releases(tmp_path / "data")):  # until the first heartbeat
+            assert server.running
+        assert releases == [mq9.__version__] * 2
+    finally:
+        code = server.stop()
+    assert code == 0, server.log
+
+
+@pytest.mark.slow
+def test_refused_workers_leave_the_data_of_the_server(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    LmdbStore(data).close()
+    flags = ["--workers", "2", "--open", "--access-file", str(tmp_path / "access"), "--data-dir", str(data)]
+    done = subprocess.run(
+        [*COMMAND, "server", *flags], env=environment(), capture_output=True, text=True, timeout=60, check=False
+    )
+    assert "would accept everybody" in done.stderr
+    assert (data / "data.mdb").exists()
+    assert not (data / "cluster.json").exists()
