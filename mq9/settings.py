@@ -30,6 +30,7 @@ from mq9.text_files import lines_of, read_text, without_line_break
 NO_ADDRESS: Final = "none.invalid:4222"  # for --client-advertise none; brokers name no host in .invalid to their clients
 T = TypeVar("T")
 Ranges = Mapping[str, tuple[float, float]]  # the smallest and the largest value of a number, by the name of the setting
+RANGE_DEFAULT: Final = (0, 1 << 62)  # times and sizes are never negative
 
 
 # --- Reading settings -------------------------------------------------------------------------------------------------
@@ -84,7 +85,7 @@ def _checked(field: dataclasses.Field[Any], value: Any, ranges: Ranges) -> Any:
     """`value` converted to the type of the setting, if it is allowed."""
     kind: type[Any] = type(field.default)
     converted = _converted(kind, value)
-    low, high = ranges.get(field.name, (0, 1 << 62))  # times and sizes are never negative
+    low, high = ranges.get(field.name, RANGE_DEFAULT)
     if converted is None:
         expected = _KINDS[kind]
     elif field.metadata["choices"] and converted not in field.metadata["choices"]:

@@ -1,9 +1,9 @@
 # cluster: a meta service and replicated brokers, in two StatefulSets. single: one broker without a cluster.
-# An upgrade from single to cluster keeps all data; the other direction is refused.
+# An upgrade from single to cluster keeps all data; the other direction is refused, also with `helm rollback`.
 mode: cluster
 
-# Refuse an upgrade that would stop the service or lose data: docs/reference/operations.md lists the cases. Set this to false
-# only to repair a release.
+# Refuse an upgrade or a rollback that would stop the service or lose data: docs/reference/operations.md lists the cases. Set this
+# to false only to repair a release.
 upgradeChecks: true
 
 # For the `condition` of a chart that has this one as a dependency. This chart does not read it.
@@ -69,7 +69,8 @@ federation:
   privateCa: false
 
 broker:
-  # For mode: cluster. Each slot has three replicas, or one on each broker if there are fewer.
+  # For mode: cluster. Each slot has three replicas, or one on each broker if there are fewer. To undo an increase, also with
+  # `helm rollback`, drain the new brokers first. As many brokers as a slot has replicas must remain.
   replicas: 3
   # The addresses that brokers tell NATS clients, also over WebSocket. pods: those of the pods, for clients in this Kubernetes
   # cluster. none: clients use only the address that they were given. HOST:PORT: the address of a load balancer.

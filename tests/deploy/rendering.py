@@ -24,6 +24,7 @@ CHART = ROOT / "helm" / "mq9"
 TOOLS = Path(__file__).parent / "tools"
 RUN_TIMEOUT_S = 60
 KUBERNETES = "1.34"  # the target version of the charts; without it, our build of Helm assumes an old version
+NAMESPACE = "agents"
 POD_IP = "10.1.2.3"
 Manifest = dict[str, Any]
 
@@ -92,7 +93,7 @@ def run(program: Program, *arguments: str, stdin: str = "", home: Path | None = 
     return done.stdout
 
 
-def rendered(values: Manifest, *arguments: str, release: str = "box", namespace: str = "agents") -> list[Manifest]:
+def rendered(values: Manifest, *arguments: str, release: str = "box", namespace: str = NAMESPACE) -> list[Manifest]:
     """All manifests of the chart with these values. The strict checker must accept them, and all versions of Helm must agree."""
     command = ("template", release, str(CHART), "--namespace", namespace, "--kube-version", KUBERNETES, "--values", "-")
     texts, rejections = [], []
@@ -113,8 +114,8 @@ def rendered(values: Manifest, *arguments: str, release: str = "box", namespace:
 
 
 def _without_secrets(manifests: list[Manifest]) -> list[Manifest]:
-    """Each run of Helm generates other values for them."""
-    return [each | {"data": sorted(each["data"])} if each["kind"] == "Secret" else each for each in manifests]
+    """With access to Kubernetes, each run of Helm generates other values for them."""
+    return [each | {"data": sorted(each.get("data", ()))} if each["kind"] == "Secret" else each for each in manifests]
 
 
 def of_kind(manifests: Sequence[Manifest], kind: str, component: str = "") -> list[Manifest]:

@@ -124,11 +124,11 @@ def test_server_accepts_the_manifests(api_server: ApiServer, values: dict[str, A
 def _pods(manifests: list[Manifest]) -> Iterator[Manifest]:
     """The pods that the controllers would create. The server checks the privileges only of pods."""
     for each in manifests:
-        if each["kind"] not in {"StatefulSet", "CronJob"}:
+        if each["kind"] not in {"StatefulSet", "CronJob", "Job"}:
             continue
         spec = each["spec"]["jobTemplate"]["spec"] if each["kind"] == "CronJob" else each["spec"]
         claims = [{"name": claim["metadata"]["name"], "emptyDir": {}} for claim in spec.get("volumeClaimTemplates", ())]
-        pod = {**spec["template"]["spec"], "volumes": [*spec["template"]["spec"]["volumes"], *claims]}
+        pod = {**spec["template"]["spec"], "volumes": [*spec["template"]["spec"].get("volumes", ()), *claims]}
         metadata = {"name": f"{each['metadata']['name']}-0", "namespace": each["metadata"]["namespace"]}
         yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod}
 

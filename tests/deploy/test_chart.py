@@ -36,6 +36,7 @@ from tests.deploy.rendering import (
 from tests.interop.programs import Program
 
 COMPONENT = "app.kubernetes.io/component"
+ROLLBACK = "rollback-check"
 ANYBODY = "anybody"
 ANYWHERE = "0.0.0.0"  # noqa: S104  # compared
 DISK_S = 5  # time to commit the staged data after the last client is closed
@@ -90,8 +91,9 @@ CASES: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(scope="module")
 def charts() -> dict[str, list[Manifest]]:
-    """The manifests of all cases. The strict checker has accepted them."""
-    return {name: rendered(values) for name, values in CASES.items()}
+    """The manifests of all cases in an empty cluster, without the hook for rollbacks. The strict checker has accepted them."""
+    found = {name: upgraded([], values) for name, values in CASES.items()}
+    return {name: [each for each in chart if each["metadata"]["labels"][COMPONENT] != ROLLBACK] for name, chart in found.items()}
 
 
 @pytest.fixture(params=CASES)
@@ -477,29 +479,3 @@ def test_checker_rejects_invalid_manifests() -> None:
     for change in changes:
         with pytest.raises(RejectedError, match="document 1"):
             run(CHECK, "manifests", stdin=json.dumps({**pod, **change}))
-
-
-# --- Generated secrets ------------------------------------------------------------------------------------------------
-
-
-def _data(manifests: list[Manifest]) -> dict[str, str]:
-    return {
-        f"{each['metadata']['name']}/{key}": value for each in of_kind(manifests, "Secret") for key, value in each["data"].items()
-    }
-
-
-def test_generated_secrets_are_long_and_unique() -> None:
-    first, second = (_data(rendered({})) for _ in range(2))
-    assert first.keys() == second.keys() == {"box-mq9-auth/token", "box-mq9-cluster/cluster-token", "box-mq9-cluster/meta-secret"}
-    values = [*first.values(), *second.values()]
-    assert len(set(values)) == 6
-    assert all(len(base64.b64decode(value)) >= 40 for value in values)
-
-
-@pytest.mark.parametrize("mode", ["token", "password"])
-def test_upgrade_keeps_the_existing_secrets(mode: str) -> None:
-    values = {"auth": {"mode": mode}}
-    installed = of_kind(rendered(values), "Secret")
-    secrets = of_kind(upgraded(installed, values), "Secret")
-    assert _data(secrets) == _data(installed)
-    assert {each["metadata"]["annotations"]["helm.sh/resource-policy"] for each in secrets} == {"keep"}

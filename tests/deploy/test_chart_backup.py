@@ -44,7 +44,7 @@ def test_job_may_run_commands_only_in_the_pods_of_the_release(mode: str) -> None
     manifests = rendered({"mode": mode, "backup": {"enabled": True, "target": TARGET}, "broker": {"replicas": 2}})
     (job,) = of_kind(manifests, "CronJob")
     spec = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    (role,), (account,) = of_kind(manifests, "Role"), of_kind(manifests, "ServiceAccount", "backup")
+    (role,), (account,) = of_kind(manifests, "Role", "backup"), of_kind(manifests, "ServiceAccount", "backup")
     (rule,) = role["rules"]
     names = {
         f"{each['metadata']['name']}-{number}"

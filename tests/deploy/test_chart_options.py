@@ -123,3 +123,14 @@ def test_archive_can_reach_its_store(endpoint: str, port: int) -> None:
     egress = _rules(rendered({"broker": {"settings": ARCHIVE, "extraEnv": env}}), "egress")
     assert egress[-1] == {"ports": [{"port": port}]}
     assert egress[:-1] == _rules(rendered({}), "egress")
+
+
+def test_service_has_only_the_fields_of_its_type() -> None:
+    fields = {
+        "nodePort": 30_000,
+        "externalTrafficPolicy": "Local",
+        "loadBalancerClass": "a",
+        "loadBalancerSourceRanges": ["::/0"],
+    }
+    (spec,) = [each["spec"] for each in of_kind(rendered({"service": fields}), "Service") if "type" in each["spec"]]
+    assert not fields.keys() & {*spec, *spec["ports"][0]}

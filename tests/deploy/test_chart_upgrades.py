@@ -33,11 +33,16 @@ def _object(kind: str, name: str, **more: Any) -> Manifest:
 
 def _installed(values: Manifest, *, not_ready: str = "") -> list[Manifest]:
     """The StatefulSets, Secrets and pods of a release."""
-    manifests = rendered(values)
+    manifests = upgraded([], values)
     sets = of_kind(manifests, "StatefulSet")
     names = [f"{each['metadata']['name']}-{number}" for each in sets for number in range(each["spec"]["replicas"])]
     pods = [_object("Pod", name, status={"conditions": [{"type": "Ready", "status": str(name != not_ready)}]}) for name in names]
     return [*sets, *pods, *of_kind(manifests, "Secret")]
+
+
+@pytest.fixture(scope="module")
+def default_release() -> list[Manifest]:
+    return _installed({})
 
 
 def _meta_settings(manifests: list[Manifest], **flags: int) -> MetaSettings:
@@ -123,13 +128,29 @@ def test_contradicting_values_are_refused(values: Manifest, text: str) -> None:
         ({"broker": {"persistence": {"size": "30Gi"}}}, "--cascade=orphan"),
         ({"meta": {"persistence": {"storageClass": "fast"}}}, "meta.persistence.storageClass cannot change"),
         ({"broker": {"persistence": {"enabled": False}}}, "Keep true"),
+        ({"fullnameOverride": "other"}, "Keep nameOverride"),
+        ({"meta": {"settings": {"slots": 64}}}, "has 256 slots"),
+        ({"meta": {"settings": {"disk_reserve": 2 << 30}}}, "always count as full"),
+        ({"tls": {"cluster": {"existingSecret": "certificate"}}}, "cannot form a cluster"),
     ],
 )
-def test_harmful_upgrades_are_refused(values: Manifest, text: str) -> None:
-    objects = _installed({})
+def test_harmful_upgrades_are_refused(default_release: list[Manifest], values: Manifest, text: str) -> None:
     with pytest.raises(RejectedError, match=text):
-        upgraded(objects, values)
-    assert upgraded(objects, values | {"upgradeChecks": False})
+        upgraded(default_release, values)
+    assert upgraded(default_release, values | {"upgradeChecks": False})
+
+
+def test_server_becomes_only_a_cluster_with_its_slots() -> None:
+    with pytest.raises(RejectedError, match="has 256 slots"):
+        upgraded(_installed(SINGLE), {"meta": {"settings": {"slots": 64}}})
+
+
+def test_secret_of_the_cluster_changes_only_its_name(default_release: list[Manifest]) -> None:
+    (data,) = [each["data"] for each in default_release if each["metadata"]["name"] == "box-mq9-cluster"]
+    values = {"cluster": {"existingSecret": "own"}}
+    assert upgraded([*default_release, _object("Secret", "own", data=data)], values)
+    with pytest.raises(RejectedError, match="meta-secret in own differs"):
+        upgraded([*default_release, _object("Secret", "own", data=data | {"meta-secret": "b3RoZXI="})], values)
 
 
 @pytest.mark.parametrize(

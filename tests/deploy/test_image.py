@@ -122,6 +122,7 @@ def test_schema_of_the_chart_contains_the_current_settings() -> None:
     """If this test fails, run `make docs`."""
     text = helm_schema.SCHEMA.read_text()
     assert text == helm_schema.rewritten(text)
+    assert helm_schema.META_DEFAULTS.read_text() == helm_schema.meta_defaults()
 
 
 def test_managed_settings_exist() -> None:

@@ -174,6 +174,9 @@ spec:
 {{- $names := list $service $name (print $name ".svc") (print $name ".svc." .root.Values.clusterDomain) $settings.http_allowed_hosts }}
 {{- $_ := set $settings "http_allowed_hosts" (join "," (compact $names)) }}
 {{- end }}
+{{- if and .root.Values.broker.zoneFromPodLabel (include "mq9.isCluster" .root) }}
+{{- $settings = omit $settings "zone" }}
+{{- end }}
 {{- if .isStateless }}
 {{- $settings = set (omit $settings "catch_up_wait_s") "weight" 0 }}
 {{- else if and (include "mq9.isCluster" .root) (not (hasKey $settings "catch_up_wait_s")) }}

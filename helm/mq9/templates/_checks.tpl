@@ -1,7 +1,6 @@
 {{/* Values that contradict each other. */}}
 {{- define "mq9.checkValues" -}}
 {{- $broker := .Values.broker }}
-{{- $settings := default dict $broker.settings }}
 {{- if include "mq9.isCluster" . }}
 {{- $copies := int (include "mq9.replicationFactor" .) }}
 {{- $inSync := int (include "mq9.minInSync" .) }}
@@ -11,21 +10,18 @@
 {{- if gt $inSync $copies }}
 {{- fail (printf "meta.settings.min_in_sync is %d, but the number of replicas of a slot is %d, so no slot would accept messages. Raise broker.replicas and meta.settings.replication_factor, or remove this setting" $inSync $copies) }}
 {{- end }}
-{{- if eq (toString $settings.storage) "memory" }}
-{{- fail "a broker of a cluster needs a disk. Remove broker.settings.storage, or set mode=single" }}
-{{- end }}
+{{- include "mq9.checkMeta" . }}
 {{- else if include "mq9.hasStateless" . }}
 {{- fail "brokers without storage need a cluster. Set mode=cluster, or stateless.replicas=0 without stateless.autoscaling" }}
 {{- end }}
-{{- if eq (toString $settings.weight) "0" }}
-{{- fail "with broker.settings.weight=0, no broker would store messages. For brokers without storage, set stateless.replicas" }}
+{{- with .Values.federation }}
+{{- include "mq9.checkFederation" . }}
 {{- end }}
-{{- $taken := dict "4222" "the port for NATS clients" "8222" "the monitoring port" }}
-{{- range include "mq9.optionalPorts" . | fromYamlArray }}
-{{- if hasKey $taken (toString .port) }}
-{{- fail (printf "%s and %s are both %v. Choose another port" .key (get $taken (toString .port)) .port) }}
+{{- if and (include "mq9.isCluster" .) (contains ":" (toString $broker.advertise)) }}
+{{- include "mq9.checkAddress" (list "broker.advertise" $broker.advertise) }}
 {{- end }}
-{{- $_ := set $taken (toString .port) .key }}
+{{- if and $broker.kafka.enabled (contains ":" (toString $broker.kafka.advertise)) }}
+{{- include "mq9.checkAddress" (list "broker.kafka.advertise" $broker.kafka.advertise) }}
 {{- end }}
 {{- $env := concat (default list $broker.extraEnv) (dig "extraEnv" list (default dict .Values.stateless)) }}
 {{- $values := dict "MQ9_CLIENT_ADVERTISE" (list "broker.advertise" $broker.advertise) "MQ9_KAFKA_ADVERTISE" (list "broker.kafka.advertise" $broker.kafka.advertise) }}
@@ -65,7 +61,7 @@
 {{- $remedy = printf "The volumes data-%s-N remain from an earlier cluster. If you do not need its data, delete them" $meta }}
 {{- end }}
 {{- $stateful := lookup "apps/v1" "StatefulSet" $namespace (include "mq9.broker" .) }}
-{{- $isSingle := has "server" (dig "spec" "template" "spec" "containers" (list (dict "args" list)) $stateful | first).args }}
+{{- $isSingle := include "mq9.isInstalledSingle" . }}
 {{- if and $metas (not $isSingle) (not (include "mq9.isCluster" .)) }}
 {{- fail (printf "this release is a cluster, and mode=single cannot read its data. Keep mode=cluster. %s" $remedy) }}
 {{- end }}
@@ -89,12 +85,99 @@
 {{- end }}
 {{- end }}
 
+{{/* With another name, the release would get new volumes, and Helm would delete the pods that have the data. */}}
+{{- define "mq9.checkName" -}}
+{{- $name := include "mq9.broker" . }}
+{{- if and .Release.IsUpgrade (not (lookup "apps/v1" "StatefulSet" .Release.Namespace $name)) }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- $labels := default dict .metadata.labels }}
+{{- $isOurs := and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (eq (get $labels "app.kubernetes.io/part-of") "mq9") }}
+{{- /* Another chart can contain this one several times, with another name for each. */}}
+{{- $isSameChart := or $.Chart.IsRoot (eq (get $labels "app.kubernetes.io/name") (include "mq9.name" $)) }}
+{{- if and $isOurs $isSameChart (hasSuffix "-broker" .metadata.name) }}
+{{- fail (printf "the data of this release is in %s, and %s would start without it. Keep nameOverride and fullnameOverride" .metadata.name $name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A server has 256 slots, and a cluster keeps the number of its first start. */}}
+{{- define "mq9.checkSlots" -}}
+{{- $wanted := include "mq9.metaSetting" (dict "root" . "name" "slots") }}
+{{- $installed := "" }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mq9.meta" .) }}
+{{- $installed = include "mq9.variable" (dict "env" (first .spec.template.spec.containers).env "name" "MQ9_META_SLOTS") | default "256" }}
+{{- else }}
+{{- if or (include "mq9.isInstalledSingle" .) (dig "restore" "from" "" .Values.AsMap) }}
+{{- $installed = "256" }}
+{{- end }}
+{{- end }}
+{{- if and $wanted $installed (ne $wanted $installed) }}
+{{- fail (printf "the data of this release has %s slots, and this number cannot change. Set meta.settings.slots=%s" $installed $installed) }}
+{{- end }}
+{{- end }}
+
+{{- define "mq9.isInstalledSingle" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mq9.broker" .) }}
+{{- if has "server" (first .spec.template.spec.containers).args }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* A new pod must be able to talk to the old ones. Otherwise it never becomes ready, and the update stops. */}}
+{{- define "mq9.checkClusterAccess" -}}
+{{- $namespace := .Release.Namespace }}
+{{- $remedy := printf "This change needs a pause of the service: upgrade with upgradeChecks=false, and then run `kubectl delete pods -n %s -l app.kubernetes.io/instance=%s,app.kubernetes.io/part-of=mq9`" $namespace .Release.Name }}
+{{- with lookup "apps/v1" "StatefulSet" $namespace (include "mq9.meta" .) }}
+{{- $env := (first .spec.template.spec.containers).env }}
+{{- $hadTls := include "mq9.variable" (dict "env" $env "name" "MQ9_META_TLS_CERT") }}
+{{- $hasTls := or $.Values.tls.cluster.existingSecret (include "mq9.metaSetting" (dict "root" $ "name" "tls_cert")) }}
+{{- if ne (empty $hadTls) (empty $hasTls) }}
+{{- fail (printf "tls.cluster: pods with TLS and pods without it cannot form a cluster. %s" $remedy) }}
+{{- end }}
+{{- $wanted := include "mq9.clusterSecret" $ }}
+{{- range $env }}
+{{- $source := dig "valueFrom" "secretKeyRef" dict . }}
+{{- if and (has (get $source "key") (list "cluster-token" "meta-secret")) (ne (get $source "name") $wanted) }}
+{{- $old := (lookup "v1" "Secret" $namespace $source.name).data | default dict }}
+{{- $new := (lookup "v1" "Secret" $namespace $wanted).data | default dict }}
+{{- /* A Secret that does not exist yet can come with this upgrade, from another chart. */}}
+{{- $isKnown := and $old (or $new (not $.Values.cluster.existingSecret)) }}
+{{- if and $isKnown (ne (get $old $source.key) (get $new $source.key)) }}
+{{- fail (printf "cluster.existingSecret: %s in %s differs from that in %s, so new pods could not join the old ones. %s" $source.key $wanted $source.name $remedy) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* What `helm rollback` cannot undo after this upgrade, one line for each reason. */}}
+{{- define "mq9.irreversible" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mq9.broker" .) }}
+{{- $container := first .spec.template.spec.containers }}
+{{- if and (include "mq9.isInstalledSingle" $) (include "mq9.isCluster" $) }}
+- The server becomes a cluster, whose data mode=single cannot read.
+{{- else if gt (int (include "mq9.brokers" $)) (int .spec.replicas) }}
+- The new brokers get data. Drain them before a rollback. The number of replicas of a slot never falls again.
+{{- end }}
+{{- if ne $container.image (include "mq9.image" $) }}
+- If {{ include "mq9.image" $ }} is a newer release, {{ $container.image }} can refuse its data.
+{{- end }}
+{{- if and $.Values.broker.settings.archive (not (include "mq9.variable" (dict "env" $container.env "name" "MQ9_ARCHIVE"))) }}
+- Messages move to the archive. The earlier revision can lack the credentials and the network policy to read them.
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* Kubernetes rejects another volume in a StatefulSet, but only after Helm has changed other resources. Argument: (dict "root" $ "component" ... "name" ...). */}}
 {{- define "mq9.checkVolumes" -}}
 {{- $namespace := .root.Release.Namespace }}
 {{- $wanted := (get .root.Values .component).persistence }}
 {{- $key := printf "%s.persistence" .component }}
 {{- $name := .name }}
+{{- $reserve := float64 (get (default dict (get .root.Values .component).settings) "disk_reserve") }}
+{{- if and $wanted.enabled (ge $reserve (float64 (include "mq9.bytes" $wanted.size))) }}
+{{- fail (printf "%s.settings.disk_reserve is not below %s.size, so the disk would always count as full. If the volumes are larger than their claims, set upgradeChecks=false" .component $key) }}
+{{- end }}
 {{- $orphan := printf "run `kubectl delete statefulset -n %s %s --cascade=orphan`, which keeps the pods, and repeat the upgrade" $namespace $name }}
 {{- with lookup "apps/v1" "StatefulSet" $namespace $name }}
 {{- $claim := first (default (list dict) .spec.volumeClaimTemplates) }}

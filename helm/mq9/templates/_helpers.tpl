@@ -37,6 +37,24 @@
 {{- default (printf "%s-cluster" (include "mq9.fullname" .)) .Values.cluster.existingSecret }}
 {{- end }}
 
+{{/* The keys with random values, by the name of their Secret, as YAML. */}}
+{{- define "mq9.generatedKeys" -}}
+{{- if and (ne .Values.auth.mode "none") (not .Values.auth.existingSecret) }}
+{{ include "mq9.authSecret" . }}: [{{ .Values.auth.mode }}]
+{{- end }}
+{{- if and (include "mq9.isCluster" .) (not .Values.cluster.existingSecret) }}
+{{ include "mq9.clusterSecret" . }}: [cluster-token, meta-secret]
+{{- end }}
+{{- end }}
+
+{{/*
+Whether `lookup` reaches Kubernetes. A list is no empty result even if the namespace does not exist yet. Helm itself lists Secrets,
+so its user has this permission.
+*/}}
+{{- define "mq9.isConnected" -}}
+{{- if lookup "v1" "Secret" .Release.Namespace "" }}true{{ end }}
+{{- end }}
+
 {{- define "mq9.isCluster" -}}
 {{- if eq .Values.mode "cluster" }}true{{ end }}
 {{- end }}

@@ -1,38 +1,33 @@
-{{- /* The first installation generates the secrets. Upgrades read the existing values from Kubernetes and keep them. */}}
-{{- if and (ne .Values.auth.mode "none") (not .Values.auth.existingSecret) }}
-{{- $existing := (lookup "v1" "Secret" .Release.Namespace (include "mq9.authSecret" .)).data | default dict }}
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ include "mq9.authSecret" . }}
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "mq9.labels" (dict "root" . "component" "broker") | nindent 4 }}
-  annotations:
-    helm.sh/resource-policy: keep
-type: Opaque
-data:
-  {{- if eq .Values.auth.mode "token" }}
-  token: {{ index $existing "token" | default (randAlphaNum 40 | b64enc) }}
-  {{- else }}
-  user: {{ index $existing "user" | default (.Values.auth.user | b64enc) }}
-  password: {{ index $existing "password" | default (randAlphaNum 40 | b64enc) }}
-  {{- end }}
----
+{{- /*
+The first installation generates the secrets. Upgrades read the existing values from Kubernetes and keep them. Without access to
+Kubernetes, the Secrets have no random values, so that each rendering is the same: the Job in secrets-job.yaml adds them.
+*/}}
+{{- $isConnected := include "mq9.isConnected" . }}
+{{- range $name, $keys := include "mq9.generatedKeys" . | fromYaml }}
+{{- $isAuth := not (has "cluster-token" $keys) }}
+{{- $existing := (lookup "v1" "Secret" $.Release.Namespace $name).data | default dict }}
+{{- $data := dict }}
+{{- if has "password" $keys }}
+{{- $_ := set $data "user" (get $existing "user" | default ($.Values.auth.user | b64enc)) }}
 {{- end }}
-{{- if and (include "mq9.isCluster" .) (not .Values.cluster.existingSecret) }}
-{{- $existing := (lookup "v1" "Secret" .Release.Namespace (include "mq9.clusterSecret" .)).data | default dict }}
+{{- if or $isConnected $existing }}
+{{- range $keys }}
+{{- $_ := set $data . (get $existing . | default (randAlphaNum 40 | b64enc)) }}
+{{- end }}
+{{- end }}
+---
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ include "mq9.clusterSecret" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
-    {{- include "mq9.labels" (dict "root" . "component" "meta") | nindent 4 }}
+    {{- include "mq9.labels" (dict "root" $ "component" (ternary "broker" "meta" $isAuth)) | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep
 type: Opaque
+{{- with $data }}
 data:
-  cluster-token: {{ index $existing "cluster-token" | default (randAlphaNum 40 | b64enc) }}
-  meta-secret: {{ index $existing "meta-secret" | default (randAlphaNum 40 | b64enc) }}
+  {{- toYaml . | nindent 2 }}
+{{- end }}
 {{- end }}

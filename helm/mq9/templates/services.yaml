@@ -12,14 +12,17 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
-  {{- with .Values.service.loadBalancerClass }}
+  {{- /* Kubernetes rejects the fields of other types. */}}
+  {{- $isExternal := ne .Values.service.type "ClusterIP" }}
+  {{- $isBalancer := eq .Values.service.type "LoadBalancer" }}
+  {{- with and $isBalancer .Values.service.loadBalancerClass }}
   loadBalancerClass: {{ . }}
   {{- end }}
-  {{- with .Values.service.loadBalancerSourceRanges }}
+  {{- with and $isBalancer .Values.service.loadBalancerSourceRanges }}
   loadBalancerSourceRanges:
     {{- toYaml . | nindent 4 }}
   {{- end }}
-  {{- with .Values.service.externalTrafficPolicy }}
+  {{- with and $isExternal .Values.service.externalTrafficPolicy }}
   externalTrafficPolicy: {{ . }}
   {{- end }}
   selector:
@@ -28,7 +31,7 @@ spec:
     - name: client
       port: {{ .Values.service.port }}
       targetPort: client
-      {{- with .Values.service.nodePort }}
+      {{- with and $isExternal .Values.service.nodePort }}
       nodePort: {{ . }}
       {{- end }}
     {{- range include "mq9.optionalPorts" . | fromYamlArray }}

@@ -8,6 +8,9 @@
 {{- end }}
 {{- $_ := set $values "settings" (mergeOverwrite (deepCopy (default dict .Values.broker.settings)) (default dict $given.settings)) }}
 {{- $role := dict "root" . "component" "broker" "values" $values "isStateless" true }}
+{{- if include "mq9.isCluster" . }}
+{{- include "mq9.checkBroker" $role }}
+{{- end }}
 {{- $name := printf "%s-stateless" (include "mq9.fullname" .) }}
 apiVersion: apps/v1
 kind: Deployment
