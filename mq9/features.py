@@ -14,8 +14,7 @@ Raise FEATURE_LEVEL by one, once before a release, if the release
 
 Add the level to the list below, and compare the level of the cluster with it where the feature begins.
 
-1. The first release with feature levels. Brokers and meta nodes of 0.1.0 development versions before it have
-   level 0.
+1. The first release with feature levels. Brokers and meta nodes of release 0.1 have level 0.
 2. OWNER_TOKENS: definitions of mailboxes and registrations of agents contain the hash of an owner token.
    Brokers of level 1 ignore it, and would let every client read the mailbox.
    ACCESS_DOCUMENT: the configuration of the cluster contains users and grants, which brokers of level 1 ignore.

@@ -68,6 +68,7 @@ FOLDERS: Final[dict[str, Folder]] = {
     "CHANGELOG.md": _DOCUMENT,
     "CONTRIBUTING.md": _DOCUMENT,
     "README.md": _DOCUMENT,
+    "SECURITY.md": _DOCUMENT,
     "bench": Folder(affects=("tests/bench",)),
     "deploy": _DEPLOYMENT,
     "docs": Folder(affects=_MANUAL, word="docs"),
