@@ -9,7 +9,8 @@ from typing import Final
 
 from tests.containers.host import ROOT, Host, execute, output_of
 
-EARLIER: Final = "b1f81583"
+EARLIER: Final = "0.5"
+EARLIER_COMMIT: Final = "fc89770d"
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,7 @@ def build_checkout(host: Host) -> Image:
 def build_earlier(host: Host) -> Image:
     image = Image(f"test-{EARLIER}", _empty(host.work / "earlier"))
     archive = image.source / "source.tar"
-    _git("archive", "--output", str(archive), EARLIER)
+    _git("archive", "--output", str(archive), EARLIER_COMMIT)
     output_of(execute(["tar", "-x", "-f", str(archive), "-C", str(image.source)]))
     if host.attempt("docker", "image", "inspect", image.name).returncode:
         host.build(image.name, image.source)

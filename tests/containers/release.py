@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import secrets
 import subprocess
+import tarfile
 from collections.abc import Mapping
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,12 +18,18 @@ from tests.containers.host import Host, output_of, until
 from tests.containers.images import Image
 from tests.containers.results import Results
 
-SERVERS: Final = "app.kubernetes.io/part-of=mq9,app.kubernetes.io/component notin (test,backup)"
+SERVERS: Final = "app.kubernetes.io/part-of=mq9,app.kubernetes.io/component notin (test,backup,rollback-check)"
 BROKERS: Final = [f"mq9-broker-{number}" for number in range(3)]
 META: Final = [f"mq9-meta-{number}" for number in range(3)]
 ROLLOUT_S: Final = 480.0
 # The default requests of five brokers do not fit on two processors.
 SMALL: Final = {"resources": {"requests": {"cpu": "100m", "memory": "128Mi"}}}
+PROTOCOLS: Final = {
+    "mqtt": {"enabled": True},
+    "kafka": {"enabled": True, "advertise": "mq9:9092"},  # mq9 is the Service
+    "amqp": {"enabled": True},
+    "http": {"enabled": True},
+}
 
 Values = Mapping[str, Any]
 
@@ -37,6 +46,10 @@ def is_ready(pod: Any) -> bool:
 
 def restarts(pod: Any) -> int:
     return sum(each["restartCount"] for each in pod["status"].get("containerStatuses", ()))
+
+
+def _without_caches(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    return None if "__pycache__" in member.name else member
 
 
 class Release:
@@ -108,6 +121,25 @@ class Release:
         output_of(self.try_values(values, image))
         self.wait()
 
+    def revision(self) -> int:
+        """The revision that is deployed."""
+        history = json.loads(output_of(self.helm("history", "mq9", "--output=json")))
+        return max(int(each["revision"]) for each in history if each["status"] == "deployed")
+
+    def roll_back(self, revision: int) -> None:
+        output_of(self.helm("rollback", "mq9", str(revision)))
+        self.values = json.loads(output_of(self.helm("get", "values", "mq9", "--output=json")))
+        self.wait()
+
+    def refused_rollback(self, revision: int) -> str:
+        """The log of the hook. Afterwards, follows its advice, so that Helm accepts upgrades again."""
+        deployed, before = self.revision(), self.identities()
+        assert self.helm("rollback", "mq9", str(revision)).returncode
+        log = self.kubectl("logs", "mq9-rollback-check")
+        self.roll_back(deployed)
+        assert self.identities() == before
+        return log
+
     def cluster(self, *arguments: str) -> Any:
         """The result of `mq9 cluster ...`."""
         return json.loads(self.kubectl("exec", BROKERS[0], "--", "mq9-entrypoint", "cluster", *arguments, "--json"))
@@ -118,6 +150,22 @@ class Release:
         python = ["kubectl", "--namespace", self.namespace, "exec", "--stdin", "clients", "--", "python"]
         url = f"{'tls' if authority else 'nats'}://{self.service}:4222"
         return Clients(self.host, self.results, python, url, token, authority)
+
+    def use_protocols(self, scenario: str) -> None:
+        """Send with MQTT, Kafka, AMQP and HTTP through the Service. Each of them must read all messages."""
+        clients, libraries = self.clients(), io.BytesIO()
+        with tarfile.open(fileobj=libraries, mode="w:gz") as archive:
+            for name in ("paho", "kafka", "pika"):  # the image lacks them
+                spec = find_spec(name)
+                assert spec
+                archive.add(next(iter(spec.submodule_search_locations or ())), name, filter=_without_caches)
+        unpack = ("sh", "-c", "base64 -d | tar -xz -C /tmp")
+        self.kubectl("exec", "--stdin", "clients", "--", *unpack, text=base64.b64encode(libraries.getvalue()).decode())
+        count = 200
+        read = clients.run("protocols.py", self.service, clients.token, str(count))
+        lost = max(len(set(range(count)) - set(payloads)) for payloads in read.values())
+        self.results.add(scenario, count, lost, "", "", "none", "")
+        assert {name: sorted(payloads) for name, payloads in read.items()} == {name: list(range(count)) for name in PROTOCOLS}
 
     # --- Pods
 
@@ -140,6 +188,9 @@ class Release:
     def pods(self) -> dict[str, Any]:
         """The brokers and meta nodes, by name."""
         return self._objects()[0]
+
+    def identities(self) -> dict[str, str]:
+        return {name: pod["metadata"]["uid"] for name, pod in self.pods().items()}
 
     def is_complete(self) -> bool:
         """All pods are ready and up to date, and there are no others."""

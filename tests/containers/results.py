@@ -7,6 +7,8 @@ from typing import Final
 
 PLANNED_S: Final = 1.0
 KILLED_S: Final = 3.0
+IDLE_S: Final = 30.0
+IDLE_GOAL_PERCENT: Final = 10
 HEAD: Final = (
     "| scenario | acknowledged | lost | longest wait: Python client | nats-py | goal | remark |",
     "| --- | --- | --- | --- | --- | --- | --- |",

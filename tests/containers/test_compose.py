@@ -13,12 +13,10 @@ import pytest
 from tests.containers.clients import on_host
 from tests.containers.host import Host, until
 from tests.containers.images import Image
-from tests.containers.results import KILLED_S, PLANNED_S, Results, verdict
+from tests.containers.results import IDLE_GOAL_PERCENT, IDLE_S, KILLED_S, PLANNED_S, Results, verdict
 
 PROJECT = "mq9-containers"
 BROKERS = ("broker1", "broker2", "broker3")
-IDLE_S = 30.0
-IDLE_GOAL_PERCENT = 10
 
 
 class Project:

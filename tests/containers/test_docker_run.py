@@ -10,12 +10,14 @@ from typing import Any
 
 import pytest
 
+import mq9
 from tests.containers.clients import Clients, Ledger, on_host
 from tests.containers.host import Host, until
 from tests.containers.images import Image
 from tests.containers.results import Results
 
 PORTS = ("-p", "127.0.0.1:4222:4222", "-p", "127.0.0.1:9090:9090")
+METRICS = "import urllib.request; print(urllib.request.urlopen('http://127.0.0.1:9090/metrics').read().decode())"
 
 
 class Server:
@@ -100,8 +102,12 @@ def test_generated_token_is_required_and_not_logged(single: Server) -> None:
     create = ("docker", "run", "--rm", "--network", "host", "--entrypoint", "mq9", single.image.name, "mailbox", "create", "box")
     assert single.host.attempt(*create).returncode
     single.host.run(*create, "--token", clients.token)
-    metrics = "import urllib.request; print(urllib.request.urlopen('http://127.0.0.1:9090/metrics').read().decode())"
-    assert "mq9_build_info" in single.host.run(*clients.python, "-c", metrics)
+    assert "mq9_build_info" in single.host.run(*clients.python, "-c", METRICS)
+
+
+def test_workers_publish_their_metrics(single: Server) -> None:
+    single.start("-v", f"{single.volume}:/data", "-e", "MQ9_WORKERS=2")
+    assert f'version="{mq9.__version__}"' in single.host.run(*single.clients().python, "-c", METRICS)
 
 
 def test_unwritable_folder_names_a_remedy_that_works(single: Server) -> None:

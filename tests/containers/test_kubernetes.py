@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import base64
-import io
-import tarfile
+import threading
 import zlib
 from collections.abc import Iterator
-from importlib.util import find_spec
 from typing import Any
 
 import pytest
 
 from tests.containers.host import Host, output_of, until
 from tests.containers.images import Image
-from tests.containers.release import BROKERS, META, SMALL, Release, Values, is_ready, restarts
-from tests.containers.results import KILLED_S, PLANNED_S, Results
+from tests.containers.release import BROKERS, META, PROTOCOLS, SMALL, Release, Values, is_ready, restarts
+from tests.containers.results import IDLE_GOAL_PERCENT, IDLE_S, KILLED_S, PLANNED_S, Results, verdict
 
-VALUES = {"broker": {"kafka": {"enabled": True, "advertise": "mq9:9092"}, "mqtt": {"enabled": True}}}  # mq9 is the Service
+VALUES = {"broker": PROTOCOLS}
+TICKS_PER_S = 100  # in /proc
 
 
 @pytest.fixture(scope="module")
@@ -42,10 +40,6 @@ def release(
         installed.pop().close()
 
 
-def _identities(release: Release) -> dict[str, str]:
-    return {name: pod["metadata"]["uid"] for name, pod in release.pods().items()}
-
-
 def _restarted(release: Release) -> list[str]:
     return [name for name, pod in release.pods().items() if restarts(pod)]
 
@@ -55,6 +49,29 @@ def _members(status: Any) -> dict[str, int]:
     return {each["id"]: each["leads"] + each["follows"] for each in status["brokers"]}
 
 
+def _times_s(release: Release, pod: str) -> tuple[float, float]:
+    """The processor time of the server, and the time since the start of the machine."""
+    status, uptime = release.kubectl("exec", pod, "--", "cat", "/proc/1/stat", "/proc/uptime").splitlines()
+    user, system = status.rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / TICKS_PER_S, float(uptime.split()[0])
+
+
+def test_idle_pods_stay_ready(release: Release, results: Results) -> None:
+    """It is the first scenario, so the cluster is empty. The figure includes the replies to the probes."""
+    threading.Event().wait(IDLE_S / 3)  # the start has ended
+    before = {pod: _times_s(release, pod) for pod in (*BROKERS, *META)}
+    threading.Event().wait(IDLE_S)
+    percents = []
+    for pod, (used_s, begin_s) in before.items():
+        total_s, end_s = _times_s(release, pod)
+        percents.append(100 * (total_s - used_s) / (end_s - begin_s))
+    goal = verdict(f"{IDLE_GOAL_PERCENT} %", is_met=sum(percents) < IDLE_GOAL_PERCENT)
+    text = f"{sum(percents):.1f} % of a processor, of which the brokers use {sum(percents[: len(BROKERS)]):.1f}"
+    results.remark("Kubernetes: six idle pods", text, goal)
+    assert release.is_complete()
+    assert not _restarted(release)
+
+
 def test_install_passes_helm_test(release: Release) -> None:
     assert not _restarted(release)
     with release.clients().load("Kubernetes: helm test", PLANNED_S, meta=release.meta):
@@ -62,12 +79,16 @@ def test_install_passes_helm_test(release: Release) -> None:
 
 
 def test_refused_values_change_nothing(release: Release) -> None:
-    before = _identities(release)
+    before = release.identities()
     refused: list[tuple[Values, str]] = [
         ({"meta": {"replicas": 5}}, "meta.replicas"),
         ({"meta": {"replicas": 1}}, "meta.replicas"),
         ({"mode": "single"}, "mode"),
         ({"broker": {"replicas": 1}}, "broker.replicas"),
+        ({"broker": {"settings": {"workers": 2}}}, "only for mode=single"),
+        ({"meta": {"settings": {"lease_s": 600}}}, "meta.settings.session_s"),
+        ({"fullnameOverride": "other"}, "fullnameOverride"),
+        ({"tls": {"cluster": {"existingSecret": "certificate"}}}, "tls.cluster"),
     ]
     history = output_of(release.helm("history", "mq9"))
     for values, name in refused:
@@ -75,7 +96,7 @@ def test_refused_values_change_nothing(release: Release) -> None:
         assert done.returncode, values
         assert name in done.stderr
     assert output_of(release.helm("history", "mq9")) == history
-    assert _identities(release) == before
+    assert release.identities() == before
 
 
 def test_drain_without_a_spare_broker_is_refused(release: Release) -> None:
@@ -83,24 +104,8 @@ def test_drain_without_a_spare_broker_is_refused(release: Release) -> None:
     assert not any(each["draining"] for each in release.cluster("status")["brokers"])
 
 
-def test_mqtt_and_kafka_work_through_the_service(release: Release, results: Results) -> None:
-    clients, count = release.clients(), 200
-    libraries = io.BytesIO()
-    with tarfile.open(fileobj=libraries, mode="w:gz") as archive:
-        for name in ("paho", "kafka"):  # the image lacks them
-            spec = find_spec(name)
-            assert spec
-            archive.add(next(iter(spec.submodule_search_locations or ())), name, filter=_without_caches)
-    unpack = "base64 -d | tar -xz -C /tmp"
-    release.kubectl("exec", "--stdin", "clients", "--", "sh", "-c", unpack, text=base64.b64encode(libraries.getvalue()).decode())
-    read = clients.run("protocols.py", release.service, clients.token, str(count))
-    lost = max(len(set(range(count)) - set(payloads)) for payloads in read.values())
-    results.add("Kubernetes: sent with MQTT, read with MQTT and Kafka", count, lost, "", "", "none", "")
-    assert sorted(read["mqtt"]) == sorted(read["kafka"]) == list(range(count))
-
-
-def _without_caches(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    return None if "__pycache__" in member.name else member
+def test_other_protocols_work_through_the_service(release: Release) -> None:
+    release.use_protocols("Kubernetes: MQTT, Kafka, AMQP and HTTP")
 
 
 def test_watch_continues_during_hand_overs(release: Release) -> None:
@@ -113,11 +118,22 @@ def test_watch_continues_during_hand_overs(release: Release) -> None:
 
 
 def test_rolling_upgrade_keeps_all_slots_writable(release: Release) -> None:
-    before = _identities(release)
+    before = release.identities()
     changed = {"podAnnotations": {"upgrade": "1"}}
     with release.clients().load("Kubernetes: rolling upgrade", PLANNED_S, bucket="upgrade", meta=release.meta):
         release.apply({"broker": changed, "meta": changed})
-    assert not set(before.values()) & set(_identities(release).values())
+    assert not set(before.values()) & set(release.identities().values())
+
+
+def test_rollback_replaces_a_pod_that_cannot_start(release: Release) -> None:
+    """The chart cannot see that this file is missing."""
+    revision, before = release.revision(), release.identities()
+    oauth = {"oauth_issuer": "https://issuer.invalid", "oauth_audience": "mq9", "oauth_keys": "/missing"}
+    with release.clients().load("Kubernetes: wrong file, and rollback", PLANNED_S, meta=release.meta):
+        output_of(release.try_values({"broker": {"settings": oauth}}))
+        until("the new pod fails", lambda: BROKERS[2] in _restarted(release))
+        release.roll_back(revision)
+    assert [name for name, identity in release.identities().items() if identity != before[name]] == [BROKERS[2]]
 
 
 def test_evictions_keep_all_slots_writable(release: Release) -> None:
@@ -168,10 +184,11 @@ def test_all_pods_deleted_together_return(release: Release) -> None:
 
 
 def test_scaling_up_and_down_moves_the_slots(release: Release) -> None:
-    clients, fourth = release.clients(), "mq9-broker-3"
+    clients, fourth, revision = release.clients(), "mq9-broker-3", release.revision()
     with clients.load("Kubernetes: 3 to 4 brokers", PLANNED_S, meta=release.meta) as before:
         release.apply({"broker": {"replicas": 4}})
         until("the new broker has its share", lambda: _members(release.settle()).get(fourth, 0) > 150)
+    assert f"store slots: {fourth}" in release.refused_rollback(revision)
     with clients.load("Kubernetes: 4 to 3 brokers", PLANNED_S, meta=release.meta):
         release.cluster("drain", fourth, "--wait")
         release.apply({"broker": {"replicas": 3}})

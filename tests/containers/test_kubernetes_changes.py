@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
+import mq9
+from mq9.features import FEATURE_LEVEL
 from tests.containers.host import ROOT, Host, output_of, until
 from tests.containers.images import EARLIER, Image
-from tests.containers.release import BROKERS, SMALL, Release
+from tests.containers.release import BROKERS, PROTOCOLS, SMALL, Release
 from tests.containers.results import PLANNED_S
 from tests.support.certificates import SECRET_NAMES, Authority
 
@@ -39,12 +41,53 @@ def test_secret_with_a_line_break_admits_clients(new_release: NewRelease) -> Non
 def test_upgrade_from_an_earlier_image_and_chart(new_release: NewRelease, kubernetes: Host, earlier: Image) -> None:
     kubernetes.share(earlier.name)
     release = new_release("earlier")
-    release.apply({}, earlier)
+    release.apply({"broker": PROTOCOLS}, earlier)
     release.settle()
     with release.clients().load(f"Kubernetes: upgrade from {EARLIER}", PLANNED_S, meta=release.meta):
         release.apply({})
     assert {pod["spec"]["containers"][0]["image"] for pod in release.pods().values()} == {release.image.name}
     _wait_for_three_copies(release)
+    until("the upgrade is complete", lambda: release.cluster("status")["cluster"]["feature_level"] == FEATURE_LEVEL, 60)
+    status = release.cluster("status")
+    assert {each["release"] for each in (*status["brokers"], *status["meta"])} == {mq9.__version__}
+    release.use_protocols(f"Kubernetes: other protocols after the upgrade from {EARLIER}")
+
+
+def test_workers_come_and_a_rollback_removes_them(new_release: NewRelease) -> None:
+    """The only server must restart, so its clients wait."""
+
+    def workers() -> int:
+        return len(release.cluster("status", "--data-dir", "/var/lib/mq9/broker")["brokers"])
+
+    release = new_release("workers")
+    release.apply({"mode": "single", "broker": PROTOCOLS})
+    clients = release.clients()
+    with clients.load("Kubernetes: server to two workers") as before:
+        release.apply({"broker": {"settings": {"workers": 2}}})
+        until("both workers run", lambda: workers() == 2)
+    release.use_protocols("Kubernetes: other protocols with two workers")
+    with clients.load("Kubernetes: rollback of the workers"):
+        release.roll_back(1)
+        until("one worker is left", lambda: workers() == 1)
+    assert clients.count(before) == {"lost": 0, "twice": 0}
+
+
+def test_template_can_be_applied_again(new_release: NewRelease) -> None:
+    """As Argo CD does it. The second rendering has another Job, and must keep the token."""
+    release = new_release("template")
+
+    def apply(**more: object) -> object:
+        values = json.dumps({**release.values, "mode": "single", "image": {"tag": release.image.tag}, **more})
+        manifests = release.helm("template", "mq9", release.image.chart, "--skip-tests", "--values", "-", text=values)
+        release.kubectl("apply", "-f", "-", text=output_of(manifests))
+        release.kubectl("wait", "--for=condition=Complete", "jobs", "--all", "--timeout=240s")
+        release.wait()
+        return release.get("secret", "mq9-auth")["data"]
+
+    first = apply()
+    with release.clients().load("Kubernetes: helm template, applied again"):
+        assert apply() == apply(podSecurityContext={"fsGroupChangePolicy": "Always"}) == first
+    assert len(release.get("jobs")["items"]) == 2
 
 
 def test_one_broker_grows_to_three(new_release: NewRelease) -> None:
@@ -64,6 +107,7 @@ def test_mode_single_becomes_a_cluster(new_release: NewRelease) -> None:
     with release.clients().load("Kubernetes: mode single to cluster"):
         release.apply({"mode": "cluster"})
         _wait_for_three_copies(release)
+    assert "mode=single cannot read its data" in release.refused_rollback(1)
 
 
 def test_certificates_for_clients_and_cluster(new_release: NewRelease, tmp_path: Path) -> None:
