@@ -126,7 +126,8 @@ pythons: ## run the tests with every supported Python version that is installed
 transcripts: $(VENV)/.installed-dev ## update the golden transcripts; review the diff
 	$(PYTEST) tests/transcripts -m "" --rewrite-transcripts $(ARGS)
 
-docs: $(VENV)/.installed-dev ## update the generated tables in docs/, and the lists of public names and stored forms
+docs: $(VENV)/.installed-dev ## update the generated tables in docs/, the lists of public names and stored forms, and the copies of the version
+	$(BIN)/python -m scripts.version
 	$(BIN)/python -m scripts.docs_tables
 	$(BIN)/python -m scripts.surface
 	$(BIN)/python -m scripts.stored_forms

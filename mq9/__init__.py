@@ -50,7 +50,7 @@ if TYPE_CHECKING:
         UnavailableError,
     )
 
-__version__: Final = "0.1.0"
+__version__: Final = "0.6.0"  # `make docs` copies it to all packages
 
 __all__ = [
     "Agent",

@@ -13,12 +13,13 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from mq9 import __version__
+
 ROOT: Final = Path(__file__).parents[1]
-VERSION: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+VERSION: Final = __version__
 PATH: Final = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # uv is in the environment of this Python
 
 

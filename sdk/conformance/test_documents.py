@@ -15,6 +15,7 @@ from zipfile import ZipFile
 import pytest
 
 from bench.systems import attempts
+from scripts.dist import VERSION
 from sdk.conformance.sdks import DOTNET, JAVA_PACKAGE, PROGRAMS, RUST_PACKAGE, SEALED, driver_command
 from sdk.conformance.sealed import AGENTS, PLANNER, TRANSLATOR
 from tests.conftest import MakeServer
@@ -221,7 +222,7 @@ def test_go_linter() -> None:
 
 def test_java_package(java_package: Path) -> None:
     """Formatter, linter and Javadoc have no findings, or the build fails."""
-    assert {path.name.split("-")[-1] for path in java_package.glob("*.jar")} == {"0.1.0.jar", "sources.jar", "javadoc.jar"}
+    assert {path.name.split("-")[-1] for path in java_package.glob("*.jar")} == {f"{VERSION}.jar", "sources.jar", "javadoc.jar"}
 
 
 def test_js_linter_and_package_checks(js: Path) -> None:
@@ -247,7 +248,7 @@ def test_js_in_a_browser(js: Path, start_server: MakeServer, tmp_path: Path) -> 
 
 def test_rust_package(rust_package: Path) -> None:
     """Formatter, linter and rustdoc have no findings, or the build fails."""
-    assert [path.name for path in rust_package.glob("*.crate")] == ["mq9-0.1.0.crate"]
+    assert [path.name for path in rust_package.glob("*.crate")] == [f"mq9-{VERSION}.crate"]
 
 
 def test_rust_canceled_calls(rust: Path, start_server: MakeServer) -> None:
@@ -289,7 +290,7 @@ def test_csharp_packages(csharp: Path, tmp_path: Path) -> None:
     """Each one has its documentation. The client depends on nothing but the base framework."""
     dotnet(csharp, "pack", "--no-build", "-maxCpuCount:1", f"-p:PackageOutputPath={tmp_path}")
     for name in ("Mq9", "Mq9.Hosting"):
-        with ZipFile(tmp_path / f"{name}.0.1.0.nupkg") as package:
+        with ZipFile(tmp_path / f"{name}.{VERSION}.nupkg") as package:
             assert {f"lib/net10.0/{name}.dll", f"lib/net10.0/{name}.xml", "README.md", "LICENSE"} <= set(package.namelist())
             description = package.read(f"{name}.nuspec").decode()
         assert ("<dependency " in description or "<frameworkReference " in description) == (name == "Mq9.Hosting")
