@@ -18,6 +18,7 @@ POLL_S = 0.02  # the end of a server waits for up to this time
 _KINDS = {
     "v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service", "ServiceAccount"),
     "apps/v1": ("Deployment", "StatefulSet"),
+    "monitoring.coreos.com/v1": ("ServiceMonitor",),
     "networking.k8s.io/v1": ("NetworkPolicy",),
     "policy/v1": ("PodDisruptionBudget",),
 }

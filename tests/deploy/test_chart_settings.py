@@ -34,8 +34,9 @@ TEXTS = {
     "zone": ["é" * 129],
 }
 NUMBERS = {"workers": [2], "metrics_port": [4222, 8222, 9324]}
+EXACT_MAX = 1 << 53  # Helm reads all numbers as floats
 # The parser accepts these values, and no pod could work with them.
-USELESS = {("weight", 0), ("workers", 64), ("disk_reserve", 1 << 62)}
+USELESS = {("weight", 0), ("workers", 64), ("disk_reserve", EXACT_MAX)}
 
 
 class Role(NamedTuple):
@@ -48,7 +49,7 @@ class Role(NamedTuple):
         return {"mode": self.mode, self.key: {"settings": settings, **({"replicas": 1} if self.key == "stateless" else {})}}
 
 
-ROLES = [Role("broker"), Role("broker", "single"), Role("meta"), Role("stateless")]
+ROLES = [Role("broker", "single"), Role("meta"), Role("broker"), Role("stateless")]
 
 
 def _render(values: Manifest) -> list[Manifest]:
@@ -112,7 +113,7 @@ def _candidates(role: Role) -> Iterator[tuple[str, Any]]:
     derived = {"replication_factor", "min_in_sync", *(["weight"] if role.key == "stateless" else [])}
     for name, rule in _schema(role).items():
         if "minimum" in rule:
-            values = [rule["minimum"], rule["maximum"], *NUMBERS.get(name, ())]
+            values = [rule["minimum"], min(rule["maximum"], EXACT_MAX), *NUMBERS.get(name, ())]
         else:
             values = rule.get("enum") or ([False, True] if rule["type"] == "boolean" else ["", "text", *TEXTS.get(name, ())])
         if name not in derived:
@@ -142,7 +143,7 @@ def test_valid_settings_reach_the_process(role: Role) -> None:
         assert settings == replace(settings, **batch)
 
 
-@pytest.mark.parametrize("role", [*ROLES[:3], pytest.param(ROLES[3], marks=pytest.mark.long)], ids="-".join)
+@pytest.mark.parametrize("role", [*ROLES[:2], *(pytest.param(each, marks=pytest.mark.long) for each in ROLES[2:])], ids="-".join)
 def test_settings_that_stop_the_process_are_refused(role: Role) -> None:
     invalid = [(name, value) for name, value in _candidates(role) if not _is_valid(role, {name: value})]
     assert invalid
@@ -152,7 +153,7 @@ def test_settings_that_stop_the_process_are_refused(role: Role) -> None:
                 _render(role.values({name: value}))
 
 
-@pytest.mark.parametrize("role", ROLES[1:3], ids="-".join)
+@pytest.mark.parametrize("role", ROLES[:2], ids="-".join)
 def test_numbers_outside_their_range_are_refused(role: Role) -> None:
     rules = {name: rule for name, rule in _schema(role).items() if rule["type"] in {"integer", "number"}}
     for end, factor, step in (("minimum", 1, -1), ("maximum", 2, 0)):
