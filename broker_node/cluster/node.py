@@ -483,7 +483,6 @@ class ClusterNode:
             "cut_off": self.isolation.is_isolated,
             "clock_error_s": keeper.error_ms / 1000 if keeper is not None else 0.0,
             "rev": session.rev,
-            "feature_level": session.feature_level,
             "without_storage": session.without_storage,
             "brokers": len(storing),
             "brokers_alive": sum(broker.state != meta.FENCED for broker in storing),

@@ -30,6 +30,7 @@ from broker_node.storage.layout import shard_range
 from broker_node.storage.records import MailboxState, unpack_state
 from mq9 import __version__, limits
 from mq9.errors import StorageError
+from mq9.features import FEATURE_LEVEL
 from mq9.monitor.queries import IN_SYNC, BadQuery, is_set
 from mq9.protocol.address import HIDDEN
 
@@ -142,6 +143,7 @@ def varz(server: Server, query: Query) -> Page:
         "server_name": clients.info["server_name"],
         "version": clients.info["version"],
         "mq9_version": __version__,
+        "mq9_feature_level": FEATURE_LEVEL,  # of this release, and so of its data; that of a cluster can be lower
         "proto": 1,
         "host": settings.host,
         "port": server.port,

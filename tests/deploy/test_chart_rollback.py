@@ -23,8 +23,8 @@ def revisions() -> dict[str, list[Manifest]]:
     return {mode: upgraded([], {"mode": mode}) for mode in ("single", "cluster")}
 
 
-def _member(node: str, slots: int = 256, level: int = FEATURE_LEVEL) -> Manifest:
-    return {"cluster": {"node": node, "slots_led": 0, "slots_followed": slots, "feature_level": level}}
+def _member(node: str, slots: int = 256) -> Manifest:
+    return {"cluster": {"node": node, "slots_led": 0, "slots_followed": slots}, "mq9_feature_level": FEATURE_LEVEL}
 
 
 def _refusal(revision: list[Manifest], port: int) -> str:
@@ -44,7 +44,7 @@ def _refusal(revision: list[Manifest], port: int) -> str:
         ("cluster", _member("box-mq9-broker-2"), ""),
         ("cluster", _member("box-mq9-broker-3", slots=0), ""),
         ("cluster", _member("box-mq9-broker-3"), "store slots: box-mq9-broker-3. Drain"),
-        ("cluster", _member("box-mq9-broker-0", level=FEATURE_LEVEL + 1), "feature level"),
+        ("single", {"mq9_feature_level": FEATURE_LEVEL + 1}, "A newer release"),
     ],
 )
 def test_hook_refuses_only_harmful_rollbacks(revisions: dict[str, list[Manifest]], mode: str, page: Manifest, text: str) -> None:
@@ -72,7 +72,7 @@ def test_hook_reaches_a_restricted_monitoring_port(revisions: dict[str, list[Man
     [
         ("single", SINGLE | {"broker": {"settings": {"workers": 2}}}, ""),
         ("single", {}, "The server becomes a cluster"),
-        ("single", SINGLE | {"image": {"tag": "next"}}, "can refuse its data"),
+        ("single", SINGLE | {"image": {"tag": "next"}}, "rejects its data"),
         ("cluster", {"broker": {"replicas": 4}}, "Drain them before a rollback"),
     ],
 )

@@ -21,31 +21,32 @@ TIMEOUT_S: Final = 5
 RESTORE: Final = "restore a backup into a new release"
 
 
-def member_at(address: str, port: int) -> Any:
-    """The field `cluster` of the page /varz. None for a single server, and for a broker that does not reply."""
+def page_at(address: str, port: int) -> Any:
+    """The page /varz. None if the broker does not reply."""
     with suppress(OSError, HTTPException, ValueError), closing(HTTPConnection(address, port, timeout=TIMEOUT_S)) as connection:
         connection.request("GET", "/varz")
-        return json.load(connection.getresponse()).get("cluster")
+        return json.load(connection.getresponse())
     return None
 
 
-def members(service: str, port: int) -> list[Any]:
-    """The brokers behind a headless Service."""
+def pages_of(service: str, port: int) -> list[Any]:
+    """The pages of the brokers behind a headless Service."""
     try:
         addresses = {str(found[4][0]) for found in socket.getaddrinfo(service, port, type=socket.SOCK_STREAM)}
     except OSError:
         return []
     with ThreadPoolExecutor() as threads:
-        return [member for member in threads.map(lambda address: member_at(address, port), addresses) if member]
+        return [page for page in threads.map(lambda address: page_at(address, port), addresses) if page]
 
 
-def obstacles(found: list[Any], stateful_set: str, kept: int) -> Iterator[str]:
+def obstacles(pages: list[Any], stateful_set: str, kept: int) -> Iterator[str]:
     """Why the rollback would stop the service. `kept` is the number of brokers afterwards, or 0 for a single server."""
-    level = max((member.get("feature_level", 0) for member in found), default=0)
+    level = max((page.get("mq9_feature_level", 0) for page in pages), default=0)
     if level > FEATURE_LEVEL:
-        yield f"The data has feature level {level}, and the image of this revision supports {FEATURE_LEVEL}: {RESTORE}."
+        yield f"A newer release has written the data, so the image of this revision would reject it: {RESTORE}."
     staying = {f"{stateful_set}-{number}" for number in range(kept)}
-    storing = {member["node"] for member in found if member["slots_led"] or member["slots_followed"]}
+    members = [page["cluster"] for page in pages if "cluster" in page]
+    storing = {member["node"] for member in members if member["slots_led"] or member["slots_followed"]}
     leaving = sorted(name for name in storing - staying if name.startswith(f"{stateful_set}-"))  # workers have other names
     if leaving and not kept:
         yield f"This release has become a cluster, and mode=single cannot read its data: {RESTORE}."
@@ -63,7 +64,7 @@ def main() -> None:
     parser.add_argument("--stateful-set", required=True)
     parser.add_argument("--kept", type=int, required=True, help="the number of brokers of this revision; 0 for a single server")
     options = parser.parse_args()
-    if reasons := list(obstacles(members(options.service, options.port), options.stateful_set, options.kept)):
+    if reasons := list(obstacles(pages_of(options.service, options.port), options.stateful_set, options.kept)):
         pending = "Nothing was changed. If Helm keeps the status pending-rollback, it accepts no upgrade. To end this status, run"
         command = f"    {options.helm} REVISION    # the revision that `helm history` shows as deployed"
         sys.exit("\n".join([*reasons, pending, command]))

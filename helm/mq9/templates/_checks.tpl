@@ -160,7 +160,7 @@
 - The new brokers get data. Drain them before a rollback. The number of replicas of a slot never falls again.
 {{- end }}
 {{- if ne $container.image (include "mq9.image" $) }}
-- If {{ include "mq9.image" $ }} is a newer release, {{ $container.image }} can refuse its data.
+- If {{ include "mq9.image" $ }} is a newer release, {{ $container.image }} rejects its data.
 {{- end }}
 {{- if and $.Values.broker.settings.archive (not (include "mq9.variable" (dict "env" $container.env "name" "MQ9_ARCHIVE"))) }}
 - Messages move to the archive. The earlier revision can lack the credentials and the network policy to read them.
