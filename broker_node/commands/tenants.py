@@ -31,8 +31,10 @@ Fields = dict[str, Raw]  # the values that have no address keep their bytes
 
 _HEADERS: Final = ("mq9-session", "mq9-alternatives", "mq9-files")
 _HEADER_LINES: Final = re.compile(rf"(?i)(\r\n(?:{'|'.join(_HEADERS)})[ \t]*+:)([^\r\n]*+)")
-_DELIVERED: Final = (*_HEADERS, "mq9-to", "mq9-dead-letter-from")  # only the broker writes the last two
-_DELIVERED_LINES: Final = re.compile(rf"(?i)(\r\n(?:{'|'.join(_DELIVERED)})[ \t]*+:)([^\r\n]*+)")
+_CONTEXT: Final = "mq9-context"
+_DELIVERED: Final = (*_HEADERS, "mq9-to", "mq9-dead-letter-from", _CONTEXT)  # only the broker writes the last three
+_DELIVERED_LINES: Final = re.compile(rf"(?i)(\r\n({'|'.join(_DELIVERED)})[ \t]*+:)([^\r\n]*+)")
+_RECIPIENTS: Final = re.compile(r'(?<=[0-9],"to":")[^"]*+')  # in a context; in its texts, each quotation mark has an escape
 _MESSAGES: Final = b'{"error":"","messages":['  # begins the reply to FETCH and QUERY
 _is_not_found: Final = re.compile(rb'\{"error":"(?:[^"\\]|\\.)++","code":"(?:OBJECT|MAILBOX)_NOT_FOUND"').match
 _FULL_ALREADY: Final = ("AUDIT.READ", "TENANT.STATE", "MSG.DONE")  # two name a partition, and the broker has written the last
@@ -86,7 +88,8 @@ class Tenant:
     def _command(self, message: Publish, subject: bytes) -> Publish:
         header, payload = message.header, message.payload
         if 0 < len(header) <= HEADERS_BYTES_MAX:
-            header = _map_lines(_HEADER_LINES, self._address, header)
+            lines = _HEADER_LINES.sub(lambda line: line[1] + _map_list(self._address, line[2]), header.decode("latin-1"))
+            header = lines.encode("latin-1")
         translate = _BODIES.get(b".".join(subject.split(b".", 4)[2:4]))
         if translate is not None:
             with suppress(msgspec.MsgspecError, UnicodeError):
@@ -124,15 +127,24 @@ class Tenant:
         """The inverse of `_address`."""
         return text if "@" in text else self.names.short(text)
 
+    def _short_value(self, name: str, text: str) -> str:
+        """The value of any header."""
+        if name.lower() == _CONTEXT:
+            return _RECIPIENTS.sub(lambda found: self._short_address(found[0]), text)
+        return _map_list(self._short_address, text) if name.lower() in _DELIVERED else text
+
     def _short_header(self, header: bytes) -> bytes:
-        return _map_lines(_DELIVERED_LINES, self._short_address, header) if self.prefix.encode() in header else header
+        if self.prefix.encode() not in header:
+            return header
+        lines = _DELIVERED_LINES.sub(lambda line: line[1] + self._short_value(line[2], line[3]), header.decode("latin-1"))
+        return lines.encode("latin-1")
 
     def _short_message(self, message: Raw) -> object:
         fields = _objects.decode(message)
         if self.prefix.encode() not in bytes(fields.get("headers", b"")):
             return message
         headers = msgspec.json.decode(fields["headers"])
-        changes: dict[str, object] = {"headers": _map_headers(_DELIVERED, self._short_address, headers)}
+        changes: dict[str, object] = {"headers": {name: self._short_value(name, text) for name, text in headers.items()}}
         if "header" in fields:
             changes["header"] = list(self._short_header(bytes(msgspec.json.decode(fields["header"]))))
         return fields | changes
@@ -175,7 +187,8 @@ class Tenant:
         for item in items:
             item.to = self._address(item.to)
             if item.headers:
-                item.headers |= _map_headers(_HEADERS, self._address, item.headers)
+                lists = {name: text for name, text in item.headers.items() if name.lower() in _HEADERS}
+                item.headers |= {name: _map_list(self._address, text) for name, text in lists.items()}
         return {"sends": items}
 
 
@@ -198,14 +211,6 @@ def _map_list(mapping: Callable[[str], str], text: str) -> str:
     """The value of a header: the last word of each entry is an address."""
     entries = (entry.replace("\t", " ").rstrip(" ").rpartition(" ") for entry in text.split(","))
     return ",".join(before + space + mapping(address) for before, space, address in entries)
-
-
-def _map_lines(lines: re.Pattern[str], mapping: Callable[[str], str], header: bytes) -> bytes:
-    return lines.sub(lambda line: line[1] + _map_list(mapping, line[2]), header.decode("latin-1")).encode("latin-1")
-
-
-def _map_headers(wanted: tuple[str, ...], mapping: Callable[[str], str], headers: dict[str, str]) -> dict[str, str]:
-    return {name: _map_list(mapping, text) if name.lower() in wanted else text for name, text in headers.items()}
 
 
 class _TenantRequest(Request):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,6 +15,7 @@ from mq9.access.tenants import RESERVED, Names, first_word, tenant_with_mail_of
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import address_of, dead_letter_address, hashed_address
 from mq9.testing.broker import header_block
+from tests.access.test_tenant_quotas import register
 from tests.access.test_tenants import call
 from tests.mailbox.scenes import good
 from tests.protocols.amqp.simulated import Port
@@ -78,6 +81,19 @@ def test_headers_have_the_names_of_the_program(scene: Scene) -> None:
     assert letter["payload"] == '{"mq9-to": "shop.x"}'
 
 
+def test_a_context_has_the_names_of_the_program(scene: Scene) -> None:
+    scene.grant(*tenant_lines("shop"))
+    shop, text = enter(scene, "shop"), '{"id":1,"to":"shop.x"}'
+    for name in ("talk", "jobs"):
+        good(call(shop, "MAILBOX.CREATE", name=name))
+    good(shop.request("$mq9.AI.MSG.SEND.jobs", text.encode(), header_block(session="talk")))
+    scene.host.loop.advance(1)
+    shop.publish("$mq9.AI.MSG.SEND.jobs", b"next", shop.inbox, header_block(session="talk", context="4096"))
+    scene.host.loop.run_until(lambda: bool(shop.wire.flushed))
+    [earlier] = json.loads(call(shop, "MSG.QUERY.jobs")["messages"][-1]["headers"]["mq9-context"])["messages"]
+    assert (earlier["to"], "shop.x" in earlier["text"]) == ("jobs", True)
+
+
 def test_a_tenant_reads_the_file_of_a_sender_outside_it(scene: Scene) -> None:
     scene.grant(*tenant_lines("shop"))
     shop, boss, number = enter(scene, "shop"), scene.connect(BOSS_KEY), "1" * 32
@@ -111,6 +127,15 @@ def test_an_agent_that_collides_already_keeps_its_mailbox(scene: Scene) -> None:
     replies = [good(call(boss, f"TENANT.STATE.{slot}", name="billing", remove=True)) for slot in range(8)]
     assert {"billing-desk": [address, f"{address}.dead"]} in [each["collisions"] for each in replies]
     good(call(boss, f"MAILBOX.INFO.{address}"))
+
+
+def test_an_agent_without_a_mailbox_collides_too(scene: Scene) -> None:
+    scene.grant("boss may manage $access", "boss may manage $agents.>")
+    boss = scene.connect(BOSS_KEY)
+    for name in ("Billing Desk", "billing.Own Agent"):
+        assert not register(scene, boss, name=name)
+    replies = [good(call(boss, f"TENANT.STATE.{slot}", name="billing")) for slot in range(8)]
+    assert {agent for each in replies for agent in each["collisions"]} == {"Billing Desk"}
 
 
 @pytest.mark.parametrize(

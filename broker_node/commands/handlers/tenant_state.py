@@ -11,7 +11,6 @@ import msgspec
 
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
-from broker_node.mailbox.model import Mailbox
 from broker_node.registry.clients import Registrant
 from broker_node.storage.layout import slot_of
 from broker_node.tenant_state import Done, Owned, Owner, State, mailboxes_with
@@ -19,11 +18,12 @@ from mq9.access.tenants import check_name, tenant_with_mail_of
 from mq9.errors import Mq9Error, error
 from mq9.features import TENANT_STATE
 from mq9.limits import TENANT_REMOVALS_MAX
-from mq9.protocol.agent_names import dead_letter_address
+from mq9.protocol.agent_names import dead_letter_address, hashed_address
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
 _WORK: Final = 8  # of one thing, for the turns of scans
+_AGENTS_PER_STEP: Final = 256
 
 
 class StateRequest(msgspec.Struct):
@@ -70,7 +70,7 @@ class _Search:
 
     def _scan(self) -> Scan:
         self._partition.check_open()
-        for owned in chain(self._agents(), self._mailboxes(), self._partition.state_of(self._owner)):
+        for owned in chain(self._note_other_agents(), self._agents(), self._mailboxes(), self._partition.state_of(self._owner)):
             if owned is not None:
                 self._found[owned.kind] += 1
                 if self._body.remove:
@@ -88,6 +88,16 @@ class _Search:
             owned.remove(self._on_done)
         except Mq9Error as failure:
             self._on_done(failure)
+
+    def _note_other_agents(self) -> State:
+        """An agent outside the tenant can have its address before it has a mailbox."""
+        agents = list(self._request.broker.registry.table.by_name.values())
+        prefix = self._owner.prefix
+        for start in range(0, len(agents), _AGENTS_PER_STEP):
+            for agent in agents[start : start + _AGENTS_PER_STEP]:
+                if agent.mailbox.startswith(prefix) and agent.mailbox == hashed_address(agent.name):
+                    self._note_collision(agent.name, agent.mailbox)
+            yield None
 
     def _agents(self) -> State:
         """Those that are registered, and the names of stopped ones."""
@@ -110,19 +120,18 @@ class _Search:
     def _mailboxes(self) -> State:
         mailboxes = self._partition.mailboxes
         if (namesake := mailboxes.lookup(self._owner.name.encode())) is not None:
-            self._note_collision(namesake)
+            self._note_collision(namesake.definition.agent, namesake.name)
         for mailbox in mailboxes_with(self._partition, self._owner.prefix.encode()):
-            if mailbox is None or self._note_collision(mailbox) or mailbox.name in self._body.keep:
+            if mailbox is None or self._note_collision(mailbox.definition.agent, mailbox.name) or mailbox.name in self._body.keep:
                 yield None
             else:
                 yield Owned("mailboxes", partial(mailboxes.remove, mailbox))
 
-    def _note_collision(self, mailbox: Mailbox) -> bool:
-        """Returns whether this is the mailbox of an agent outside the tenant."""
-        agent = mailbox.definition.agent
+    def _note_collision(self, agent: str, address: str) -> bool:
+        """Returns whether this is the address of an agent outside the tenant."""
         if not agent or tenant_with_mail_of(agent) != self._owner.name:
             return False
-        self._collisions[agent] = [mailbox.name, dead_letter_address(mailbox.name)]
+        self._collisions[agent] = [address, dead_letter_address(address)]
         return True
 
     def _on_done(self, failure: Mq9Error | None) -> None:
