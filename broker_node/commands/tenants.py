@@ -219,7 +219,14 @@ class _TenantRequest(Request):
     __slots__ = ("names",)
 
     def respond(self, payload: bytes, header: bytes = b"") -> None:
-        super().respond(bytes(self._shown(Raw(payload), _SHOWN)), header)
+        is_plain_list = self.command.name == "MAILBOX.LS" and not any(each in self.payload for each in (b"having", b"\\"))
+        super().respond(self._short_list(payload) if is_plain_list else bytes(self._shown(Raw(payload), _SHOWN)), header)
+
+    def _short_list(self, payload: bytes) -> bytes:
+        """`_shown` takes 35 ms for 1,000 mailboxes. Their descriptions have no keys of users, so the text is enough."""
+        prefix = re.escape(self.prefix).encode()
+        stays = b'"' if self.names.is_exact else b'"|' + prefix  # as in `Names.short`
+        return re.sub(rb'("(?:mail_address|agent|dead_letter)":")%b(?!%b)' % (prefix, stays), rb"\1", payload)
 
     def _shown(self, value: Raw, names: frozenset[str]) -> Raw:
         text = bytes(value)

@@ -124,3 +124,10 @@ def test_streams_and_buckets_of_another_tenant_are_closed(scene: Scene) -> None:
 def test_only_names_of_streams_and_buckets_have_prefixes(where: str) -> None:
     with pytest.raises(Mq9Error, match="whole token"):
         parse_grant(f"anna may receive {where}")
+
+
+def test_list_of_mailboxes_changes_only_addresses(scene: Scene) -> None:
+    acme, desc = connect(scene, "acme"), '{"agent":"acme.x"}'
+    call(acme, "MAILBOX.CREATE", name="acme.acme.x", agent="Desk", dead_letter="lost", desc=desc)
+    [found] = call(acme, "MAILBOX.LS", all=True)["mailboxes"]
+    assert [found[name] for name in ("mail_address", "agent", "dead_letter", "desc")] == ["acme.acme.x", "Desk", "lost", desc]
