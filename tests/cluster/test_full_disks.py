@@ -125,6 +125,18 @@ def test_entry_that_no_follower_can_store_is_undone() -> None:
 
 
 @pytest.mark.usefixtures("small_parts")
+def test_follower_keeps_its_session_after_a_commit_without_room() -> None:
+    """d leads nothing, and follows b in slot 1."""
+    world = world_with_small_disks("")
+    world.disk("d").other_bytes = world.disk("d").free_bytes
+    follower = world.brokers["d"].replicator.followers[1]
+    world.brokers["b"].partitions[1].write()
+    world.run(world.now_s + 3)
+    assert world.brokers["d"].replicator.followers[1] is not follower, "a failed commit replaces it"
+    assert (len(world.written), registrations(world)) == (1, 0)
+
+
+@pytest.mark.usefixtures("small_parts")
 def test_equal_disks_become_full_together_and_stay_in_sync() -> None:
     world = world_with_small_disks("abc")
     send(world, SENT)
