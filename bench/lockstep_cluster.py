@@ -65,7 +65,8 @@ class Member:
         node, session = self.node, self.node.session
         session.incarnation = 1
         session._apply(view)
-        session._lease.until_s, session._lease.duration_s = float("inf"), 2.5
+        session._lease.begin(session.incarnation, 2.5)
+        session._lease.on_renewed(session.incarnation, sent_s=float("inf"), rev=0)  # it never ends
         cast("Any", session).report_positions = lambda _, on_done: self.loop.call_soon(partial(on_done, True))
         self.broker.registry.join_cluster(node._commit_of, node.slots)
         node._is_started = True
