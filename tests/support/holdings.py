@@ -52,6 +52,12 @@ def _bytes_in_flight(forwarder: Any) -> int:
     return sum(map(_counted_bytes, _counted(forwarder)))
 
 
+def _bytes_that_wait(forwarder: Any) -> int:
+    from broker_node.cluster.routing.forwarder import _waiting_bytes  # noqa: PLC0415  # see above
+
+    return sum(map(_waiting_bytes, _counted(forwarder)))
+
+
 def _may_wait(request: Any) -> bool:
     return bool(request.is_long_poll or request.subject in (copy_reads.READ, relay.CALL))
 
@@ -62,6 +68,7 @@ _OF_FORWARDER: Final[dict[Scope, dict[str, Callable[[Any], int]]]] = {
         "unanswered": lambda forwarder: sum(not _may_wait(each) for each in _in_flight(forwarder)),
         "miscounted": lambda forwarder: forwarder.in_flight - len(_counted(forwarder)),
         "miscounted_bytes": lambda forwarder: forwarder._bytes - _bytes_in_flight(forwarder),
+        "miscounted_waiting": lambda forwarder: forwarder._waiting_bytes - _bytes_that_wait(forwarder),
     },
     Scope.CLIENTS: {"of_clients": lambda forwarder: sum(each.subject != copy_reads.READ for each in _in_flight(forwarder))},
 }

@@ -135,7 +135,7 @@ def _respond(request: Forwardable, reply: Reply) -> None:
         request.respond(reply.payload, reply.header)
 
 
-@holds(for_requests="_probes _returning _open_rows", for_clients="long_polls _clients _waiting_bytes")
+@holds(for_requests="_probes _returning _open_rows", for_clients="long_polls _clients")
 class Forwarder:
     """The requests of this broker and its clients that other brokers process."""
 
