@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from broker_node.base.start_wait import StartWait
     from broker_node.broker import Broker
     from broker_node.partition import Partition
-    from broker_node.registry.registry import Commit
+    from broker_node.registry.commits import Commit
 
 log = logging.getLogger("mq9.cluster")
 

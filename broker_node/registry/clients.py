@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 
 class Presence:
@@ -73,3 +73,11 @@ class MailboxOwner(NamedTuple):
 
 
 OnMailboxOwner = Callable[[MailboxOwner | None], None]
+
+
+class AgentSpace(Protocol):
+    """How many bytes the users have on the disk, of agents and messages together."""
+
+    full: dict[str, str]  # accounts that may store nothing more -> the code of the error
+
+    def add_bytes(self, account: str, difference: int) -> None: ...

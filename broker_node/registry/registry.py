@@ -15,31 +15,24 @@ contains the functions for other brokers.
 
 from __future__ import annotations
 
-import logging
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, islice
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from broker_node.base.holdings import holds
 from broker_node.registry.agents import Agent, AgentTable, order_at
 from broker_node.registry.background import Background, MakeEmbedder
-from broker_node.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
+from broker_node.registry.clients import NOBODY, AgentSpace, MailboxOwner, OnMailboxOwner, Registrant
+from broker_node.registry.commits import Commit, CommitOf, log_failure
 from broker_node.registry.discovery import Discovery, OnReply
 from broker_node.registry.held_names import HeldNames, is_owner, name_order, refusal
 from broker_node.registry.jobs import IndexJob, LoadJob, RemoveJob
-from broker_node.registry.records import (
-    ACTIVE,
-    Hold,
-    Registration,
-    Report,
-    pack,
-    report_key,
-)
+from broker_node.registry.records import ACTIVE, Hold, Registration, Report, pack, report_key
 from broker_node.registry.requests import AgentBody, parse_agent, parse_discover
 from broker_node.registry.rows import (
     Claim,
@@ -53,7 +46,9 @@ from broker_node.registry.rows import (
     stage_removal,
 )
 from broker_node.registry.sight import PUBLIC, Sight
-from broker_node.storage.interface import Batch, Store, Table
+from broker_node.registry.slot_moves import SlotMoves
+from broker_node.registry.unknown_keys import Proofs, UnknownKeys
+from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import agent_key, slot_of
 from mq9 import limits
 from mq9.clock import Clock
@@ -65,37 +60,14 @@ from mq9.shares import Shares
 if TYPE_CHECKING:
     from broker_node.registry.vector_records import VectorRecord
 
-log = logging.getLogger("mq9.registry")
-
 PENDING_MAX: Final = 10_000  # registrations without a reply; the broker rejects further ones, and the client may retry
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # the same for the size of their bodies
 
 Done = Callable[[Mq9Error | None], None]
 OnRegistered = Callable[[Mq9Error | None, str], None]  # with the address of the agent
 
-
-class Commit(Protocol):
-    """The group commit (storage/commit.py), or in a cluster the commit of one slot."""
-
-    @property
-    def batch(self) -> Batch: ...
-
-    def then(self, done: Callable[..., None], *args: Any) -> None: ...
-
-
-class AgentSpace(Protocol):
-    """How many bytes the users have on the disk, of agents and messages together."""
-
-    full: dict[str, str]  # accounts that may store nothing more -> the code of the error
-
-    def add_bytes(self, account: str, difference: int) -> None: ...
-
-
-Proofs = tuple[str, ...]  # see access/trust.py
-CommitOf = Callable[[bytes], Commit | None]  # for an AGENT key; None if this broker does not lead its slot
 _U16: Final = struct.Struct(">H")
 _HEARTBEAT_BYTES: Final = 1024  # a REPORT up to this size needs no free space, so that a running agent does not become offline
-_AGENTS_PER_TURN: Final = 200  # after loading or dropping so many, the next slot waits for the next turn of the loop
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -151,14 +123,10 @@ class Registry:
         self._pending = Shares(PENDING_MAX)  # registrations in progress
         self._pending_bytes = Shares(PENDING_BYTES_MAX)
         self._expired: dict[str, tuple[bytes, int]] = {}  # name -> key and revision of expired agents that still have rows
-        self._call_soon = call_soon_threadsafe
-        self._arriving: dict[int, Callable[[], int]] = {}  # slots that are not loaded yet, each with the function for that
-        self._leaving: set[int] = set()  # slots of other brokers whose agents are still in the table
+        self._moves = SlotMoves(self._drop_slot, call_soon_threadsafe)
+        self.after_moves = self._moves.then
         self._damaged: set[int] = set()  # slots that are not loaded, because another broker has an intact copy
-        self._after_moves: list[Callable[[], None]] = []
-        self._has_next_turn = False
-        self._verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys
-        self._to_verify: set[str] = set()  # names of agents whose unknown key may have arrived
+        self.unknown_keys = UnknownKeys(self.table, store, clock, self._open_commit)
 
     # --- Start and stop ---------------------------------------------------------------------------------------
 
@@ -167,7 +135,7 @@ class Registry:
         self._space = space
         self.table.on_size = space.add_bytes
         self.table.signer_of = signer_of
-        self._verify = verify
+        self.unknown_keys.verify = verify
 
     def start(self) -> None:
         """Load all stored agents.
@@ -191,8 +159,8 @@ class Registry:
         """
         for slot in slots:
             if slot not in self.slots:
-                self._arriving[slot] = partial(self._load_slot, slot, on_damaged, has_intact_replica)
-        self._move_slots()
+                self._moves.arriving[slot] = partial(self._load_slot, slot, on_damaged, has_intact_replica)
+        self._moves.step()
 
     def unload_shard(self, slots: Iterable[int]) -> None:
         """Drop the agents of slots that another broker may lead, in steps. A split or a merge does not need this.
@@ -200,43 +168,22 @@ class Registry:
         Clients with a pending REGISTER receive UNAVAILABLE and retry.
         """
         for slot in slots:
-            self._arriving.pop(slot, None)
+            self._moves.arriving.pop(slot, None)
             self._damaged.discard(slot)
             if self.slots.pop(slot, None) is not None:
-                self._leaving.add(slot)
-        self._staged = {name: change for name, change in self._staged.items() if self._slot_of(name) not in self._leaving}
-        for pending in [pending for pending in self._in_progress if self._slot_of(pending.agent.name) in self._leaving]:
+                self._moves.leaving.add(slot)
+        leaving = self._moves.leaving
+        self._staged = {name: change for name, change in self._staged.items() if self._slot_of(name) not in leaving}
+        for pending in [pending for pending in self._in_progress if self._slot_of(pending.agent.name) in leaving]:
             self.background.submit(RemoveJob([pending.doc]))
             self._finish(pending)
             pending.is_cancelled = True
             pending.done(error("UNAVAILABLE", reason="the slot of this agent has moved to another broker"), "")
-        self._move_slots()
-
-    def after_moves(self, call: Callable[[], None]) -> None:
-        """Call it when the table has exactly the agents of the slots that this broker leads."""
-        if self._arriving or self._leaving:
-            self._after_moves.append(call)
-        else:
-            call()
-
-    def _move_slots(self) -> None:
-        agents = 0
-        while (self._arriving or self._leaving) and agents < _AGENTS_PER_TURN:
-            agents += self._arriving.popitem()[1]() if self._arriving else self._drop_slot(min(self._leaving))
-        if (self._arriving or self._leaving) and not self._has_next_turn:
-            self._has_next_turn = True
-            self._call_soon(self._on_turn)
-
-    def _on_turn(self) -> None:
-        self._has_next_turn = False
-        if not self._is_closed:
-            self._move_slots()
-        while self._after_moves and not (self._has_next_turn or self._is_closed):
-            self._after_moves.pop(0)()
+        self._moves.step()
 
     def _load_slot(self, slot: int, on_damaged: OnDamaged, has_intact_replica: Callable[[], bool]) -> int:
         """Returns the number of its agents."""
-        if slot in self._leaving:
+        if slot in self._moves.leaving:
             self._drop_slot(slot)
         failures: list[StorageError] = []
         try:
@@ -255,7 +202,7 @@ class Registry:
 
     def _drop_slot(self, slot: int) -> int:
         """Returns the number of its agents."""
-        self._leaving.remove(slot)
+        self._moves.leaving.remove(slot)
         prefix = _U16.pack(slot)
         docs = [agent.doc for agent in self.table.drop_slot(prefix)]
         self.held.drop_slot(prefix)
@@ -267,8 +214,8 @@ class Registry:
     def _prepare_slot(self, name: str) -> None:
         """A command needs the agent with this name now. Raises UNAVAILABLE."""
         slot = self._slot_of(name)
-        if slot in self._arriving:
-            self._arriving.pop(slot)()
+        if slot in self._moves.arriving:
+            self._moves.arriving.pop(slot)()
         if slot in self._damaged:
             raise error("UNAVAILABLE", reason="the slot of this agent is moving to a broker with an intact copy, retry")
 
@@ -281,7 +228,7 @@ class Registry:
             agent.expect_heartbeat(self._settings.agent_heartbeat_s, max(now_ms, agent.last_seen_ms))
             self._last_order = max(self._last_order, agent.order)
         self.table.load(agents, now_ms)
-        self._to_verify.update(agent.name for agent in agents if agent.has_unknown_key)
+        self.unknown_keys.add(agents)
         self.expire()
         current = [(agent.doc, agent.key) for agent in agents if not agent.gone]
         if current:
@@ -289,7 +236,8 @@ class Registry:
 
     def close(self) -> None:
         """End the threads. Call this before the group commit is closed. Clients still get the replies to what is stored."""
-        self._is_closed = True
+        self._is_closed = self.unknown_keys.is_closed = True
+        self._moves.close()
         self.background.close()
 
     def tick(self) -> None:
@@ -298,32 +246,8 @@ class Registry:
         names = list(islice(self._expired, limits.RECLAIM_PER_TICK))
         commits = {id(commit): commit for name in names if (commit := self._delete_expired(name)) is not None}
         for commit in commits.values():
-            commit.then(_log_failure)
-        for _ in range(min(len(self._to_verify), limits.CARDS_VERIFIED_PER_TICK)):
-            self._verify_card(self._to_verify.pop())
-
-    def verify_cards_again(self) -> None:
-        """The broker trusts a new key. `tick` verifies the cards that may have its signature."""
-        self._to_verify.update(agent.name for agent in self.table.by_name.values() if agent.has_unknown_key)
-
-    def _verify_card(self, name: str) -> None:
-        agent = self.table.by_name.get(name)
-        if agent is None or not agent.has_unknown_key or name in self._staged:  # a new registration has its own proofs
-            return
-        commit, registration = self._open_commit(agent.key), read_registration(self._store, agent.key)
-        if commit is None or registration is None or registration.signing_keys != agent.signing_keys:
-            return
-        proofs = self._verify(registration)
-        if proofs != registration.signing_keys:
-            commit.batch.put(Table.AGENT, agent.key, pack(agent.key, msgspec.structs.replace(registration, signing_keys=proofs)))
-            commit.then(self._on_verified, agent, proofs)
-
-    def _on_verified(self, failure: Mq9Error | None, agent: Agent, proofs: Proofs) -> None:
-        _log_failure(failure)
-        if failure is None and not (agent.gone or self._is_closed):
-            agent.signing_keys = proofs
-            self.table.resize(agent, size_of(self._store, agent.key), agent.report_bytes)
-            self.table.refresh(agent, self._clock.wall_ms())
+            commit.then(log_failure)
+        self.unknown_keys.tick(is_changing=self._staged.__contains__)
 
     # --- Commands ---------------------------------------------------------------------------------------------
 
@@ -449,7 +373,7 @@ class Registry:
         self._prepare_slot(name)
         self.expire()
         if (commit := self._delete_expired(name)) is not None:
-            commit.then(_log_failure)
+            commit.then(log_failure)
         return self.held.get(self._key(name))
 
     def obstacle(self, body: AgentBody, client: Registrant) -> Hold | None:
@@ -531,7 +455,7 @@ class Registry:
 
     def _open_commit(self, key: bytes) -> Commit | None:
         """None also for a slot that has returned while the table has its outdated agents."""
-        return None if int.from_bytes(key[:2]) in self._leaving else self._commit_of(key)
+        return None if int.from_bytes(key[:2]) in self._moves.leaving else self._commit_of(key)
 
     def _commit_for(self, key: bytes) -> Commit:
         commit = self._open_commit(key)
@@ -663,8 +587,7 @@ class Registry:
         self.table.resize(agent, size_bytes, len(pending.report.body) if pending.report is not None else 0)
         self._refresh(agent)
         self._finish(pending)
-        if agent.has_unknown_key:  # it may have arrived during the commit
-            self._to_verify.add(agent.name)
+        self.unknown_keys.add([agent])  # its key may have arrived during the commit
         if pending.vectors is not None:
             self._store_vectors(pending.doc, agent.key, pending.vectors)
 
@@ -717,13 +640,4 @@ class Registry:
         commit = self._open_commit(key) if doc in self.table.by_doc else None
         if commit is not None:
             commit.batch.put(Table.AGENT_VECTOR, key, pack(key, record))
-            commit.then(_log_failure)
-
-
-def _log_failure(failure: Mq9Error | None) -> None:
-    """Log errors of writes that no client waits for.
-
-    After a restart, the registry does these writes again.
-    """
-    if failure is not None:
-        log.warning("the registry could not store a change: %s", failure.text)
+            commit.then(log_failure)

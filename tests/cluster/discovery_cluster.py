@@ -16,7 +16,8 @@ import msgspec
 
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.cluster.discovery.coordinator import RETRY_S, DiscoveryCoordinator
-from broker_node.registry.registry import Commit, Registry
+from broker_node.registry.commits import Commit
+from broker_node.registry.registry import Registry
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_of, slot_range

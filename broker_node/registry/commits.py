@@ -1,0 +1,30 @@
+"""Where the registry stages its rows."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from broker_node.storage.interface import Batch
+from mq9.errors import Mq9Error
+
+log = logging.getLogger("mq9.registry")
+
+
+class Commit(Protocol):
+    """The group commit (storage/commit.py), or in a cluster the commit of one slot."""
+
+    @property
+    def batch(self) -> Batch: ...
+
+    def then(self, done: Callable[..., None], *args: Any) -> None: ...
+
+
+CommitOf = Callable[[bytes], Commit | None]  # for an AGENT key; None if this broker does not lead its slot
+
+
+def log_failure(failure: Mq9Error | None) -> None:
+    """Log errors of writes that no client waits for. After a restart, the registry does these writes again."""
+    if failure is not None:
+        log.warning("the registry could not store a change: %s", failure.text)

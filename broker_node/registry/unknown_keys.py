@@ -1,0 +1,62 @@
+"""Verifies registered cards again after the broker has got a key that it did not have at their registration."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from broker_node.registry.agents import Agent, AgentTable
+from broker_node.registry.commits import CommitOf, log_failure
+from broker_node.registry.records import Registration, pack
+from broker_node.registry.rows import read_registration, size_of
+from broker_node.storage.interface import Store, Table
+from mq9.clock import Clock
+from mq9.errors import Mq9Error
+from mq9.limits import CARDS_VERIFIED_PER_TICK
+
+Proofs = tuple[str, ...]  # see access/trust.py
+
+
+class UnknownKeys:
+    """The agents whose unknown key may have arrived."""
+
+    def __init__(self, table: AgentTable, store: Store, clock: Clock, commit_of: CommitOf) -> None:
+        self.verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys
+        self.is_closed = False
+        self._table = table
+        self._store = store
+        self._clock = clock
+        self._commit_of = commit_of
+        self._names: set[str] = set()
+
+    def add(self, agents: Iterable[Agent]) -> None:
+        """Verify those of these agents that have a signature from an unknown key."""
+        self._names.update(agent.name for agent in agents if agent.has_unknown_key)
+
+    def on_new_keys(self) -> None:
+        """The broker trusts a new key."""
+        self.add(self._table.by_name.values())
+
+    def tick(self, is_changing: Callable[[str], bool]) -> None:
+        """Verify some cards. An agent that `is_changing` gets the proofs of its new registration instead."""
+        for _ in range(min(len(self._names), CARDS_VERIFIED_PER_TICK)):
+            agent = self._table.by_name.get(self._names.pop())
+            if agent is not None and agent.has_unknown_key and not is_changing(agent.name):
+                self._verify_card(agent)
+
+    def _verify_card(self, agent: Agent) -> None:
+        commit, registration = self._commit_of(agent.key), read_registration(self._store, agent.key)
+        if commit is None or registration is None or registration.signing_keys != agent.signing_keys:
+            return
+        proofs = self.verify(registration)
+        if proofs != registration.signing_keys:
+            commit.batch.put(Table.AGENT, agent.key, pack(agent.key, msgspec.structs.replace(registration, signing_keys=proofs)))
+            commit.then(self._on_verified, agent, proofs)
+
+    def _on_verified(self, failure: Mq9Error | None, agent: Agent, proofs: Proofs) -> None:
+        log_failure(failure)
+        if failure is None and not (agent.gone or self.is_closed):
+            agent.signing_keys = proofs
+            self._table.resize(agent, size_of(self._store, agent.key), agent.report_bytes)
+            self._table.refresh(agent, self._clock.wall_ms())
