@@ -290,9 +290,9 @@ class Partition:
         self.stage_hand_over()
         return True
 
-    def stage_leases_ahead(self) -> Iterator[None]:
+    def stage_leases_ahead(self, step_rows: int) -> Iterator[None]:
         """The steps that make `stage_hand_over` short. After each one, the caller waits for the commit."""
-        return self._hand_over.stage_ahead()
+        return self._hand_over.stage_ahead(step_rows)
 
     def stage_hand_over(self) -> None:
         """Stage what the next partition needs. If there is an obstacle, it may repeat some deliveries."""

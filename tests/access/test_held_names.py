@@ -137,7 +137,7 @@ def _wait_for_check(scene: Scene) -> None:
 
 
 @pytest.mark.slow
-def test_name_stays_held_after_a_move_and_a_restart_until_its_mailbox_is_gone(tmp_path: Path) -> None:
+def test_name_stays_held_until_its_mailbox_is_gone(tmp_path: Path) -> None:
     cluster = InProcessCluster()
     scene = Scene(cluster["a"], cluster["b"])
     scene.grant(*GRANTS)

@@ -187,7 +187,7 @@ def test_changed_security_requirement_is_not_verified(scene: Scene) -> None:
     assert not _verified(scene)
 
 
-def test_first_card_decides_what_the_signature_of_an_sdk_leaves_open(scene: Scene) -> None:
+def test_first_card_decides_what_an_sdk_has_not_signed(scene: Scene) -> None:
     scene.grant(*GRANTS, TRUST)
     signed = {"name": "pay.eu", "securitySchemes": {"bearer": BEARER}}
     changed = {**signed, "signatures": signature_of(signed)}

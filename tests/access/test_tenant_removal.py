@@ -7,6 +7,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from anyio.lowlevel import checkpoint
 from pamqp.commands import Exchange, Queue
 
 from broker_node.protocols.kafka.offsets import Offset, StoredOffsets
@@ -97,7 +98,7 @@ async def use_protocols(scene: Scene, client: NatsClient, name: str) -> None:
     partition = next(iter(scene.brokers[-1].broker.cluster.partitions()))
     offsets = StoredOffsets(partition, partition.shard.start if partition.shard else 0, "g", name)
     committing = asyncio.ensure_future(offsets.commit({(f"{name}.notes", 0): Offset(1), (f"$js.{name}_S", 0): Offset(1)}))
-    await asyncio.sleep(0)
+    await checkpoint()
     scene.host.loop.run()
     await committing
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 
 import pytest
+from anyio.lowlevel import checkpoint
 
 from broker_node.base.intake import POLL_S, STALL_S, Intake, Usage
 from broker_node.clients.manager import LIFE_SIGN_S
@@ -93,7 +94,7 @@ def test_many_small_messages_are_slowed_down_too(site: Site) -> None:
     assert site.load_bytes < 3 * INTAKE_BYTES_MAX
 
 
-def test_busy_connections_leave_time_for_the_rest_of_the_event_loop(site: Site) -> None:
+def test_busy_connections_leave_time_for_other_work(site: Site) -> None:
     site.intake.on_used(Usage(), 1.1 * INTAKE_ITERATION_S, 1, 0)
     site.send("large", LARGE)
     site.send("small", 100)
@@ -103,7 +104,7 @@ def test_busy_connections_leave_time_for_the_rest_of_the_event_loop(site: Site) 
 
 
 @pytest.mark.parametrize(("load_bytes", "taken"), [(2 * INTAKE_BYTES_MAX, [0]), (math.inf, [])])
-def test_work_that_does_not_end_stops_producers_only_at_the_hard_limit(site: Site, load_bytes: float, taken: list[int]) -> None:
+def test_endless_work_stops_producers_only_at_the_hard_limit(site: Site, load_bytes: float, taken: list[int]) -> None:
     site.load_bytes = load_bytes
     site.send(0, LARGE)
     site.send(1, LARGE)
@@ -123,10 +124,10 @@ async def test_tasks_count_until_they_end_also_if_they_are_cancelled(site: Site,
             await asyncio.Event().wait()
 
     tasks = [asyncio.create_task(produce(number)) for number in range(6)]
-    await asyncio.sleep(0)
+    await checkpoint()
     assert (inside, len(site.intake.waiting)) == ([0, 1], 4)
     tasks[0].cancel()
-    await asyncio.sleep(0)
+    await checkpoint()
     for _ in range(turns):
         site.wait()
     assert len(site.intake.waiting) == 4 - turns
@@ -179,7 +180,7 @@ def test_clients_are_not_read_while_the_broker_is_overloaded(size_bytes: int, ta
     rig.finish()
 
 
-def test_a_client_that_is_slowed_down_learns_that_the_broker_lives() -> None:
+def test_slowed_client_learns_that_the_broker_lives() -> None:
     rig, _ = overloaded(STAGED_BYTES_MAX + 1)
     rig.manager.sweep()
     rig.feed(PUBLICATIONS)
@@ -190,7 +191,7 @@ def test_a_client_that_is_slowed_down_learns_that_the_broker_lives() -> None:
     assert rig.finish().count(b"PING\r\n") == 3
 
 
-def test_input_that_waits_is_processed_although_its_client_has_gone() -> None:
+def test_waiting_input_of_a_closed_client_is_processed() -> None:
     rig, load = overloaded(2 * INTAKE_BYTES_MAX)
     rig.feed(PUBLICATIONS)
     rig.connection.connection_lost(None)

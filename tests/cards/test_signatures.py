@@ -102,7 +102,7 @@ def test_example_of_the_specification_has_its_bytes() -> None:
     assert jwt.api_jws.decode(token, KEY.public_key(), ["ES256"]) == expected
 
 
-def test_required_and_optional_fields_stay_and_other_defaults_do_not() -> None:
+def test_only_required_and_optional_defaults_stay() -> None:
     interface = {"url": "https://a.example", "protocolBinding": "JSONRPC", "protocolVersion": "1.0"}
     skill = {"id": "p", "name": "P", "description": "", "tags": []}
     extension = {"uri": "urn:x", "params": {"empty": [], "no": False}}

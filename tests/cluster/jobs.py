@@ -63,7 +63,7 @@ class Clients:
     def hand_over_obstacle(self, *, stays: bool) -> str:
         return "clients hold very many leases" if self._busy.intersection(self._shard) else ""
 
-    def stage_leases_ahead(self) -> list[None]:
+    def stage_leases_ahead(self, _step_rows: int) -> list[None]:
         return [None] * 3 if self._busy.intersection(self._shard) else []
 
     def stage_hand_over(self) -> None:
@@ -85,10 +85,16 @@ class Requests:
         return getattr(self._broker.session, name)
 
     async def _call(self, execute: Callable[[], Any]) -> Any:
-        await asyncio.sleep(self._world.random.expovariate(50))
+        await self._travel()
         reply = execute()
-        await asyncio.sleep(self._world.random.expovariate(50))
+        await self._travel()
         return reply
+
+    async def _travel(self) -> None:
+        """The way to the meta service or back, on the clock of the simulation."""
+        arrived = asyncio.Event()
+        asyncio.get_running_loop().call_later(self._world.random.expovariate(50), arrived.set)
+        await arrived.wait()
 
     async def plan_hand_overs(self, request: meta.HandOverRequest) -> Any:
         return await self._call(lambda: self._world.planner.balancer.on_request(request, self._world.now_s))

@@ -175,7 +175,7 @@ async def test_leader_that_runs_a_quarter_of_the_time_loses_its_shards(tmp_path:
 
 
 @pytest.mark.long
-async def test_leaders_stay_if_the_whole_machine_runs_a_quarter_of_the_time(tmp_path: Path) -> None:
+async def test_leaders_stay_if_the_whole_machine_is_slow(tmp_path: Path) -> None:
     async with Cluster(tmp_path, metas=1) as cluster, running_tasks(cluster):
         boxes = await create_boxes(cluster, "box")
         epochs = [slot.epoch for slot in (await cluster.view()).slots]

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 
 import pytest
 
-from broker_node.cluster.membership.lease import Lease
-from broker_node.cluster.replication.promises import PROMISE_S, Promises
+from broker_node.cluster.replication.promises import PROMISE_S
 from meta_service import rules
 from meta_service.elections import COMPARE_WAIT_MS
 from mq9.limits import CLOCK_RATES
@@ -66,10 +64,10 @@ def test_successor_serves_soon_after_the_connections_have_closed(fault: Callable
     assert time_until(world, lambda: serving(world) == ["b"]) < 1.4
 
 
-def test_broker_that_serves_longer_than_it_has_asked_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    on_renewed = Lease.on_renewed
-    monkeypatch.setattr(Lease, "on_renewed", lambda *arguments: on_renewed(*arguments[:4]))
+def test_broker_that_serves_longer_than_it_has_asked_is_detected() -> None:
     world = started()
+    session = world.brokers["a"].session
+    session.lease.on_renewed(session.incarnation, world.now_s, rev=0)  # a whole lease, of which the meta service does not know
     world.isolate("a")
     with pytest.raises(InvariantError, match="is served by"):
         world.run(world.now_s + 3)
@@ -94,7 +92,7 @@ def without_meta() -> FailoverWorld:
     return world
 
 
-def test_cluster_serves_without_the_meta_service_and_after_its_return() -> None:
+def test_cluster_serves_without_the_meta_service() -> None:
     world = without_meta()
     assert not world.brokers["a"].session.has_meta_lease()
     assert is_written(world, "a")
@@ -128,13 +126,15 @@ def test_brokers_of_an_older_release_are_not_asked() -> None:
     assert not serving(world)
 
 
-def replace_leader_that_has_promises() -> None:
+def replace_leader_that_has_promises(*, forgets: bool = False) -> None:
     """The meta service ends the session of `a`, which knows nothing of it."""
     world = started()
     world.partition("a", "meta")
     time_until(world, lambda: not world.brokers["a"].session.has_meta_lease())
     assert serving(world) == ["a"]
     world.isolate("a")
+    if forgets:
+        world.brokers["b"].replicator.promises._given_until_s.clear()
     world.command(rules.fence, raft.Fence(node="a", incarnation=world.brokers["a"].session.incarnation))
     time_until(world, lambda: serving(world) == ["b"])
 
@@ -143,10 +143,9 @@ def test_successor_keeps_its_promise() -> None:
     replace_leader_that_has_promises()
 
 
-def test_broken_promise_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Promises, "given_until_s", lambda *_: -math.inf)
+def test_broken_promise_is_detected() -> None:
     with pytest.raises(InvariantError, match="is served by"):
-        replace_leader_that_has_promises()
+        replace_leader_that_has_promises(forgets=True)
 
 
 def test_election_by_logs_waits_longer_than_a_promise() -> None:

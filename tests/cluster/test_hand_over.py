@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.membership.delays import FORGET_S, Delays
-from broker_node.mailbox.reading import hand_over as deliveries
 from broker_node.mailbox.reading.hand_over import LEASE_S_MAX
 from broker_node.storage.interface import Table
 from mq9.limits import HAND_OVER_WAIT_S_MAX
@@ -65,9 +64,8 @@ def test_workers_continue_and_no_message_is_repeated(cluster: InProcessCluster) 
 
 
 @pytest.mark.parametrize("fence", [False, True])
-def test_leases_that_are_stored_ahead_continue(cluster: InProcessCluster, fence: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leases_that_are_stored_ahead_continue(cluster: InProcessCluster, fence: bool) -> None:
     """Between the steps and the hand-over, the worker acknowledges one message, returns one, and gets a new one."""
-    monkeypatch.setattr(deliveries, "STEP_ROWS", 4)
     box = cluster.address_at("a")
     worker, other = cluster["b"].client(), cluster["a"].client()
     worker.command("MAILBOX.CREATE", {"name": box})
@@ -77,8 +75,8 @@ def test_leases_that_are_stored_ahead_continue(cluster: InProcessCluster, fence:
     messages = [message for _ in range(6) for message in lease(2)]
     partition = cluster["a"].partition(cluster.slot(box))
     assert partition is not None
-    assert len([cluster.run() for _ in partition.stage_leases_ahead()]) == 3
-    assert not list(partition.stage_leases_ahead())
+    assert len([cluster.run() for _ in partition.stage_leases_ahead(step_rows=4)]) == 3
+    assert not list(partition.stage_leases_ahead(step_rows=4))
     assert [message["payload"] for message in lease(1)] == ["12"]
     for message, outcome in ((messages[0], "done"), (messages[5], "release")):
         ack = {

@@ -111,7 +111,7 @@ def test_promises_renew_only_a_session_that_has_had_a_lease(short: Lease, clock:
     assert not short.holds()
 
 
-def test_open_partition_delivers_nothing_while_the_lease_does_not_hold() -> None:
+def test_open_partition_delivers_nothing_without_a_lease() -> None:
     """Neither the end of a connection nor a timer gives a message to a waiting worker."""
     with closing(InProcessCluster("a")) as cluster:
         closing_worker, slow_worker, waiting = (cluster["a"].client() for _ in range(3))

@@ -51,7 +51,7 @@ def test_broker_that_cannot_lead_is_not_lost(of_b: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("is_alive", [True, False])
-def test_worker_with_a_short_lease_has_time_to_return_after_a_lost_link(is_alive: bool) -> None:
+def test_worker_has_time_to_return_after_a_lost_link(is_alive: bool) -> None:
     with closing(InProcessCluster("ab")) as cluster:
         box, other, worker = cluster.address_at("a"), cluster["a"].client(), cluster["b"].client()
         other.command("MAILBOX.CREATE", {"name": box})
@@ -67,7 +67,7 @@ def test_worker_with_a_short_lease_has_time_to_return_after_a_lost_link(is_alive
         assert len(fetch(other, box)) == (not is_alive)
 
 
-def test_worker_keeps_its_task_in_a_failover_soon_after_a_hand_over() -> None:
+def test_worker_keeps_its_task_after_hand_over_and_failover() -> None:
     with closing(InProcessCluster("abc")) as cluster:
         box, other, worker = cluster.address_at("a"), cluster["c"].client(), cluster["c"].client()
         other.command("MAILBOX.CREATE", {"name": box})

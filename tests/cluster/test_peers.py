@@ -504,7 +504,7 @@ async def test_broker_dials_again_after_a_bug(make: Any, caplog: pytest.LogCaptu
     await a.link(b)
 
 
-async def test_replication_and_other_messages_do_not_wait_for_each_other(make: Any) -> None:
+async def test_lanes_do_not_wait_for_each_other(make: Any) -> None:
     a, b = await pair(make)
     link = await a.link(b)
     for offset in range(12):

@@ -105,7 +105,7 @@ async def broker(client: MetaClient, name: str) -> meta.Broker:
 
 
 @pytest.mark.long
-async def test_the_level_rises_without_a_registration_when_the_last_node_comes(tmp_path: Path) -> None:
+async def test_level_rises_without_a_registration(tmp_path: Path) -> None:
     """A node that has not connected counts as one of an old release."""
     cluster = MetaCluster(tmp_path, **{**BRIEF, "lease_s": 300, "session_s": 600})
     session = ClusterSession(meta=",".join(cluster.addresses), timeout=60)

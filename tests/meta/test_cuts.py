@@ -44,7 +44,7 @@ def test_broker_that_has_lost_all_others_is_demoted() -> None:
 
 
 @pytest.mark.parametrize("lost", [{"b": "a"}, {"b": "a", "c": "a"}, {"a": "bc", "b": "ac", "c": "ab"}], ids=str)
-def test_leaders_stay_if_only_one_side_reports_or_no_broker_is_better(lost: dict[str, str]) -> None:
+def test_leaders_stay_without_a_cut_or_a_better_broker(lost: dict[str, str]) -> None:
     assert changes(three_brokers(), **lost) == ({}, [])
 
 
@@ -78,7 +78,7 @@ def test_shard_with_memory_mailboxes_moves_only_if_the_cut_lasts() -> None:
     assert turn(planner, view, 1.0 + PATIENCE_S, kept=(1,)) == ({0: "c"}, {1: "c"})
 
 
-def test_shards_return_only_when_the_cut_has_been_over_for_a_while() -> None:
+def test_shards_return_some_time_after_the_cut() -> None:
     planner, view = Planner(Balancer()), three_brokers("ccc")
     report(planner.balancer.cuts, a="b", b="a")
     assert all(turn(planner, view, now_s) == ({}, {}) for now_s in range(60))

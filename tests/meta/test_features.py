@@ -82,7 +82,7 @@ def registered_at_old_meta_nodes() -> World:
     return world
 
 
-def test_the_level_rises_when_the_last_meta_node_follows_the_brokers() -> None:
+def test_level_rises_with_the_last_meta_node() -> None:
     world = registered_at_old_meta_nodes()
     heartbeats = heard(world, "abc")
     assert plan_raise(world.view, heartbeats, meta_level=RAISED_LEVELS - 1) is None
@@ -92,7 +92,7 @@ def test_the_level_rises_when_the_last_meta_node_follows_the_brokers() -> None:
     assert plan_raise(world.view, heartbeats, FEATURE_LEVEL) is None
 
 
-def test_the_level_does_not_rise_for_a_broker_that_has_returned_to_the_old_release() -> None:
+def test_level_waits_for_a_broker_that_was_downgraded() -> None:
     world = registered_at_old_meta_nodes()
     heartbeats = heard(world, "abc")
     command = plan_raise(world.view, heartbeats, FEATURE_LEVEL)

@@ -358,7 +358,7 @@ def test_successor_waits_for_the_longest_renewal(leases_s: tuple[float, float], 
     assert demoted_s + hold_ms / 1000 == pytest.approx(end_s, abs=0.002)
 
 
-def test_new_leader_assumes_that_its_predecessor_has_given_a_whole_lease() -> None:
+def test_new_leader_assumes_whole_leases() -> None:
     sessions = Sessions(LEASES)
     sessions.on_barrier(50.0, 50.0)
     sessions.on_heartbeat("a", 3, 50.0, 1.1)

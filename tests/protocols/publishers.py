@@ -75,8 +75,8 @@ async def _mqtt(server: ServerProcess, box: str) -> AsyncIterator[Send]:
 
     async def send(body: bytes) -> None:
         sent = client.publish(f"$mq9/{box}", body, qos=1)
-        while not sent.is_published():  # noqa: ASYNC110  # another thread changes it
-            await asyncio.sleep(0.01)
+        while not sent.is_published():
+            await asyncio.to_thread(sent.wait_for_publish, 0.01)  # briefly, because no cancellation ends a thread
 
     try:
         yield send
@@ -122,8 +122,7 @@ async def _librdkafka(server: ServerProcess, box: str) -> AsyncIterator[Send]:
         results: list[object] = []
         producer.produce(box, body, on_delivery=lambda failure, _: results.append(failure))
         while not results:
-            await asyncio.sleep(0.01)
-            producer.poll(0)
+            await asyncio.to_thread(producer.poll, 0.01)
         if results[0] is not None:
             raise ConnectionError(results[0])
 

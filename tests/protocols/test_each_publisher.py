@@ -36,7 +36,7 @@ class Loops:
     def __init__(self) -> None:
         self.confirmed: dict[str, list[bytes]] = {}
         self.tasks: list[asyncio.Task[None]] = []
-        self.is_ending = False
+        self._ending = asyncio.get_running_loop().create_future()
         self._numbers = itertools.count()
 
     async def start(self, stack: AsyncExitStack, server: ServerProcess) -> None:
@@ -57,14 +57,14 @@ class Loops:
 
     async def _run(self, box: str, send: Send) -> None:
         with suppress(Exception):
-            while not self.is_ending:
+            while not self._ending.done():
                 body = b"%d" % next(self._numbers)
                 await send(body)
                 self.confirmed[box].append(body)
-                await asyncio.sleep(0.02)
+                await asyncio.wait([self._ending], timeout=0.02)  # leaves time for the other loops
 
     async def end(self) -> None:
-        self.is_ending = True
+        self._ending.set_result(None)
         for task in (await asyncio.wait(self.tasks, timeout=LAST_REPLIES_S))[1]:
             task.cancel()
         await asyncio.wait(self.tasks)
@@ -94,7 +94,7 @@ async def test_planned_stop_of_a_member_confirms_what_it_stores(nodes: BrokerPro
     async with AsyncExitStack() as stack:
         await loops.start(stack, stopping)
         assert await asyncio.to_thread(stopping.stop) == 0
-        await asyncio.sleep(5)  # the libraries that connect again have repeated their requests
+        await asyncio.wait(loops.tasks, timeout=5)  # the libraries that connect again repeat their requests
         await loops.end()
     assert await loops.differences(other.url) == {}
 

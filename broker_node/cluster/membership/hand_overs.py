@@ -29,6 +29,7 @@ ASK_S: Final = 1.0  # between two questions while there is nothing to do
 NEXT_S: Final = 0.1  # before the next question after some hand-overs: the plan is made a few times a second
 RETRY_S: Final = 5.0  # after an error: an older meta service does not know the question
 TOGETHER: Final = 4  # slots that are closed at the same time
+STEP_ROWS: Final = 1000  # of leases, that are stored ahead in one commit. Fewer ones are stored when the shard closes
 QUIET_S: Final = 1.0  # how long the broker waits for a moment in which clients lose nothing
 QUIET_RETRY_S: Final = 0.02
 POLL_S: Final = 0.002  # while a shard is closed: replicas and the meta service reply within milliseconds
@@ -153,7 +154,7 @@ class HandOvers:
         """Store the rows of many leases while their shards are served. Returns whether the shards may have changed meanwhile."""
         served, has_waited = self._served(shards), False
         for leader, partition in served.items():
-            for _ in partition.stage_leases_ahead():
+            for _ in partition.stage_leases_ahead(STEP_ROWS):
                 await _commit(leader)
                 has_waited = True
                 if self._served(shards) != served:

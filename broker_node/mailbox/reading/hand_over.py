@@ -29,7 +29,6 @@ from mq9.limits import ACK_WAIT_MS_MAX, RECONNECT_S
 LEASE_S_MAX: Final = 60.0  # the next leader does not notice at once that the worker has stopped
 DELIVERIES_MAX: Final = 10_000  # of one slot: clients wait while the next leader loads their rows
 SHARD_DELIVERIES_MAX: Final = 40_000  # the same for many slots
-STEP_ROWS: Final = 1000  # that are stored ahead in one commit. Fewer ones are stored when the shard closes
 PATIENCE_S: Final = 0.5  # half of the time that one attempt of a hand-over has
 _SAME_END_MS: Final = 1000  # the rows of one lease need the same end, although the clocks are read for each
 _FORGET_S: Final = 30.0  # a question after a longer pause belongs to another hand-over
@@ -80,10 +79,10 @@ class HandOver:
                 return "a dead letter waits for its mailbox"
         return ""
 
-    def stage_ahead(self) -> Iterator[None]:
-        """Stage the rows of the present leases, if they are many. After each step, the caller waits for the commit."""
+    def stage_ahead(self, step_rows: int) -> Iterator[None]:
+        """Stage the rows of the present leases, if they are more than one step. The caller waits for the commit of each step."""
         found = [(mailbox, group, lease) for mailbox, group in self._groups() for lease in self._unstored(group)]
-        if sum(lease.held for _, _, lease in found) <= STEP_ROWS:
+        if sum(lease.held for _, _, lease in found) <= step_rows:
             return
         self._leases.close()  # see `stage_deliveries`
         rows = 0
@@ -95,7 +94,7 @@ class HandOver:
             now_s = self._clock.monotonic_s()
             self._stored[lease] = _Stored(lease.deadline_s, now_s + _FRESH_PART * (lease.deadline_s - now_s))
             rows += lease.held
-            if rows >= STEP_ROWS:
+            if rows >= step_rows:
                 rows = 0
                 yield
 

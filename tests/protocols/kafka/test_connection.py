@@ -138,7 +138,7 @@ def test_a_broker_that_stops_replies_to_a_waiting_fetch(start_server: MakeServer
 
 
 @pytest.mark.slow
-def test_a_broker_that_stops_stores_nothing_that_it_cannot_confirm(start_server: MakeServer) -> None:
+def test_stopping_broker_stores_only_what_it_confirms(start_server: MakeServer) -> None:
     """The waiting fetch keeps the broker alive. The producer has a request in progress whenever it ends."""
     server = start_server(kafka_port=0)
     with mq9.connect_sync(server.url) as client:
