@@ -63,7 +63,7 @@ class Member:
 
     def start(self, view: meta.Delta) -> None:
         node, session = self.node, self.node.session
-        session.incarnation = 1
+        session.incarnation, session._loop = 1, asyncio.get_running_loop()
         session._apply(view)
         session._lease.begin(session.incarnation, 2.5)
         session._lease.on_renewed(session.incarnation, sent_s=float("inf"), rev=0)  # it never ends
