@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+import mq9
 from sdk.conformance.driver import Driver
 from sdk.conformance.sdks import EXCEPTIONS, LANGUAGES, driver_command
 from tests.client.proxy import Proxy
@@ -31,6 +32,7 @@ from tests.support.selection import pytest_ignore_collect  # noqa: F401  # a hoo
 from tests.support.server import ServerProcess
 from tests.support.tenants import SELECTED, key_of
 
+LOAD_S = 100
 BEHAVIOURS = re.compile(r"[A-Z]\d+(?:, [A-Z]\d+)*(?=: )")
 WITH_TENANTS = {"shared_server", "clocked"}  # the fixtures whose brokers have the tenants of MQ9_TEST_TENANTS
 NOT_IN_TENANTS = {
@@ -58,6 +60,21 @@ def driver_process(request: pytest.FixtureRequest, tenant: None) -> Iterator[Dri
     driver = Driver(request.param, driver_command(request.param))
     yield driver
     driver.close()
+
+
+@pytest.fixture(scope="session")
+def loaded_registry(session_server: ServerProcess) -> None:  # noqa: F811  # pytest passes the fixture
+    """The first registration loads the indexes and the model. On a busy machine, this takes longer than a client waits."""
+    options: dict[str, Any] = {"tenant": SELECTED[0], "token": key_of(SELECTED[0])} if SELECTED else {}
+    with mq9.connect_sync(session_server.url, timeout_s=LOAD_S, **options) as client:
+        client.agent_register({"name": "first", "mailbox": "first"})
+        client.agent_unregister(name="first")
+
+
+@pytest.fixture(autouse=True)
+def registry_of_shared_server(request: pytest.FixtureRequest) -> None:
+    if "shared_server" in request.fixturenames:
+        request.getfixturevalue("loaded_registry")
 
 
 @pytest.fixture(autouse=bool(SELECTED))
