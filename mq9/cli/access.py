@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import click
 
-from mq9.access.lines import lines_of_kind, read_line
-from mq9.access.tenants import check_agent, tenant_in
 from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
@@ -231,6 +229,8 @@ def users_in(lines: Lines) -> Users:
 @command(grant, "add")
 async def add_grant(session: Session, line: GrantLine) -> None:
     """Add a grant, or several ones, each in quotes or on a line of its own."""
+    from mq9.access.lines import read_line  # noqa: PLC0415  # --help does not need it
+
     texts = line if all(" " in word for word in line) else (" ".join(line),)  # several grants, or the words of one
     added = [_parse((each,)) for text in texts for each in lines_of(text) if read_line(each).kind]
     if not added:
@@ -268,6 +268,8 @@ def agents_in(grants: Iterable[Grant]) -> list[str]:
 
 
 def _with_grants(lines: Lines, added: list[Grant]) -> Lines:
+    from mq9.access.tenants import check_agent, tenant_in  # noqa: PLC0415  # --help does not need it
+
     present, tenants = grants_in(lines), set(map(tenant_in, lines)) - {""}
     for agent in agents_in(each for each in added if each not in present):
         check_agent(agent, tenants)
@@ -350,6 +352,7 @@ def convert_grants(
 
 def _parse(words: tuple[str, ...]) -> Grant:
     from mq9.access.grants import parse_grant  # noqa: PLC0415  # --help does not need it
+    from mq9.access.lines import read_line  # noqa: PLC0415
 
     try:
         return parse_grant(read_line(" ".join(words)).text)
@@ -364,6 +367,7 @@ def _parse(words: tuple[str, ...]) -> Grant:
 def grants_in(lines: Lines) -> list[Grant]:
     """The grants of a document."""
     from mq9.access.grants import parse_grant  # noqa: PLC0415  # --help does not need it
+    from mq9.access.lines import lines_of_kind  # noqa: PLC0415
 
     return [parse_grant(line.text) for line in lines_of_kind(lines, "grant")]
 
