@@ -385,6 +385,9 @@ class Fetcher:
             return
         if poll.is_waiting or poll.done is None:
             return
+        if self.is_closed:  # the request has waited for the last commit
+            self._finish(poll, _stopping(), [])
+            return
         try:
             self.mailboxes.waits.begin_fetch(mailbox, params)
         except Mq9Error as failure:
