@@ -38,3 +38,13 @@ def test_open_connection_does_not_remember_removed_mailboxes(broker: InProcessBr
     groups = broker.broker.partition.fetcher.leases.groups_of[client.id]
     assert "box0" in {mailbox.address.decode() for mailbox, _ in groups}
     assert len(groups) <= 8
+
+
+def test_fetch_does_not_begin_to_wait_in_a_closed_broker(broker: InProcessBroker) -> None:
+    """The start of its group becomes durable with the last commit."""
+    broker.client().publish("MSG.FETCH.box", FETCH)
+    fetcher = broker.broker.partition.fetcher
+    assert fetcher.deferred
+    broker.broker.close()
+    assert not fetcher.deferred
+    assert not fetcher.long_poll_count
