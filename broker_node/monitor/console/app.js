@@ -22,6 +22,7 @@ const userButton = document.getElementById("user");
 let state = {}; // of the brokers, from /backlogz; or of the tenant of the user
 let hasTenants = false;
 let refusal = null; // why this user gets no state
+let loading = null; // the promise for the first state of the present user
 let pointedMs = -Infinity; // when the user last pointed at a chart
 let shown = 0; // counts the pages, so that a slow page does not replace a newer one
 
@@ -37,6 +38,10 @@ const route = (hash = location.hash) => hash.replace(/^#\/?/, "").split("/").map
 const pageOf = name => (client.tenant && name === "brokers" ? overview : (PAGES[name] ?? overview));
 const isOverview = () => pageOf(route()[0]) === overview; // it is drawn again with each new state
 
+function showUser() {
+  userButton.textContent = client.user ? `Log out ${client.tenant || client.user}` : "Log in";
+}
+
 async function show() {
   const [name, ...parts] = route();
   const number = ++shown;
@@ -45,7 +50,7 @@ async function show() {
     link.ariaCurrent = link.hash === linkTo(SECTIONS[name] ?? name) ? "page" : null;
     link.hidden = Boolean(client.tenant) && link.hash === linkTo("brokers");
   }
-  userButton.textContent = client.user ? `Log out ${client.tenant || client.user}` : "Log in";
+  showUser();
   document.title = `${name ? (parts.findLast(Boolean) ?? name) : "overview"} · mq9`;
   let content;
   try {
@@ -88,10 +93,12 @@ async function update() {
 
 /** Show the page for a new user. */
 async function reload() {
+  const number = ++shown;
   state = {};
+  showUser();
   main.replaceChildren();
-  await update();
-  await show();
+  await (loading = update());
+  if (number === shown) await show();
 }
 
 async function poll() {
@@ -128,6 +135,8 @@ addEventListener("hashchange", async ({ oldURL }) => {
   if (isOverview() && !route(new URL(oldURL).hash)[0]) return show(); // only the time of the charts has changed
   document.getElementById("dialog").close(); // it belongs to the old page
   main.inert = true; // the old page cannot be used while the next one loads
+  shown++;
+  await loading;
   if (client.tenant) await update();
   await show();
   scrollTo(0, 0);
