@@ -24,7 +24,7 @@ from mq9.cli.cluster_files import load, lock_owner, prepare
 from mq9.cli.cluster_status import ClusterStatus
 from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error
-from mq9.features import SHARDS
+from mq9.features import FEATURE_LEVEL, SHARDS
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.summary import summary
 from mq9.v1 import meta_pb2 as meta
@@ -405,7 +405,8 @@ def test_status_shows_meta_nodes_brokers_and_slots(three: Up) -> None:
     assert sum(broker["follows"] for broker in status["brokers"]) == 2 * SLOTS
     assert all(sorted(slot["in_sync"]) == ["b1", "b2", "b3"] for slot in status["slots"])
     lines = three.ok("cluster", "status").lines
-    assert lines[0] == f"healthy: 3 brokers serve {SLOTS} slots with 3 replicas each"
+    upgrade = f"feature level {FEATURE_LEVEL} waits until brokers b1, b2, b3 run the new release"  # they have named no level
+    assert lines[0] == f"healthy: 3 brokers serve {SLOTS} slots with 3 replicas each; {upgrade}"
     assert lines[1].startswith("meta1\t127.0.0.1:")
     assert lines[2].startswith("b1\talive\tb1:2\tb1:1\t-\t")
     assert "under replicated\t0" in lines
