@@ -319,14 +319,12 @@ class GrpcStream(asyncio.Protocol):
     def _is_network_cut(self) -> bool:
         """Whether the other machine acknowledges no packets. It does that also while its process is busy or stopped."""
         connection = self._transport.get_extra_info("socket")
-        if sys.platform != "linux" or connection is None:
-            return False
-        try:
-            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            retransmissions, probes, unacknowledged_ms = _TCP_INFO.unpack(info)
-        except (OSError, struct.error):  # the socket has closed, or a sandbox does not have these figures
-            return False
-        return bool(max(retransmissions, probes) > _RETRANSMISSIONS_MAX and unacknowledged_ms >= _UNACKNOWLEDGED_MS_MAX)
+        if sys.platform == "linux" and connection is not None:
+            with suppress(OSError, struct.error):  # the socket has closed, or a sandbox does not have these figures
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                retransmissions, probes, unacknowledged_ms = _TCP_INFO.unpack(info)
+                return bool(max(retransmissions, probes) > _RETRANSMISSIONS_MAX and unacknowledged_ms >= _UNACKNOWLEDGED_MS_MAX)
+        return False
 
     def _schedule_check(self) -> None:
         self._keepalive = asyncio.get_running_loop().call_later(self._keepalive_s / _CHECKS_PER_KEEPALIVE, self._check_alive)
