@@ -242,7 +242,8 @@ def test_way_out_for_a_server_beside_a_cluster(tmp_path: Path) -> None:
     serve(data / "broker1")
     assert not directory_kinds.prepare_for_server(data, 1), "a single server runs"
     Cli(None).ok("backup", str(data), str(tmp_path / "backup"))
-    assert rows(tmp_path / "backup", Table.MESSAGE) == rows(data, Table.MESSAGE)
+    Cli(None).ok("restore", str(tmp_path / "backup"), str(tmp_path / "restored"))
+    assert rows(tmp_path / "restored", Table.MESSAGE) == rows(data, Table.MESSAGE)
     with pytest.raises(Mq9Error) as raised:
         directory_kinds.prepare_for_cluster(data, "", has_brokers=True)
     subprocess.run(["sh", "-c", raised.value.text.split("`")[1]], check=True)
