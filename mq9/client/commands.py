@@ -25,7 +25,7 @@ from mq9.client.objects import ObjectStore
 from mq9.client.older_forms import accepts_older
 from mq9.client.repeats import RepeatedMessages
 from mq9.client.results import as_receipt, read_mailbox_info, read_mailbox_page, read_receipt
-from mq9.client.retry import Attempts
+from mq9.client.retry import MODEL_PATIENCE, Attempts
 from mq9.client.sealing import Head, Sealer, new_head, new_id
 from mq9.client.times import moment_s, seconds
 from mq9.client.values import is_file
@@ -184,6 +184,9 @@ class CommandClient:
 
     async def _command(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
         return await self._connection.call(self._attempts(timeout_s), subject_, json_body(fields), reply_fields)
+
+    async def _model_command(self, name: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
+        return await self._command(subject(name), fields, MODEL_PATIENCE * self.timeout_s if timeout_s is None else timeout_s)
 
     def next_id(self) -> str:
         """An idempotency id for one request and its retries."""
@@ -589,7 +592,7 @@ class CommandClient:
         `agent_card` contains `name` or `mailbox`, and any fields that describe the agent. Without `mailbox`, the broker makes
         the address from the name.
         """
-        reply = await self._command(subject("AGENT.REGISTER"), self._with_owner(agent_card), timeout_s)
+        reply = await self._model_command("AGENT.REGISTER", self._with_owner(agent_card), timeout_s)
         if reason := reply.get("not_verified"):
             logging.getLogger("mq9.client").warning("the signed card of %r is not verified: %s", agent_card.get("name"), reason)
         return reply.get("mailbox")  # None: the broker is an older one
@@ -617,7 +620,7 @@ class CommandClient:
         check_options(filters, DiscoverFilters)
         tags = filters.pop("tags", None)
         fields = {"text" if keywords else "semantic": query, "limit": limit, "page": page, **filters}
-        reply = await self._command(subject("AGENT.DISCOVER"), {**fields, "tags": list(tags) if tags else None}, timeout_s)
+        reply = await self._model_command("AGENT.DISCOVER", {**fields, "tags": list(tags) if tags else None}, timeout_s)
         agents = reply.get("agents") or []
         if filters.get("verified") and not all(each.get("verified") is True for each in agents):  # an older broker ignores it
             agents, reply["total"] = [each for each in agents if each.get("verified") is True], 0

@@ -64,7 +64,7 @@ def driver_process(request: pytest.FixtureRequest, tenant: None) -> Iterator[Dri
 
 @pytest.fixture(scope="session")
 def loaded_registry(session_server: ServerProcess) -> None:  # noqa: F811  # pytest passes the fixture
-    """The first registration loads the indexes and the model. On a busy machine, this takes longer than a client waits."""
+    """The first registration loads the indexes and the model. On a busy machine, this takes longer than some tests wait."""
     options: dict[str, Any] = {"tenant": SELECTED[0], "token": key_of(SELECTED[0])} if SELECTED else {}
     with mq9.connect_sync(session_server.url, timeout_s=LOAD_S, **options) as client:
         client.agent_register({"name": "first", "mailbox": "first"})

@@ -114,6 +114,15 @@ async def test_inner_requests_have_the_deadline(sdk: Driver, broker: ScriptedBro
     await asyncio.gather(run_agent(), run_worker())
 
 
+async def test_broker_may_load_its_model(sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer) -> None:
+    """T9: REGISTER and DISCOVER wait four times as long as other calls."""
+    slow = SlowBroker(broker)
+    slow.slow = {"AGENT.REGISTER", "AGENT.DISCOVER"}
+    client = await sdk.connect(nats_server.url, timeout_s=SLOW_S - 0.1)
+    await asyncio.gather(client.agent_register({"name": "first"}), client.agent_discover("translate"))
+    assert sorted(slow.answered) == ["AGENT.DISCOVER", "AGENT.REGISTER"]
+
+
 async def test_close_does_not_wait_for_the_deadline(sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer) -> None:
     """L3: `close` ends although the broker does not answer the last acknowledgement, and the deadline is far."""
     SlowBroker(broker)

@@ -17,6 +17,8 @@ import (
 
 const ackIDsMax = 1000 // in one request
 
+const modelWaits = 3 // a broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines
+
 // commands has one method per mq9 command.
 //
 // Every call has a deadline: that of its context, or else the Timeout of the client. Until then, the client retries a
@@ -668,7 +670,7 @@ func (c *commands) Delete(ctx context.Context, mailAddress string, msgID int64) 
 // AgentRegister registers or replaces an agent. The card contains `name` or `mailbox`, and any fields that describe the
 // agent. Without `mailbox`, the broker makes the address from the name; AgentDiscover returns it.
 func (c *commands) AgentRegister(ctx context.Context, agentCard map[string]any) error {
-	return c.call(ctx, 0, "", c.own.withOwner(agentCard), &struct{}{}, "AGENT.REGISTER")
+	return c.call(ctx, modelWaits*c.timeout, "", c.own.withOwner(agentCard), &struct{}{}, "AGENT.REGISTER")
 }
 
 // AgentReport updates the status of an agent, selected by its `name` or `mailbox`. This also renews its TTL.
@@ -716,7 +718,7 @@ func (c *commands) AgentDiscover(ctx context.Context, query string, options Disc
 		"clusters": optional(options.Clusters), "owner": optional(options.Owner), "verified": optional(options.Verified),
 	}
 	var reply Agents
-	err := c.call(ctx, 0, "", body, &reply, "AGENT.DISCOVER")
+	err := c.call(ctx, modelWaits*c.timeout, "", body, &reply, "AGENT.DISCOVER")
 	isUnverified := func(agent map[string]any) bool { return agent["verified"] != true }
 	if options.Verified && slices.ContainsFunc(reply.Agents, isUnverified) { // older brokers ignore the filter
 		reply.Agents = slices.DeleteFunc(reply.Agents, isUnverified)

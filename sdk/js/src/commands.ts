@@ -62,6 +62,7 @@ import {
 } from "./wire.js";
 
 const TIMEOUT_MS = 5000;
+const MODEL_PATIENCE = 4; // a broker may first load its language model, so REGISTER and DISCOVER have this many default deadlines
 const ACK_IDS_MAX = 1000; // in one request
 
 /** The options of a FETCH. */
@@ -219,6 +220,10 @@ export class CommandClient {
     const [first, ...others] = tokens;
     if (first === undefined) return await this.#command(name, tokens, fields, options);
     return await this.#atMailbox(first, options, (address) => this.#command(name, [address, ...others], fields, options));
+  }
+
+  #modelCommand(name: string, fields: object, options: CallOptions): Promise<Fields> {
+    return this.command(name, [], fields, { ...options, timeoutMs: options.timeoutMs ?? MODEL_PATIENCE * this.timeoutMs });
   }
 
   #command(name: string, tokens: string[], fields: object, options: CommandOptions): Promise<Fields> {
@@ -625,7 +630,7 @@ export class CommandClient {
    * fields that describe the agent. Without `mailbox`, the broker makes the address from the name.
    */
   async agentRegister(agentCard: object, options: CallOptions = {}): Promise<string | undefined> {
-    const reply = await this.command("AGENT.REGISTER", [], this.ownAgents.withOwner(agentCard), options);
+    const reply = await this.#modelCommand("AGENT.REGISTER", this.ownAgents.withOwner(agentCard), options);
     return reply.mailbox; // older brokers do not return it
   }
 
@@ -645,7 +650,7 @@ export class CommandClient {
     const { keywords, limit = 20, page = 1, tags, status, minScore, explain, clusters } = options;
     const fields = { [keywords ? "text" : "semantic"]: query, limit, page, tags: tags && [...tags] };
     const more = { status, min_score: minScore, explain, clusters, ...filterFields(options) };
-    const reply = await this.command("AGENT.DISCOVER", [], { ...fields, ...more }, options);
+    const reply = await this.#modelCommand("AGENT.DISCOVER", { ...fields, ...more }, options);
     const found: Agents["agents"] = reply.agents ?? [];
     const agents = found.filter((agent) => !options.verified || agent.verified === true); // older brokers ignore the filter
     return {

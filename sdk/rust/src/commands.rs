@@ -32,6 +32,7 @@ use crate::wire::{
     send_headers, short_reason, subject, target, text, time_s, unix_ms,
 };
 
+const MODEL_WAITS: u32 = 3; // a broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines
 const ACK_IDS_MAX: usize = 1000; // in one request
 pub(crate) const FETCH_WAIT: Duration = Duration::from_millis(500);
 // Without MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.
@@ -176,6 +177,11 @@ impl Client {
 
     pub(crate) async fn send_command(&self, request: Request, fields: &Value) -> Result<Value, Error> {
         self.exchange(&request, |_| body(fields), reply_fields).await.0
+    }
+
+    async fn call_model(&self, command: &str, fields: &Value) -> Result<Value, Error> {
+        let wait = self.timeout.saturating_mul(MODEL_WAITS);
+        self.send_command(Request { wait, ..Request::new(subject(command, &[])?) }, fields).await
     }
 
     /// Send a command about a task or a task group, for whose reply the broker may wait.
@@ -513,7 +519,7 @@ impl Client {
 
     /// Register or replace an agent. The card contains `name` or `mailbox`, and any fields that describe the agent.
     pub async fn agent_register<T: Serialize + ?Sized>(&self, agent_card: &T) -> Result<(), Error> {
-        self.call("AGENT.REGISTER", &[], self.core.own_agents.with_owner(Json::new(agent_card)?.0)).await.map(drop)
+        self.call_model("AGENT.REGISTER", &self.core.own_agents.with_owner(Json::new(agent_card)?.0)).await.map(drop)
     }
 
     /// Update the status of an agent, selected by its `name` or `mailbox`. This also renews its lifetime.
@@ -543,7 +549,7 @@ impl Client {
                 "verified": options.verified.filter(|verified| *verified),
             });
             fields[if options.keywords == Some(true) { "text" } else { "semantic" }] = query.into();
-            let reply = client.call("AGENT.DISCOVER", &[], fields).await?;
+            let reply = client.call_model("AGENT.DISCOVER", &fields).await?;
             let found = list(&reply["agents"]);
             // Older brokers ignore the filter.
             let is_wanted = |agent: &&Value| options.verified != Some(true) || agent["verified"] == true;

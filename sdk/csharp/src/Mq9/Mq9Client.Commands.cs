@@ -35,6 +35,8 @@ internal sealed record Fetched(IReadOnlyList<Message> Messages, TimeSpan? Lease,
 public sealed partial class Mq9Client
 {
     private const int AckIdsMax = 1000; // in one request
+    // A broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines.
+    private const int ModelWaits = 3;
 
     private readonly AckIds _ackIds = new();
 
@@ -203,7 +205,7 @@ public sealed partial class Mq9Client
     /// Registers or replaces an agent. The card is an object with <c>name</c> or <c>mailbox</c>, and any other fields.
     /// </summary>
     public Task AgentRegisterAsync(object agentCard, CancellationToken cancellationToken = default) =>
-        CallAsync(new("AGENT.REGISTER", OwnAgents.WithOwner(Values.ToObject(agentCard, "the card"))), cancellationToken);
+        CallAsync(ModelCommand("AGENT.REGISTER", OwnAgents.WithOwner(Values.ToObject(agentCard, "the card"))), cancellationToken);
 
     /// <summary>
     /// Updates the status of an agent, selected by its <c>name</c> or <c>mailbox</c>. This also renews its TTL.
@@ -235,7 +237,8 @@ public sealed partial class Mq9Client
             ["owner"] = Wire.Optional(options.Owner),
             ["verified"] = Wire.Optional(options.Verified),
         };
-        var reply = await CommandAsync("AGENT.DISCOVER", [], body, cancellationToken).ConfigureAwait(false);
+        var command = ModelCommand("AGENT.DISCOVER", body.WithoutNulls());
+        var reply = (await CallAsync(command, WireJson.Default.OtherReply, cancellationToken).ConfigureAwait(false)).ToObject();
         JsonObject[] found = [.. (reply["agents"] as JsonArray ?? []).OfType<JsonObject>()];
         // Older brokers ignore the filter.
         var agents = Array.FindAll(found, agent => !options.Verified || JsonNode.DeepEquals(agent["verified"], true));
@@ -401,6 +404,8 @@ public sealed partial class Mq9Client
 
         Task SendAsync(string? msgId) => CallAsync(new("MSG.ACK", body, ack.MailAddress) { MsgId = msgId }, cancellation);
     }
+
+    private Command ModelCommand(string name, JsonObject body) => new(name, body) { Wait = ModelWaits * Timeout };
 
     internal Task<Reply> CallAsync(Command command, CancellationToken cancellation) =>
         CallAsync(command, WireJson.Default.Reply, cancellation);

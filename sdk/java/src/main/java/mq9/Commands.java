@@ -25,6 +25,8 @@ import java.util.function.Supplier;
  */
 public class Commands {
     private static final int ACK_IDS_MAX = 1000; // in one request
+    // A broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines.
+    private static final int MODEL_WAITS = 3;
     private static final Set<String> REMOVALS = Set.of(
             "MAILBOX.REMOVE", "GROUP.REMOVE", "MSG.DELETE", "AGENT.UNREGISTER", "SCHEDULE.REMOVE", "WEBHOOK.REMOVE");
     private static final Set<String> FETCH_CONFIG =
@@ -149,8 +151,7 @@ public class Commands {
             return attempts.run(() -> Wire.decode(connection.request(attempts, subject, payload, headers)));
         } catch (Mq9Exception.NotFound missing) {
             // If an earlier attempt lost its response, that attempt has removed the object. For an object in a mailbox,
-            // a
-            // missing mailbox does not count: the address can be wrong.
+            // a missing mailbox does not count: the address can be wrong.
             boolean isMailbox = missing.code().equals("MAILBOX_NOT_FOUND");
             if (isMailbox) {
                 names.forgetRecipients(body);
@@ -739,7 +740,7 @@ public class Commands {
      * @return the address to which others send; null if the broker is an older one
      */
     public String agentRegister(Map<String, ?> card) {
-        Fields reply = call("AGENT.REGISTER", ownAgents.withOwner(card));
+        Fields reply = call(timeout.multipliedBy(MODEL_WAITS), null, "AGENT.REGISTER", ownAgents.withOwner(card));
         return reply.has("mailbox") ? reply.text("mailbox") : null;
     }
 
@@ -761,7 +762,7 @@ public class Commands {
         if (!query.isEmpty()) {
             body.put(isText ? "text" : "semantic", query);
         }
-        Fields reply = call("AGENT.DISCOVER", body);
+        Fields reply = call(timeout.multipliedBy(MODEL_WAITS), null, "AGENT.DISCOVER", body);
         List<Fields> found = reply.list("agents");
         boolean isVerifiedOnly = options.get("verified", false); // older brokers ignore the filter
         List<Map<String, Object>> agents = found.stream()
