@@ -125,6 +125,19 @@ def test_entry_that_no_follower_can_store_is_undone() -> None:
 
 
 @pytest.mark.usefixtures("small_parts")
+def test_full_leader_can_follow_after_it_gave_up_an_entry() -> None:
+    """c is out of sync, so the shard needs a and b, and no disk has room for a snapshot."""
+    world = world_with_small_disks("c")
+    send(world, SENT)
+    world.disk("b").other_bytes = world.disk("b").free_bytes
+    world.brokers["a"].partitions[0].write()
+    world.run(world.now_s + 0.2)
+    world.disk("a").other_bytes = world.disk("a").free_bytes
+    world.settle()
+    assert world.view.slots[0].primary != "a"
+
+
+@pytest.mark.usefixtures("small_parts")
 def test_follower_keeps_its_session_after_a_commit_without_room() -> None:
     """d leads nothing, and follows b in slot 1."""
     world = world_with_small_disks("")

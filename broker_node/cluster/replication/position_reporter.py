@@ -19,6 +19,7 @@ from mq9.features import VERIFIED_REPLICAS
 from mq9.v1 import meta_pb2 as meta
 
 POSITION_REPORT_S: Final = 0.5  # between two reports; the meta service notices the loss of older entries
+WITHHOLD_S_MAX: Final = 30.0  # if no other broker can lead after this time, this one must
 
 
 class PositionReporter:
@@ -30,11 +31,18 @@ class PositionReporter:
         self._log_of = log_of
         self._leaderless: dict[int, tuple[int, float]] = {}  # shard -> its epoch, and since when this broker has waited
         self._marks: dict[int, tuple[int, int]] = {}  # shard -> the committed epoch and offset that the meta service has
+        self._withheld: dict[int, int] = {}  # shard -> the epoch whose last entries this broker has given up
         self._due_s = -math.inf
         self._is_sending = False
 
+    def withhold(self, slot: int, epoch: int) -> None:
+        """Report no position in the next election, so that a replica without the last entries of this epoch wins it."""
+        self._withheld[slot] = epoch
+
     def on_slot_changed(self, slot: meta.Slot) -> None:
         """The follower of the shard knows the epoch already, so it stores nothing from an earlier leader any more."""
+        if slot.primary and slot.epoch > self._withheld.get(slot.slot, math.inf):
+            del self._withheld[slot.slot]
         if slot.primary or slot.slots_before or self._host.session.node not in (*slot.replicas, *slot.adding):
             self._leaderless.pop(slot.slot, None)
         elif slot.slot not in self._leaderless or self._leaderless[slot.slot][0] != slot.epoch:
@@ -64,7 +72,8 @@ class PositionReporter:
         ends = []
         for slot, (epoch, since_s) in self._leaderless.items():
             log = self._log_of(slot)
-            position = None if log.needs_snapshot else meta.LogPosition(epoch=log.last_epoch, offset=log.last)
+            is_withheld = slot in self._withheld and now_s - since_s < WITHHOLD_S_MAX
+            position = None if log.needs_snapshot or is_withheld else meta.LogPosition(epoch=log.last_epoch, offset=log.last)
             waited_ms = min(round((now_s - since_s) * 1000), 2**31)
             ends.append(meta.SlotPosition(slot=slot, epoch=epoch, position=position, waited_ms=waited_ms))
         return ends

@@ -322,9 +322,16 @@ class Replicator:
         if node in self.slow_brokers.names or self._left_out_periods > LEFT_OUT_PERIODS_MAX:
             self._give_up_slots("this broker is much slower than the others", self.min_in_sync())
 
-    def _replace_copy(self, leader: Leader, problem: str) -> None:
+    def _give_up_entries(self, leader: Leader) -> None:
+        """The data here stays complete, because a full disk could not receive a snapshot."""
+        log.error("slot %d: a replica has no room for the last entries: the next leader undoes them", leader.slot)
+        self._end(leader)
+        self._positions.withhold(leader.slot, leader.epoch)
+        self.session.reregister()
+
+    def _replace_copy(self, leader: Leader, damage: str) -> None:
         """The data here is of no use, and another broker has all committed entries: it leads, and sends a snapshot."""
-        log.error("slot %d %s: another broker leads it, and sends a copy", leader.slot, problem)
+        log.error("slot %d is damaged here (%s): another broker leads it, and sends a copy", leader.slot, damage)
         self._end(leader)
         self.followers[leader.slot].invalidate()
         self.session.reregister()
@@ -590,12 +597,12 @@ class Replicator:
             if leader.tick():
                 self._stop_serving(leader)
                 if leader.waits_for_room():  # clients can delete when another leader has undone these entries
-                    self._replace_copy(leader, "has entries that are not committed, and for which the replicas have no room")
+                    self._give_up_entries(leader)
                 elif not any(map(self.link_incarnation, leader.view.isr)):
                     self._let_others_lead(leader.view, "no other replica can be reached")
             self._serve_if_possible(leader)
             if leader.damage is not None and not leader.is_ended and leader.has_intact_replica():
-                self._replace_copy(leader, f"is damaged here ({leader.damage.text})")
+                self._replace_copy(leader, leader.damage.text)
         self._stalled_bytes = sum(each.pending_bytes for each in self.leaders.values() if each.slot not in self.serving)
         slots, self._to_recheck = self._to_recheck, set()
         for slot in slots:
