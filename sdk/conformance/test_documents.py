@@ -89,7 +89,7 @@ def programs(page: str) -> list[Example]:
         if match["kind"] == "text":
             for example in found:
                 example.output = example.output or match["text"]
-        elif match["kind"] in PAGES[page]:
+        elif match["kind"] in PAGES.get(page, INTERPRETERS):
             found.append(Example(match["kind"], match["text"], text[: match.start()].count("\n") + 1))
     return found
 
@@ -126,9 +126,8 @@ def wait_for_agent(example: Example, server: ServerProcess) -> None:
                 break
 
 
-@contextmanager
-def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Path) -> Iterator[None]:
-    """Run a program that works until it is stopped. After SIGTERM, it must end without an error."""
+def command_for(example: Example, folder: Path, tmp_path: Path) -> list[str]:
+    """The command of a program that must get signals."""
     command = [*INTERPRETERS[example.kind], example.text]
     if example.kind == "go":  # `go run` does not forward the signal
         command = [str(tmp_path / "worker")]
@@ -139,13 +138,22 @@ def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Pat
         command = ["java", *JVM, "--source", "17", "-cp", "../lib/*:../classes", str(tmp_path / "Worker.java")]
     elif example.kind == "rust":  # `cargo run` does not forward the signal
         (folder / "examples").mkdir(exist_ok=True)
-        source_file = folder / "examples" / "worker.rs"
+        name = f"worker{os.getpid()}"  # tests run at the same time
+        source_file = folder / "examples" / f"{name}.rs"
         source_file.write_text(example.text)
-        build = f"{CARGO_RUN.replace('run', 'build')} worker && mv ../target/debug/examples/worker {tmp_path}"
+        build = f"{CARGO_RUN.replace('run', 'build')} {name} && mv ../target/debug/examples/{name} {tmp_path}/worker"
         subprocess.run(["sh", "-c", build], cwd=folder, check=True)
         source_file.unlink()
         command = [str(tmp_path / "worker")]
-    with subprocess.Popen(command, cwd=folder, env={**os.environ, "MQ9_URL": server.url}) as worker:
+    return command
+
+
+@contextmanager
+def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Path) -> Iterator[None]:
+    """Run a program that works until it is stopped. After SIGTERM, it must end without an error."""
+    with subprocess.Popen(
+        command_for(example, folder, tmp_path), cwd=folder, env={**os.environ, "MQ9_URL": server.url}
+    ) as worker:
         try:
             wait_for_agent(example, server)
             yield

@@ -1,4 +1,4 @@
-"""Tenants, workers of a pattern, and filters for agents."""
+"""Tenants, consumers of a pattern, and filters for agents."""
 
 from __future__ import annotations
 
@@ -89,9 +89,55 @@ async def test_pattern_ends(client: Any) -> None:
     await worker.wait()
     with pytest.raises(DriverError, match="INVALID_REQUEST"):
         await (await client.work("a.>.b")).wait()
-    if client.driver.language != "python":
-        with pytest.raises(DriverError, match=r"(?i)work"):
-            await (await client.consume("a.>")).next()
+    with pytest.raises(DriverError, match="INVALID_REQUEST"):
+        await (await client.consume("a.>.b")).next()
+
+
+async def fill(client: Any, address: str, count: int) -> str:
+    """Create a mailbox that a pattern finds. Returns its complete address."""
+    box = await client.mailbox_create(address, public=True)
+    for number in range(count):
+        await client.send(address, str(number))
+    return str(box.address)
+
+
+async def test_loop_over_a_pattern(client: Any) -> None:
+    """K19: mailboxes come and go. Leaving the loop returns only the current message."""
+    base = token_hex(6)
+    loop = await client.consume(f"{base}.>")
+    first = await fill(client, f"{base}.a", 2)
+    assert [(await loop.next()).msg_id for _ in range(2)] == [1, 2]
+    second = await fill(client, f"{base}.b", 2)
+    assert (await loop.next()).mail_address == f"{base}.b"
+    await client.mailbox_remove(first)
+    assert (await loop.next()).msg_id == 2
+    await loop.leave()
+    (returned,) = await client.fetch(second, group_name="default", max_wait_s=30)
+    assert (returned.msg_id, returned.deliveries) == (2, 2)
+
+
+async def test_mailboxes_take_turns(client: Any) -> None:
+    """K19: a mailbox that always has messages does not hold another one back."""
+    base = token_hex(6)
+    busy = await fill(client, f"{base}.busy", 5)
+    loop = await client.consume(f"{base}.*")
+    await loop.next()
+    await fill(client, f"{base}.quiet", 1)
+    while (await loop.next()).mail_address == f"{base}.busy":
+        await client.send(busy, "more")
+    await loop.leave()
+
+
+async def test_loop_over_a_pattern_ends(client: Any) -> None:
+    """K19: with `until_empty`, after it has acknowledged all messages, each mailbox in its order."""
+    base = token_hex(6)
+    boxes = [await fill(client, f"{base}.{name}", 3) for name in "ab"]
+    loop = await client.consume(f"{base}.*", until_empty=True)
+    messages = [await loop.next() for _ in range(6)]
+    assert await loop.next() is None
+    for box, name in zip(boxes, "ab", strict=True):
+        assert [each.msg_id for each in messages if each.mail_address == f"{base}.{name}"] == [1, 2, 3]
+        assert [group.lag for group in (await client.mailbox_info(box)).groups] == [0]
 
 
 async def test_filters(client: Any) -> None:

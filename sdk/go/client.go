@@ -163,6 +163,8 @@ func (c *Client) TaskList(ctx context.Context, mailAddress string, options TaskL
 }
 
 // Consume reads a mailbox in a loop: for message, err := range client.Consume(address, options).Messages(ctx) { ... }
+//
+// With a pattern such as "jobs.>", the matching mailboxes take turns, also those that are created later.
 func (c *Client) Consume(mailAddress string, options ConsumeOptions) *Consumer {
 	return newConsumer(c, mailAddress, options, nil)
 }
@@ -172,10 +174,6 @@ func (c *Client) Consume(mailAddress string, options ConsumeOptions) *Consumer {
 // With a pattern such as "jobs.>", each matching mailbox gets a worker with these options, also one that is created later.
 func (c *Client) Work(mailAddress string, function WorkFunc, options ConsumeOptions) *Consumer {
 	consumer := newConsumer(c, mailAddress, options, function)
-	if isPattern(mailAddress) {
-		start := func(address string) *Consumer { return c.Work(address, function, options) }
-		consumer.pattern = &pattern{parent: consumer, startMember: start, members: map[string]*Consumer{}}
-	}
 	consumer.start()
 	return consumer
 }

@@ -54,8 +54,9 @@ type Consumer struct {
 	mailAddress string
 	options     ConsumeOptions
 	workers     *workers
-	pattern     *pattern          // nil for one mailbox
 	worker      string            // their name
+	pattern     *pattern          // nil for one mailbox
+	loop        *pattern          // not nil for a member in a loop over a pattern
 	inflight    *inflightMessages // the lock of the keeper protects it and the next three fields
 	unhandled   map[string][]returned
 	failure     error
@@ -94,6 +95,10 @@ func newConsumer(client *Client, mailAddress string, options ConsumeOptions, fun
 	if function != nil {
 		c.workers, c.worker = newWorkers(c, function, concurrency), workerName()
 	}
+	if isPattern(mailAddress) {
+		newMember := func(address string) *Consumer { return newConsumer(client, address, options, function) }
+		c.pattern = &pattern{parent: c, newMember: newMember, members: map[string]*Consumer{}}
+	}
 	return c
 }
 
@@ -122,7 +127,7 @@ func (c *Consumer) Messages(ctx context.Context) iter.Seq2[*Message, error] {
 		c.start()
 		defer c.Stop()
 		for {
-			message, err := c.next(ctx)
+			source, message, err := c.nextForLoop(ctx)
 			if err != nil {
 				yield(nil, err)
 				return
@@ -130,14 +135,27 @@ func (c *Consumer) Messages(ctx context.Context) iter.Seq2[*Message, error] {
 			if message == nil || !yield(message, nil) {
 				return
 			}
-			c.onHandled(message) // the loop has requested the next message
+			source.onHandled(message) // the loop has requested the next message
 		}
 	}
+}
+
+// nextForLoop also returns the consumer that has fetched the message.
+func (c *Consumer) nextForLoop(ctx context.Context) (*Consumer, *Message, error) {
+	if c.pattern != nil {
+		return c.pattern.next(ctx)
+	}
+	message, err := c.next(ctx)
+	return c, message, err
 }
 
 // Wait waits until the consumer has ended, and returns the error that ended it.
 func (c *Consumer) Wait() error {
 	<-c.ended.done()
+	return c.err()
+}
+
+func (c *Consumer) err() error {
 	c.lock().Lock()
 	defer c.lock().Unlock()
 	return c.failure
@@ -186,6 +204,7 @@ func (c *Consumer) stopFetching() {
 	c.isStopping.set()
 	c.hasMessages.set()
 	c.hasRoom.set()
+	c.loop.requestTurn(c)
 	c.lock().Lock()
 	defer c.lock().Unlock()
 	if c.window != nil {
@@ -236,10 +255,6 @@ func (c *Consumer) fetchMessages() {
 }
 
 func (c *Consumer) fetchUntilStopped() {
-	if isPattern(c.mailAddress) {
-		c.onFailure(invalidRequest("Consume reads one mailbox; use Work for a pattern"))
-		return
-	}
 	if err := c.client.keys.requireOwn(); err != nil && c.options.SealedOnly {
 		c.onFailure(err)
 		return
@@ -373,6 +388,7 @@ func (c *Consumer) take(messages []*Message, lease *lease) {
 	}
 	c.keeper.keep(lease)
 	c.hasMessages.set()
+	c.loop.requestTurn(c)
 }
 
 // onRoom: a message is finished, so the consumer may be able to fetch, or its window may need another size.
@@ -441,6 +457,32 @@ func (c *Consumer) returnUnhandled(delay time.Duration) {
 // next returns the next message, or nil at the end.
 func (c *Consumer) next(ctx context.Context) (*Message, error) {
 	for !c.isStopping.happened() {
+		if message := c.nextBuffered(ctx); message != nil {
+			return message, nil
+		}
+		if err := c.waitForMessages(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return nil, c.err()
+}
+
+// waitForMessages also returns when the consumer stops.
+func (c *Consumer) waitForMessages(ctx context.Context) error {
+	select {
+	case <-c.hasMessages.done():
+	case <-c.isStopping.done():
+	case <-ctx.Done():
+		if !c.isStopping.happened() {
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// nextBuffered returns nil if no message is there.
+func (c *Consumer) nextBuffered(ctx context.Context) *Message {
+	for !c.isStopping.happened() {
 		c.lock().Lock()
 		message := c.inflight.next(time.Now())
 		if message == nil && !c.isStopping.happened() {
@@ -456,27 +498,16 @@ func (c *Consumer) next(ctx context.Context) (*Message, error) {
 		if isFinished {
 			continue
 		}
-		if message != nil {
-			reason := refusal(message, c.options.SealedOnly)
-			if reason == "" {
-				return message, nil
-			}
-			c.refuse(ctx, message, reason)
-			continue
+		if message == nil {
+			break
 		}
-		if c.isStopping.happened() {
-			break // it may have happened before hasMessages was cleared
+		reason := refusal(message, c.options.SealedOnly)
+		if reason == "" {
+			return message
 		}
-		select {
-		case <-c.hasMessages.done():
-		case <-c.isStopping.done():
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		}
+		c.refuse(ctx, message, reason)
 	}
-	c.lock().Lock()
-	defer c.lock().Unlock()
-	return nil, c.failure
+	return nil
 }
 
 // addParents changes inflightMessages.parents.

@@ -1,20 +1,24 @@
 package mq9
 
 import (
+	"context"
 	"errors"
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 )
 
 const matchRetry = time.Second
 
-// pattern keeps one worker, a member, for each mailbox that matches the address of its parent.
+// pattern keeps one consumer, a member, for each mailbox that matches the address of its parent.
 type pattern struct {
-	parent      *Consumer
-	startMember func(address string) *Consumer
-	members     map[string]*Consumer
+	parent    *Consumer
+	newMember func(address string) *Consumer
+	members   map[string]*Consumer
+	mu        sync.Mutex  // protects turns
+	turns     []*Consumer // in a loop: the members that may have a message, the next one first
 }
 
 func isPattern(text string) bool {
@@ -81,10 +85,19 @@ func (p *pattern) match() (time.Duration, error) {
 	}
 	for _, address := range reply.Addresses {
 		if p.members[address] == nil {
-			p.members[address] = p.startMember(address)
+			p.startMember(address)
 		}
 	}
 	return time.Duration(reply.AgainMs) * time.Millisecond, nil
+}
+
+func (p *pattern) startMember(address string) {
+	member := p.newMember(address)
+	if member.workers == nil {
+		member.loop = p
+	}
+	p.members[address] = member
+	member.start()
 }
 
 // removeEnded returns the error of a member, unless it concerns only the mailbox of this member.
@@ -99,4 +112,48 @@ func (p *pattern) removeEnded() error {
 		}
 	}
 	return nil
+}
+
+// next returns the next message of a loop with its member, or nil at the end. The mailboxes take turns.
+func (p *pattern) next(ctx context.Context) (*Consumer, *Message, error) {
+	for !p.parent.isStopping.happened() {
+		member := p.takeTurn()
+		if member == nil {
+			if err := p.parent.waitForMessages(ctx); err != nil {
+				return nil, nil, err
+			}
+		} else if message := member.nextBuffered(ctx); message != nil {
+			p.requestTurn(member)
+			return member, message, nil
+		} else if member.isStopping.happened() {
+			member.isCancelled.set()
+		}
+	}
+	return nil, nil, p.parent.err()
+}
+
+// requestTurn: a member has messages, or is stopping. Outside a loop over a pattern, p is nil.
+func (p *pattern) requestTurn(member *Consumer) {
+	if p == nil {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !slices.Contains(p.turns, member) {
+		p.turns = append(p.turns, member)
+	}
+	p.parent.hasMessages.set()
+}
+
+// takeTurn returns nil if no member has requested one.
+func (p *pattern) takeTurn() *Consumer {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.turns) == 0 {
+		p.parent.hasMessages.clear()
+		return nil
+	}
+	member := p.turns[0]
+	p.turns = slices.Delete(p.turns, 0, 1)
+	return member
 }

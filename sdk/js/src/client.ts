@@ -12,6 +12,7 @@ import { variable } from "./files.js";
 import { LeaseKeeper } from "./leases.js";
 import { type Address, type Capability, type Message, type Payload, publicAddress } from "./message.js";
 import { Inboxes, type ReceiveOptions } from "./receive.js";
+import { receiveLoops } from "./receive-loops.js";
 import type { CallOptions } from "./retry.js";
 import { NAME_DEFAULT, type Schedule, type ScheduleOptions, scheduleFields, scheduleFrom } from "./schedules.js";
 import { type WatchOptions, watch } from "./tail.js";
@@ -78,9 +79,10 @@ export class Client extends CommandClient {
    * The next message of a mailbox. Waits until one arrives; after `timeoutMs`, throws RequestTimeout.
    *
    * The next call for the same mailbox acknowledges the message, and so does `drain`. If the program fails before, the group
-   * gets the message again.
+   * gets the message again. After SIGTERM, a program without its own listener ends at the next call.
    */
   async receive(mailAddress: Address, options: ReceiveOptions = {}): Promise<Message> {
+    receiveLoops.add(this, this.#inboxes);
     return this.#inboxes.receive(mailAddress, options);
   }
 
@@ -148,7 +150,8 @@ export class Client extends CommandClient {
   /**
    * Read a mailbox in a loop: `for await (const message of client.consume(address))`.
    *
-   * The consumer acknowledges a message when the loop requests the next one.
+   * The consumer acknowledges a message when the loop requests the next one. With a pattern such as `jobs.>`, the matching
+   * mailboxes take turns, also those that are created later.
    */
   consume(mailAddress: Address, options: ConsumeOptions = {}): Consumer {
     return new Consumer(this, this.#keeper, mailAddress, options, undefined, (consumer) => this.#onConsumerStarted(consumer));
@@ -307,6 +310,7 @@ export class Client extends CommandClient {
     }
     this.isClosing = true;
     this.#keeper.close();
+    receiveLoops.remove(this);
     await this.connection.close();
   }
 

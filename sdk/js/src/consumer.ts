@@ -58,7 +58,7 @@ export interface WorkOptions extends ConsumeOptions {
 }
 
 /**
- * A reader of one mailbox. `Client.consume` and `Client.work` create it.
+ * A reader of one mailbox, or of all mailboxes of a pattern. `Client.consume` and `Client.work` create it.
  *
  * Leaving a `for await` loop stops the consumer. The current message is then acknowledged only if the program called
  * `message.ack()`, because the consumer cannot know whether it was handled.
@@ -78,6 +78,8 @@ export class Consumer implements AsyncIterable<Message> {
   readonly #workers?: Workers;
   readonly #pattern?: Pattern;
   #parent?: Consumer; // the consumer of the pattern that has started this one
+  readonly #turns = new Set<Consumer>(); // in a loop over a pattern: the members that may have a message, the next one first
+  #current: Consumer = this; // has the message of the loop
   readonly #unhandled: Record<"release" | "retry", Returned[]> = { release: [], retry: [] }; // by outcome
   readonly #hasMessages = new Event(); // also set at the end, as is the next one
   readonly #hasRoom = new Event();
@@ -116,7 +118,6 @@ export class Consumer implements AsyncIterable<Message> {
     this.#acks = new AckSender(client, this.#inflight, () => this.#hasRoom.set());
     if (work) this.#workers = new Workers(client, this, work, options);
     if (!isPattern(this.mailAddress)) return;
-    if (!work) throw invalidRequest("`consume` reads one mailbox; use `work` for a pattern");
     this.#pattern = new Pattern(client, this.mailAddress, Boolean(options.untilEmpty), (address) => {
       const member = new Consumer(client, keeper, address, options, work, onStart);
       member.#parent = this;
@@ -138,11 +139,13 @@ export class Consumer implements AsyncIterable<Message> {
     if (this.#workers) throw invalidRequest("the function gets the messages; use consume for a loop");
     this.start();
     try {
-      for (let message = await this.nextMessage(); message; message = await this.nextMessage()) {
+      const next = () => (this.#pattern ? this.#nextOfMembers() : this.nextMessage());
+      for (let message = await next(); message; message = await next()) {
         yield message;
         // The loop has requested the next message, so the current one is handled.
-        this.onHandled(message);
+        this.#current.onHandled(message);
       }
+      if (this.#failure) throw this.#failure;
     } finally {
       await this.stop();
     }
@@ -196,10 +199,12 @@ export class Consumer implements AsyncIterable<Message> {
     this.#hasRoom.set();
     this.#window?.wake();
     this.#pattern?.drain();
+    this.#requestTurn();
   }
 
   async #follow(pattern: Pattern): Promise<void> {
     await pattern.follow().catch((failure) => this.#onFailure(failure));
+    this.#stopFetching();
     await pattern.finish(this.#isCancelled);
     this.isRunning = false;
     this.#ended.set();
@@ -371,6 +376,14 @@ export class Consumer implements AsyncIterable<Message> {
     if (this.#inflight.hasPendingAcks) this.#acks.wake(); // a message whose acknowledgement was lost
     this.keeper.keep(lease);
     this.#hasMessages.set(messages.length); // one worker for each message
+    this.#requestTurn();
+  }
+
+  /** If this is a member in a loop over a pattern, it has messages or is stopping. */
+  #requestTurn(): void {
+    if (!this.#parent || this.#workers) return;
+    this.#parent.#turns.add(this);
+    this.#parent.#hasMessages.set();
   }
 
   /** A message was taken or handled, so the consumer may be able to fetch, or its window may need another size. */
@@ -411,12 +424,34 @@ export class Consumer implements AsyncIterable<Message> {
 
   // --- Handling -------------------------------------------------------------------------------------------------
 
-  /** The next message; undefined at the end. In a loop, throws the error that ended the consumer. @internal */
-  async nextMessage(): Promise<Message | undefined> {
+  /** The next message of a loop over a pattern. The mailboxes take turns. */
+  async #nextOfMembers(): Promise<Message | undefined> {
+    while (!this.#isStopping) {
+      const [member] = this.#turns;
+      if (!member) {
+        this.#hasMessages.clear();
+        await this.#hasMessages.wait();
+        continue;
+      }
+      this.#turns.delete(member);
+      const message = await member.nextMessage(false);
+      if (message) {
+        this.#turns.add(member);
+        this.#current = member;
+        return message;
+      }
+      if (member.#isStopping) member.#isCancelled.set();
+    }
+    return undefined;
+  }
+
+  /** The next message; undefined at the end. @internal */
+  async nextMessage(waits = true): Promise<Message | undefined> {
     while (!this.#isStopping) {
       const message = this.#inflight.next(nowS());
       this.#onRoom();
       if (!message) {
+        if (!waits) break;
         this.#hasMessages.clear();
         await this.#hasMessages.wait();
       } else if (this.#inflight.isFinished(message)) {
@@ -427,7 +462,6 @@ export class Consumer implements AsyncIterable<Message> {
         await this.refuse(message, reason);
       }
     }
-    if (this.#failure && !this.#workers) throw this.#failure;
     return undefined;
   }
 

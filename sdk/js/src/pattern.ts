@@ -1,4 +1,4 @@
-/** Keeps one worker, a member, for each mailbox that matches a pattern. */
+/** Keeps one consumer, a member, for each mailbox that matches a pattern. */
 
 import type { CommandClient } from "./commands.js";
 import type { Consumer } from "./consumer.js";
@@ -6,7 +6,7 @@ import { type Mq9Error, UnavailableError } from "./errors.js";
 import { Event } from "./retry.js";
 
 const RETRY_MS = 1000;
-const MEMBER_ERRORS = ["MAILBOX_NOT_FOUND", "FORBIDDEN"]; // they end only the worker of one mailbox
+const MEMBER_ERRORS = ["MAILBOX_NOT_FOUND", "FORBIDDEN"]; // they end only the consumer of one mailbox
 
 export function isPattern(text: string): boolean {
   return text.split(".").some((token) => token === "*" || token === ">");

@@ -19,6 +19,7 @@ import {
 } from "./errors.js";
 import { Lease, type LeaseKeeper, nowS } from "./leases.js";
 import { ACKNOWLEDGED, type Address, type Message, type NackOptions } from "./message.js";
+import { receiveLoops } from "./receive-loops.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { checkSealOptions, refusal } from "./sealing.js";
 
@@ -57,6 +58,14 @@ class Inbox {
     private readonly groupName: string,
   ) {}
 
+  get hasMessage(): boolean {
+    return this.#message !== undefined;
+  }
+
+  get isWaiting(): boolean {
+    return this.#waiter !== undefined;
+  }
+
   /** The next message. Acknowledges the previous one first. Throws RequestTimeout if none arrives in time. */
   async receive({ timeoutMs = Number.POSITIVE_INFINITY, signal, sealedOnly }: ReceiveOptions): Promise<Message> {
     if (this.#waiter) {
@@ -85,6 +94,7 @@ class Inbox {
     for (let backoff = new Backoff(); !waiter.isSet; ) {
       try {
         if (this.#message) await this.ack(this.#message);
+        if (receiveLoops.isEnding) await waiter.wait();
         if (waiter.isSet) return;
         const leftMs = Math.max(0, endMs - performance.now());
         if (this.#fetching) {
@@ -98,6 +108,7 @@ class Inbox {
         }
         backoff = new Backoff();
       } catch (failure) {
+        if (receiveLoops.isEnding && !this.#message) continue;
         const isTemporary = failure instanceof UnavailableError || failure instanceof CapacityError; // too many workers wait
         const isLate = performance.now() >= endMs && failure instanceof UnavailableError;
         if (!isTemporary || isLate || failure instanceof Closed) throw failure;
@@ -121,7 +132,7 @@ class Inbox {
     const [message] = messages;
     if (!message) return;
     const waiter = this.#waiter;
-    if (!waiter || waiter.isSet) {
+    if (!waiter || waiter.isSet || receiveLoops.isEnding) {
       await this.#return(message, { outcome: "release" });
       return;
     }
@@ -196,6 +207,16 @@ export class Inboxes {
     private readonly client: CommandClient,
     private readonly keeper: LeaseKeeper,
   ) {}
+
+  /** Whether the program works on a message. */
+  get hasMessage(): boolean {
+    return [...this.#inboxes.values()].some((inbox) => inbox.hasMessage);
+  }
+
+  /** Whether the program waits for a message. */
+  get isWaiting(): boolean {
+    return [...this.#inboxes.values()].some((inbox) => inbox.isWaiting);
+  }
 
   async receive(mailAddress: Address, { groupName = GROUP_DEFAULT, ...options }: ReceiveOptions): Promise<Message> {
     checkSealOptions(options, "sealedOnly");

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::mem::take;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ use crate::leases::{Lease, keep};
 use crate::logs::report;
 use crate::message::{Message, Source, public_address};
 use crate::options::{AckOptions, ConsumeOptions, FetchOptions};
-use crate::pattern::{Pattern, is_pattern};
+use crate::pattern::{Pattern, Turns, is_pattern};
 use crate::retry::{Backoff, Event, either};
 use crate::sealing::refusal;
 use crate::time_limits::must_not_wait;
@@ -56,9 +56,11 @@ pub(crate) struct Consumer {
     pub acks: AckSender,
     pub workers: Option<Workers>,
     reader: Mutex<Option<Id>>, // the task that has requested the latest message in a loop
-    arrivals: Notify,          // wakes one worker for each message, and all of them at the end
-    pub has_room: Event,       // also set at the end
-    pub has_returned: Event,   // a message, since the window was opened
+    turns: Option<Arc<Turns>>, // in a loop over a pattern, for the consumer of the pattern and its members
+    this: Weak<Self>,
+    arrivals: Notify,        // wakes one worker for each message, and all of them at the end
+    pub has_room: Event,     // also set at the end
+    pub has_returned: Event, // a message, since the window was opened
     pub is_stopping: Event,
     is_canceled: Event,
     pub ended: Event,
@@ -74,9 +76,22 @@ pub(crate) struct State {
 
 impl Consumer {
     pub fn start(client: &Client, mail_address: &str, options: ConsumeOptions, workers: Option<Workers>) -> Arc<Self> {
+        let turns = (workers.is_none() && is_pattern(mail_address)).then(Arc::default);
+        Self::start_with(client, mail_address, options, workers, turns)
+    }
+
+    /// Start the consumer of one mailbox of this pattern.
+    pub fn start_member(&self, address: &str) -> Arc<Self> {
+        let workers = self.workers.as_ref().map(|workers| Workers::new(workers.function.clone(), &self.options));
+        Self::start_with(&self.client, address, self.options.clone(), workers, self.turns.clone())
+    }
+
+    fn start_with(
+        client: &Client, mail_address: &str, options: ConsumeOptions, workers: Option<Workers>, turns: Option<Arc<Turns>>,
+    ) -> Arc<Self> {
         let limit = options.num_msgs.unwrap_or(FETCH_AHEAD).min(FETCH_MESSAGES_MAX);
         let inflight = InflightMessages::new(limit, options.concurrency.unwrap_or(1).max(1), Instant::now());
-        let consumer = Arc::new(Self {
+        let consumer = Arc::new_cyclic(|this| Self {
             client: client.clone(),
             given_address: mail_address.into(),
             found_address: OnceLock::new(),
@@ -89,6 +104,8 @@ impl Consumer {
             acks: AckSender::new(),
             workers,
             reader: Mutex::new(try_id()),
+            turns,
+            this: this.clone(),
             arrivals: Notify::new(),
             has_room: Event::new(),
             has_returned: Event::new(),
@@ -99,7 +116,7 @@ impl Consumer {
             fetched: Event::new(),
         });
         client.core.on_consumer_started(&consumer);
-        if consumer.workers.is_some() && is_pattern(mail_address) {
+        if is_pattern(mail_address) {
             tokio::spawn(consumer.clone().follow());
             return consumer;
         }
@@ -161,6 +178,13 @@ impl Consumer {
         self.is_stopping.set();
         self.arrivals.notify_waiters();
         self.has_room.set();
+        self.request_turn();
+    }
+
+    fn request_turn(&self) {
+        if let Some(turns) = &self.turns {
+            turns.request(&self.this);
+        }
     }
 
     fn return_buffered(&self) {
@@ -216,9 +240,6 @@ impl Consumer {
     }
 
     async fn fetch_until_stopped(self: &Arc<Self>) {
-        if is_pattern(&self.given_address) {
-            return self.on_failure(Error::invalid_request("`consume` reads one mailbox; use `work` for a pattern"));
-        }
         if let (Some(true), Err(failure)) = (self.options.sealed_only, self.client.core.sealer.own_key()) {
             return self.on_failure(failure);
         }
@@ -349,6 +370,7 @@ impl Consumer {
         };
         keep(&self.client, lease);
         (0..count).for_each(|_| self.arrivals.notify_one());
+        self.request_turn();
         if self.is_stopping.happened() {
             self.return_buffered();
         }
@@ -411,6 +433,28 @@ impl Consumer {
     /// A loop allocates this future for each message. So the large futures of rare cases are in boxes of their own.
     pub async fn next(self: &Arc<Self>) -> Option<Message> {
         *self.reader.lock().unwrap() = try_id();
+        match &self.turns {
+            Some(turns) => Box::pin(self.next_of_members(turns)).await,
+            None => self.next_own(true).await,
+        }
+    }
+
+    /// The mailboxes of a pattern take turns.
+    async fn next_of_members(&self, turns: &Turns) -> Option<Message> {
+        while !self.is_stopping.happened() {
+            let Some(member) = turns.next().await.filter(|_| !self.is_stopping.happened()) else { continue };
+            if let Some(message) = member.next_own(false).await {
+                member.request_turn();
+                return Some(message);
+            }
+            if member.is_stopping.happened() {
+                member.is_canceled.set();
+            }
+        }
+        None
+    }
+
+    async fn next_own(self: &Arc<Self>, waits: bool) -> Option<Message> {
         while !self.is_stopping.happened() {
             let mut arrival = pin!(self.arrivals.notified());
             let taken = {
@@ -429,6 +473,7 @@ impl Consumer {
                     let Some(reason) = refusal(&message, self.options.sealed_only == Some(true)) else { return Some(message) };
                     Box::pin(message.refuse(self.mail_address(), &reason)).await;
                 }
+                None if !waits => break,
                 None if self.is_stopping.happened() => {} // it may have happened before `arrival` existed
                 None => arrival.await,
             }
@@ -610,8 +655,8 @@ impl Consumer {
     }
 }
 
-/// Wait until somebody asks the program to stop.
-async fn stop_signal() {
+/// Wait for SIGTERM or Ctrl-C. From the first poll of this future, these signals do not end the program any more.
+pub async fn stop_signal() {
     #[cfg(unix)]
     {
         use tokio::signal::unix::{SignalKind, signal};

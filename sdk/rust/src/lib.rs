@@ -93,7 +93,7 @@ mod workers;
 
 pub use agent::Agent;
 pub use client::{Client, connect};
-pub use consumer::Worker;
+pub use consumer::{Worker, stop_signal};
 pub use content::Content;
 pub use context::ContextMessage;
 pub use errors::{Details, Error, Later};

@@ -1,11 +1,12 @@
-//! Keeps one worker, a member, for each mailbox that matches a pattern.
+//! Keeps one consumer, a member, for each mailbox that matches a pattern.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use serde_json::json;
+use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -14,12 +15,38 @@ use crate::errors::Error;
 use crate::logs::caution;
 use crate::retry::{Event, all, either};
 use crate::wire::{list, text};
-use crate::workers::Workers;
 
 const RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) fn is_pattern(text: &str) -> bool {
     text.split('.').any(|token| matches!(token, "*" | ">"))
+}
+
+/// In a loop over a pattern: the consumers that may have a message or are stopping, the next one first.
+#[derive(Default)]
+pub(crate) struct Turns {
+    waiting: Mutex<VecDeque<Weak<Consumer>>>,
+    requests: Notify,
+}
+
+impl Turns {
+    pub fn request(&self, consumer: &Weak<Consumer>) {
+        let mut waiting = self.waiting.lock().unwrap();
+        if !waiting.iter().any(|each| each.ptr_eq(consumer)) {
+            waiting.push_back(consumer.clone());
+        }
+        self.requests.notify_one();
+    }
+
+    /// `None` if the consumer of this turn has ended.
+    pub async fn next(&self) -> Option<Arc<Consumer>> {
+        loop {
+            if let Some(consumer) = self.waiting.lock().unwrap().pop_front() {
+                return consumer.upgrade();
+            }
+            self.requests.notified().await;
+        }
+    }
 }
 
 pub(crate) struct Pattern<'a> {
@@ -66,16 +93,15 @@ impl<'a> Pattern<'a> {
 
     /// Make the members agree with the list of the broker. Returns the pause until the next list.
     async fn update(&mut self) -> Result<Duration, Error> {
-        let Consumer { client, options, workers, .. } = self.parent;
-        let workers = workers.as_ref().expect("a pattern has a function");
+        let Consumer { client, workers, .. } = self.parent;
         let reply = client.call("MAILBOX.MATCH", &[], json!({"pattern": self.parent.mail_address()})).await?;
-        workers.has_worked.store(true, Ordering::Relaxed); // the program has not dropped the worker at once
+        if let Some(workers) = workers {
+            workers.has_worked.store(true, Ordering::Relaxed); // the program has not dropped the worker at once
+        }
         let addresses: HashSet<_> = list(&reply["addresses"]).iter().map(text).collect();
         self.members.iter().filter(|(address, _)| !addresses.contains(*address)).for_each(|(_, member)| member.cancel());
         for address in addresses {
-            self.members.entry(address).or_insert_with_key(|address| {
-                Consumer::start(client, address, options.clone(), Some(Workers::new(workers.function.clone(), options)))
-            });
+            self.members.entry(address).or_insert_with_key(|address| self.parent.start_member(address));
         }
         Ok(reply["again_ms"].as_u64().map_or(RETRY, Duration::from_millis))
     }

@@ -18,7 +18,7 @@ use crate::consumer::{Consumer, Running, Worker};
 use crate::errors::{Error, Failure, Later, verdict};
 use crate::inflight::Handled;
 use crate::logs::report;
-use crate::message::{Message, public_address};
+use crate::message::{Message, Source, public_address};
 use crate::objects::WithFiles;
 use crate::options::{AckOptions, Consume, ConsumeOptions};
 use crate::panics::{caught, traceback, without_panic};
@@ -50,20 +50,23 @@ impl Client {
     /// The consumer acknowledges a message when the loop requests the next one. Dropping the stream returns all other
     /// messages to the group. The current message is then acknowledged only if the program called [`Message::ack`],
     /// because the consumer cannot know whether it was handled. The loop ends after an error.
+    ///
+    /// With a pattern such as `jobs.>`, the matching mailboxes take turns, also those that are created later.
     pub fn consume(&self, mail_address: &str) -> Consume<Items<Message>> {
         let (client, address) = (self.clone(), mail_address.to_owned());
         Consume::new(move |options| {
             let consumer = Consumer::start(&client, &address, options, None);
             let guard = Running(consumer.clone());
-            let current = Arc::new(Mutex::new(None::<(Handled, String)>));
+            let current = Arc::new(Mutex::new(None::<(Source, Handled, String)>));
             let request = move || {
-                if let Some((message, fence)) = current.lock().unwrap().take() {
-                    consumer.on_handled(message, &fence, consumer.auto_ack); // the loop has requested the next message
+                if let Some((Source::Consumer(source), message, fence)) = current.lock().unwrap().take() {
+                    source.on_handled(message, &fence, source.auto_ack); // the loop has requested the next message
                 }
                 let (consumer, current) = (consumer.clone(), current.clone());
                 Box::pin(async move {
                     let message = consumer.next().await;
-                    *current.lock().unwrap() = message.as_ref().map(|message| (message.handled(), message.fence.clone()));
+                    *current.lock().unwrap() =
+                        message.as_ref().map(|each| (each.source.clone(), each.handled(), each.fence.clone()));
                     message.map(Ok).or_else(|| consumer.failure().map(Err))
                 }) as Pin<Box<dyn Future<Output = _> + Send>>
             };

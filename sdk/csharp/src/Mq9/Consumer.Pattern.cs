@@ -2,12 +2,15 @@ using System.Text.Json.Nodes;
 
 namespace Mq9;
 
-// The consumer of a pattern keeps one worker, a member, for each matching mailbox.
+// The consumer of a pattern keeps one consumer, a member, for each matching mailbox.
 public sealed partial class Consumer
 {
     private static readonly TimeSpan MatchRetry = TimeSpan.FromSeconds(1);
 
     private readonly Dictionary<string, Consumer> _members = [];
+    private readonly List<Consumer> _turns = []; // in a loop: the members that may have a message, the next one first
+    private Consumer? _current; // the member that has the message of the loop
+    private Consumer? _loop; // for a member in a loop: the consumer of the pattern
 
     private bool IsPattern => MailAddress.Split('.').Any(token => token is "*" or ">");
 
@@ -22,6 +25,54 @@ public sealed partial class Consumer
         await Task.WhenAll(_members.Values.Select(member => member.StopAsync())).ConfigureAwait(false);
         _hasEnded.Set();
         _hasFetched.Set();
+    }
+
+    /// <summary>The next message of a loop, or null at the end. The mailboxes take turns.</summary>
+    private async ValueTask<Message?> NextOfMembersAsync(CancellationToken cancellation)
+    {
+        while (!_isStopping.IsSet)
+        {
+            await _hasMessages.WaitAsync(cancellation).ConfigureAwait(false); // counts the turns, and the stop
+            if (_isStopping.IsSet)
+            {
+                break;
+            }
+            var member = TakeTurn();
+            if (await member.NextAsync(cancellation).ConfigureAwait(false) is { } message)
+            {
+                RequestTurn(member);
+                _current = member;
+                return message;
+            }
+            if (member._isStopping.IsSet)
+            {
+                member._isCanceled.Set();
+            }
+        }
+        return null;
+    }
+
+    /// <summary>A member has messages, or is stopping.</summary>
+    private void RequestTurn(Consumer member)
+    {
+        lock (Gate)
+        {
+            if (!_turns.Contains(member))
+            {
+                _turns.Add(member);
+                _hasMessages.Release();
+            }
+        }
+    }
+
+    private Consumer TakeTurn()
+    {
+        lock (Gate)
+        {
+            var member = _turns[0];
+            _turns.RemoveAt(0);
+            return member;
+        }
     }
 
     /// <summary>Starts and stops members until the consumer stops. With UntilEmpty, only the first list counts.</summary>
@@ -72,7 +123,7 @@ public sealed partial class Consumer
         }
         foreach (var address in addresses.Where(address => !_members.ContainsKey(address)))
         {
-            _members[address] = new(Client, address, Options, _function);
+            _members[address] = new(Client, address, Options, _function) { _loop = _function is null ? this : null };
             _members[address].Start();
         }
         return (long?)reply["again_ms"] is { } pauseMs ? TimeSpan.FromMilliseconds(pauseMs) : MatchRetry;

@@ -3,7 +3,7 @@ using Mq9.Sealing;
 
 namespace Mq9;
 
-/// <summary>Reads one mailbox as a member of a consumer group, for a loop or for a function. Delivery is at least once.</summary>
+/// <summary>Reads one mailbox, or those of a pattern, for a loop or for a function. Delivery is at least once.</summary>
 /// <remarks>It fetches ahead, hands out messages, keeps their leases, acknowledges them, and survives reconnects.</remarks>
 public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMessageSource
 {
@@ -41,10 +41,6 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         }
         client.Sealer.CheckReader(options.SealedOnly);
         (Client, MailAddress, Options, _function) = (client, mailAddress, options, function);
-        if (function is null && IsPattern)
-        {
-            throw Errors.InvalidRequest("Consume reads one mailbox; use Work for a pattern");
-        }
         _inflight = new(Math.Min(options.NumMsgs, FetchMessagesMax), options.Concurrency);
         _closed = new(CloseOnceAsync);
         _acks = new(client, _inflight, OnRoom);
@@ -76,10 +72,11 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         }
         try
         {
-            while (await NextAsync(cancellationToken).ConfigureAwait(false) is { } message)
+            Func<CancellationToken, ValueTask<Message?>> next = IsPattern ? NextOfMembersAsync : NextAsync;
+            while (await next(cancellationToken).ConfigureAwait(false) is { } message)
             {
                 yield return message;
-                OnHandled(message); // the loop has requested the next message
+                (_current ?? this).OnHandled(message); // the loop has requested the next message
             }
             _failure?.Throw();
         }
@@ -208,6 +205,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     internal Task CloseAsync() => _closed.Value; // a drain and its deadline must wait for the same requests
 
     /// <summary>The next message, or null at the end.</summary>
+    /// <remarks>A member in a loop over a pattern does not wait for a message.</remarks>
     internal async ValueTask<Message?> NextAsync(CancellationToken cancellation)
     {
         while (!_isStopping.IsSet)
@@ -232,7 +230,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 await RefuseAsync(message, reason).ConfigureAwait(false);
                 continue;
             }
-            if (message is not null)
+            if (message is not null || _loop is not null)
             {
                 return message;
             }
@@ -369,6 +367,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         _isStopping.Set();
         _hasMessages.Release();
         _hasRoom.Set();
+        _loop?.RequestTurn(this);
         if (!Interlocked.Exchange(ref _hasStarted, true))
         {
             _hasEnded.Set();
@@ -596,6 +595,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 GiveUp(Outcome.Release, _inflight.ClearSurplus());
                 Client.Keeper.Keep(lease);
                 WakeWorkers(added.Count);
+                _loop?.RequestTurn(this);
                 if (_inflight.HasPendingAcks)
                 {
                     _acks.Wake();

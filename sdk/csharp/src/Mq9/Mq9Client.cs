@@ -153,6 +153,7 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     public TaskGroup GetTaskGroup(string id) => new(this, id);
 
     /// <summary>Reads a mailbox in a loop: <c>await foreach (var message in client.Consume(address))</c>.</summary>
+    /// <remarks>With a pattern such as <c>jobs.*</c>, the matching mailboxes take turns, also new ones.</remarks>
     public Consumer Consume(string mailAddress, ConsumeOptions? options = null) => new(this, mailAddress, options ?? new(), null);
 
     /// <summary>Runs the function for each message, in the background. What it returns is the result of a task.</summary>

@@ -62,7 +62,7 @@ public final class Client extends Commands implements AutoCloseable {
      * limit.
      *
      * <p>The next call for the same mailbox acknowledges the message, and so does {@link #drain}. If the program fails
-     * before, the group gets the message again.
+     * before, the group gets the message again. After SIGTERM, the program ends at the next call.
      *
      * @throws Mq9Exception.RequestTimeout if no message arrives
      */

@@ -18,7 +18,7 @@ import java.util.concurrent.locks.ReentrantLock;
 /**
  * Reads one mailbox as a member of a consumer group: it fetches ahead, hands out messages, keeps their leases,
  * acknowledges them, and survives reconnects. Delivery is at least once. {@link Client#consume} and {@link Client#work}
- * create it. With a pattern such as {@code jobs.*}, {@code work} starts a worker for each matching mailbox.
+ * create it. With a pattern such as {@code jobs.*}, it reads all matching mailboxes. In a loop, they take turns.
  *
  * <pre>{@code
  * try (Consumer messages = client.consume(address)) {
@@ -36,7 +36,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     static final int FETCH_MESSAGES_MAX = 1000;
 
     // Kubernetes kills a container after 30 s, and closing may take some seconds.
-    private static final Duration GRACE = Duration.ofSeconds(20);
+    static final Duration GRACE = Duration.ofSeconds(20);
     private static final Duration EMPTY_WAIT = Duration.ofMillis(500); // of a FETCH with untilEmpty
     private static final int FETCH_AHEAD_MAX = 250; // with 100, a message costs a fifth more time
     private static final Duration CLOSE_DELAY =
@@ -75,6 +75,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private final AckSender acks = new AckSender(this);
     private final Workers workers;
     private final MailboxPattern pattern; // null for one mailbox
+    volatile MailboxPattern loop; // not null for a member in a loop over a pattern
     private final java.util.function.Consumer<Consumer> onStart;
     private final FutureTask<?> fetching = new FutureTask<>(this::fetchMessages, null);
 
@@ -129,12 +130,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             @Override
             public boolean hasNext() {
                 if (following == null) {
-                    if (current != null) {
-                        onHandled(current); // the loop requests the next message
+                    if (current != null) { // the loop requests the next message
+                        (pattern == null ? Consumer.this : pattern.current).onHandled(current);
                         current = null;
                     }
                     reader = Thread.currentThread();
-                    following = Consumer.this.next();
+                    following = pattern == null ? Consumer.this.next() : pattern.next();
                     if (following == null) {
                         isFinished.set();
                     }
@@ -196,8 +197,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     void drain(Thread caller) {
         stopFetching();
         keeper.locked(() -> addUnhandled("release", inflight.clearBuffer()));
-        Thread loop = reader;
-        if (workers == null && (loop == null || loop == caller || !loop.isAlive())) {
+        Thread thread = reader;
+        if (workers == null && (thread == null || thread == caller || !thread.isAlive())) {
             close();
         } else if (Workers.current() != this && (pattern == null || !pattern.contains(Workers.current()))) {
             awaitEnd();
@@ -244,6 +245,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         isStopping.set();
         hasMessages.release();
         hasRoom.set();
+        if (loop != null) {
+            loop.requestTurn(this);
+        }
+        if (pattern != null) {
+            pattern.wake();
+        }
     }
 
     /** Replaces {@link #run} for a pattern. */
@@ -498,6 +505,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         if (count > 0 && hasMessages.availablePermits() < inflight.workers) {
             hasMessages.release(count);
         }
+        if (count > 0 && loop != null) {
+            loop.requestTurn(this);
+        }
     }
 
     /** A message was taken or handled. */
@@ -582,6 +592,35 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** The next message, or null at the end. */
     Message next() {
         while (!isStopping.isSet()) {
+            Message message = nextBuffered();
+            if (message != null) {
+                return message;
+            }
+            if (!isStopping.isSet()) { // it may have happened before hasMessages was emptied
+                try {
+                    hasMessages.acquire();
+                } catch (InterruptedException interrupt) {
+                    throw Event.interrupted();
+                }
+            }
+        }
+        hasMessages.release();
+        throwFailure();
+        return null;
+    }
+
+    /** The turn of this member in a loop over a pattern. Null if it has no message. */
+    Message takeTurn() {
+        reader = Thread.currentThread();
+        Message message = nextBuffered();
+        if (message == null && isStopping.isSet()) {
+            isFinished.set();
+        }
+        return message;
+    }
+
+    private Message nextBuffered() {
+        while (!isStopping.isSet()) {
             Message message = keeper.locked(() -> {
                 Message buffered = inflight.next(System.nanoTime());
                 while (buffered != null && inflight.isFinished(buffered)) {
@@ -595,22 +634,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 return buffered;
             });
             onRoom();
-            if (message != null) {
-                String refusal = Sealer.refusal(message, isSealedOnly);
-                if (refusal.isEmpty()) {
-                    return message;
-                }
-                refuse(message, refusal);
-            } else if (!isStopping.isSet()) { // it may have happened before hasMessages was emptied
-                try {
-                    hasMessages.acquire();
-                } catch (InterruptedException interrupt) {
-                    throw Event.interrupted();
-                }
+            String refusal = message == null ? "" : Sealer.refusal(message, isSealedOnly);
+            if (refusal.isEmpty()) {
+                return message;
             }
+            refuse(message, refusal);
         }
-        hasMessages.release();
-        throwFailure();
         return null;
     }
 

@@ -52,6 +52,7 @@ final class Inbox extends Message.Source {
             Message next = await(own, System.nanoTime() + (timeout == null ? NO_LIMIT : timeout).toNanos());
             next.source = this;
             message = next;
+            ReceiveLoops.onReceived(this);
             return next;
         } catch (RuntimeException failure) { // for example an interrupt
             if (!own.cancel(false)) {
@@ -72,7 +73,9 @@ final class Inbox extends Message.Source {
                     ack(message);
                 }
                 Duration remaining = Duration.ofNanos(Math.max(0, endNs - System.nanoTime()));
-                if (fetching.isDone() && !own.isDone()) { // the FETCH of an earlier call may have just ended
+                if (ReceiveLoops.pause() && !own.isDone()) {
+                    remaining = Duration.ZERO;
+                } else if (fetching.isDone() && !own.isDone()) { // the FETCH of an earlier call may have just ended
                     Duration wait = remaining.compareTo(Consumer.WAIT) < 0 ? remaining : Consumer.WAIT;
                     fetching = CompletableFuture.runAsync(() -> fetch(wait), client.connection.executor);
                     remaining = NO_LIMIT; // the broker replies in time
@@ -131,7 +134,7 @@ final class Inbox extends Message.Source {
             lease.unfinished.add(next.msgId());
             return keeper.keep(lease);
         });
-        Waiter target = waiter.get();
+        Waiter target = ReceiveLoops.isEnding() ? null : waiter.get();
         String refusal = target == null ? "" : Sealer.refusal(next, target.isSealedOnly);
         if (!refusal.isEmpty()) {
             Sealer.refuse(this, next, mailAddress, refusal);
@@ -192,6 +195,7 @@ final class Inbox extends Message.Source {
 
     private void forget(Message received) {
         if (message == received) {
+            ReceiveLoops.onFinished(this);
             message = null;
         }
     }
@@ -207,6 +211,7 @@ final class Inbox extends Message.Source {
         } catch (Mq9Exception failure) {
             Connection.log("the group gets a message when its lease expires", failure);
         }
+        ReceiveLoops.onFinished(this);
         returning
                 .completeOnTimeout(null, Consumer.LAST_REPLY.toMillis(), TimeUnit.MILLISECONDS)
                 .join();

@@ -1,13 +1,16 @@
 package mq9;
 
 import java.time.Duration;
+import java.util.Iterator;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 import java.util.stream.Stream;
 
-/** Keeps one worker, a member, for each mailbox that matches the address of its parent. */
+/** Keeps one consumer, a member, for each mailbox that matches the address of its parent. */
 final class MailboxPattern {
     private static final Duration RETRY = Duration.ofSeconds(1);
 
@@ -16,11 +19,13 @@ final class MailboxPattern {
     private final WorkFunction function;
     private final Executor executor;
     private final Map<String, Consumer> members = new ConcurrentHashMap<>();
+    /** In a loop: the members that may have a message, the next one first. Its own monitor protects it. */
+    private final Set<Consumer> turns = new LinkedHashSet<>();
+
+    private final Event hasTurns = new Event(); // also set at the end
+    Consumer current; // has the message of the loop
 
     MailboxPattern(Consumer parent, ConsumeOptions options, WorkFunction function) {
-        if (function == null) {
-            throw Mq9Exception.invalidRequest("`consume` reads one mailbox; use `work` for a pattern");
-        }
         this.parent = parent;
         this.options.fields.putAll(options.fields); // the program may change its object later
         this.function = function;
@@ -64,6 +69,50 @@ final class MailboxPattern {
         Parallel.each(executor, last, Consumer::close);
     }
 
+    /** The next message of a loop, or null at the end. The mailboxes take turns. */
+    Message next() {
+        while (!parent.isStopping()) {
+            Consumer member = takeTurn();
+            Message message = member == null ? null : member.takeTurn();
+            if (message != null) {
+                requestTurn(member);
+                current = member;
+                return message;
+            }
+            if (member == null && !parent.isStopping()) { // it may have happened before hasTurns was cleared
+                hasTurns.await();
+            }
+        }
+        parent.throwFailure();
+        return null;
+    }
+
+    /** A member has messages, or is stopping. */
+    void requestTurn(Consumer member) {
+        synchronized (turns) {
+            turns.add(member);
+        }
+        wake();
+    }
+
+    void wake() {
+        hasTurns.set();
+    }
+
+    /** Null if no member has requested one. */
+    private Consumer takeTurn() {
+        synchronized (turns) {
+            Iterator<Consumer> waiting = turns.iterator();
+            if (!waiting.hasNext()) {
+                hasTurns.clear();
+                return null;
+            }
+            Consumer member = waiting.next();
+            waiting.remove();
+            return member;
+        }
+    }
+
     private Duration matchAgain() {
         try {
             return match();
@@ -90,7 +139,10 @@ final class MailboxPattern {
     /** The monitor ensures that {@link #members()} misses no member that has started. */
     private synchronized void start(String address) {
         if (!parent.isStopping() && !members.containsKey(address)) {
-            members.put(address, parent.client.work(address, function, options));
+            Consumer member = new Consumer(parent.client, address, options, function);
+            member.loop = function == null ? this : null;
+            members.put(address, member);
+            member.start();
         }
     }
 
@@ -104,7 +156,7 @@ final class MailboxPattern {
         try {
             member.throwFailure();
         } catch (Mq9Exception.NotFound | Mq9Exception.Forbidden failure) {
-            // The member has logged it, and starts again if the broker lists its mailbox.
+            // The member starts again if the broker lists its mailbox.
         }
         return hasEnded;
     }
