@@ -13,6 +13,7 @@ Call = Callable[[str, Any, dict[str, str] | None], dict[str, Any]]
 
 READER = "reader"
 RESENDS = 20  # per mailbox
+PARTIAL_REPLIES_MAX = 20  # a reply of DISCOVER says that it is partial if a broker needs more than a second
 LEASE_S = 30  # of a FETCH without `ack_wait_ms`
 
 
@@ -92,12 +93,15 @@ def _fetch_all(call: Call, mailbox: str, group: str, content: Content, *, wait_m
 
 def _agents(call: Call, content: Content) -> set[str]:
     agents: set[str] = set()
-    page = 1
+    page, partial_replies = 1, 0
     while True:
         reply = call("AGENT.DISCOVER", {"limit": 1000, "page": page}, None)
         if reply["error"]:
             content.rejected["agents"] = reply["code"]
             return agents
+        if reply.get("partial") and partial_replies < PARTIAL_REPLIES_MAX:
+            page, partial_replies = 1, partial_replies + 1
+            continue
         agents |= {agent["name"] for agent in reply["agents"]}
         if len(agents) >= reply["total"] or not reply["agents"]:
             return agents
