@@ -34,11 +34,17 @@ def running(command: list[str], server: ServerProcess, directory: Path) -> Itera
             program.kill()
 
 
+def next_line(program: subprocess.Popen[str]) -> str:
+    """Empty at the end of the output."""
+    assert program.stdout is not None
+    return program.stdout.readline().strip()
+
+
 def terminate(program: subprocess.Popen[str], language: str) -> list[str]:
     """Returns the rest of the output."""
     program.terminate()
     assert program.wait(END_S) == (143 if language == "java" else 0)
-    return program.stdout.read().splitlines()
+    return list(iter(lambda: next_line(program), ""))
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
@@ -49,12 +55,12 @@ def test_loop_finishes_its_message(language: str, folder: Path, server: ServerPr
         client.mailbox_create("jobs", public=True)
         with running(command, server, folder) as program:
             client.send("jobs", "first")
-            assert [program.stdout.readline() for _ in range(2)] == ["begins first\n", "ends first\n"]
+            assert [next_line(program) for _ in range(2)] == ["begins first", "ends first"]
             assert terminate(program, language) == []
         for number in range(MESSAGES):
             client.send("jobs", str(number))
         with running(command, server, folder) as program:
-            lines = [program.stdout.readline().strip(), *terminate(program, language)]
+            lines = [next_line(program), *terminate(program, language)]
         count = len(lines) // 2
         assert lines == [f"{word} {number}" for number in range(count) for word in ("begins", "ends")]
         following = client.receive("jobs", timeout_s=60)
@@ -84,7 +90,7 @@ def test_js_leaves_the_signal_to_the_program(case: str, language: str, folder: P
     with mq9.connect_sync(server.url) as client:
         client.send(client.mailbox_create("jobs", public=True), "first")
     with running(command, server, folder) as program:
-        assert program.stdout.readline() == "ready\n"
+        assert next_line(program) == "ready"
         program.terminate()
         assert program.wait(END_S) == code
 
@@ -106,6 +112,6 @@ def test_java_exits_with_an_unfinished_message(language: str, folder: Path, serv
     with mq9.connect_sync(server.url) as client:
         client.send(client.mailbox_create("jobs", public=True), "first")
         with running(command_for(Example(language, JAVA_EXIT, 0), folder, tmp_path), server, folder) as program:
-            assert program.stdout.readline() == "ready\n"
+            assert next_line(program) == "ready"
             assert program.wait(END_S) == 3
         assert client.receive("jobs", timeout_s=60).deliveries == 2
