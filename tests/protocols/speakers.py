@@ -85,12 +85,12 @@ class Mqtt(Speaker):
 
 
 class Kafka(Speaker):
-    def _options(self) -> dict[str, Any]:
+    def options(self) -> dict[str, Any]:
         login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "sasl.username": "token"}
         return {"bootstrap.servers": f"{HOST}:{self.port}", "sasl.password": self.token, **login}
 
     def write(self, box: str, *letters: Letter) -> None:
-        producer = import_module("confluent_kafka").Producer(self._options())
+        producer = import_module("confluent_kafka").Producer(self.options())
         failures: list[object] = []
         for payload, headers in letters:
             producer.produce(box, payload, headers=headers, on_delivery=lambda failure, _: failures.append(failure))
@@ -99,7 +99,7 @@ class Kafka(Speaker):
 
     def read(self, box: str, count: int) -> list[Letter]:
         kafka = import_module("confluent_kafka")
-        with closing(kafka.Consumer(self._options() | {"group.id": GROUP, "enable.auto.commit": False})) as consumer:
+        with closing(kafka.Consumer(self.options() | {"group.id": GROUP, "enable.auto.commit": False})) as consumer:
             consumer.assign([kafka.TopicPartition(box, 0, kafka.OFFSET_BEGINNING)])
             records = consumer.consume(count, TIMEOUT_S)
         return [Letter(each.value(), {name: value.decode() for name, value in each.headers()}) for each in records]

@@ -23,6 +23,7 @@ from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.records import Record
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity
+from mq9.access.tenants import NO_TENANT
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.limits import KAFKA_MEMBERS_PER_CONNECTION_MAX
 from mq9.shares import network_of
@@ -62,6 +63,7 @@ class KafkaClient:
         self.address = address
         self.network = network_of(address)
         self.identity: Identity = ANONYMOUS
+        self.names = NO_TENANT
         self._broker = broker
         self._policy: object = None
         self.has_read_audit = False
@@ -73,6 +75,8 @@ class KafkaClient:
         """The client has authenticated."""
         self.identity, self._policy = identity, self._broker.access.policy
         self.port.log_in(identity, self.address)
+        names = self._broker.access.names_of(self.port.access.tenant if self.port.access is not None else "")
+        self.names = names if names.is_exact else NO_TENANT  # the consumers of other tenants subscribe to full names
 
     def state(self, broker: int, group: str) -> ClientState:
         """For a request that another broker processes. `broker`: the number of this one."""
@@ -129,9 +133,9 @@ class KafkaClient:
             event.size, event.detail = sum(len(record.value or b"") for record in records), _DETAIL
             self._broker.audit.add(event, partition)
 
-    def may_read(self, address: str) -> bool:
+    def may_read(self, topic: str) -> bool:
         """Whether a grant permits the client to read a public mailbox."""
-        return self.port.access is None or self.port.access.decide("receive", address.encode()).is_permitted
+        return self.port.access is None or self.port.access.decide("receive", self.address_of(topic)).is_permitted
 
     def may_write(self, topic: str) -> bool:
         """Whether some record for this topic can be permitted. The `Port` decides about each one."""
@@ -144,24 +148,29 @@ class KafkaClient:
 
     # --- Mailboxes ------------------------------------------------------------------------------------------------
 
+    def address_of(self, topic: str) -> bytes:
+        """The full address of its mailbox. Streams have their full names in a tenant too."""
+        return (topic if topic.startswith("$") else self.names.full(topic)).encode()
+
     def slot_of(self, topic: str) -> int:
         """The slot of the mailbox with this name, also if the client may not read it; NO_SLOT if the name is not valid."""
         try:
-            return self._broker.cluster.find_partition(self._broker.route(COMMAND_PREFIX + _QUERY + topic.encode()).argument)[0]
+            route = self._broker.route(COMMAND_PREFIX + _QUERY + self.address_of(topic))
+            return self._broker.cluster.find_partition(route.argument)[0]
         except Mq9Error:
             return NO_SLOT
 
     def send_route(self, topic: str) -> Route:
         """Of a SEND to the mailbox with this name."""
-        return self._broker.route(COMMAND_PREFIX + b"MSG.SEND." + topic.encode())
+        return self._broker.route(COMMAND_PREFIX + b"MSG.SEND." + self.address_of(topic))
 
     def query(self, topic: str) -> Request:
         """A QUERY of the mailbox with this name, which the client may read. Raises an Mq9Error if it may not."""
-        return self.port.check(_QUERY + topic.encode())
+        return self.port.check(_QUERY + self.address_of(topic))
 
     async def find(self, topic: str) -> None:
         """Return if the mailbox exists, on any broker, and the client may read it. Otherwise raise an Mq9Error."""
-        command = _QUERY + topic.encode()
+        command = _QUERY + self.address_of(topic)
         await finish(
             lambda done: self.port.call(command, _NOTHING, object, lambda got: done(got if isinstance(got, Mq9Error) else None))
         )
@@ -169,7 +178,7 @@ class KafkaClient:
     async def find_to_write(self, topic: str) -> None:
         """`find` for a client that `may_write`."""
         if not topic.encode().startswith(STREAM_PREFIX):
-            await finish(lambda done: self.port.find_recipient(topic.encode(), done))
+            await finish(lambda done: self.port.find_recipient(self.address_of(topic), done))
         elif self.may_read(topic):  # otherwise the client learns it from the reply to its first batch
             await self.find(topic)
 

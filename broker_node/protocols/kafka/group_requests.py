@@ -142,7 +142,7 @@ class GroupRequests:
                 for number, offset, _, metadata in topic.partitions:
                     errors[topic.name, number] = failure = _reject_offset(client, topic.name, number, metadata or "")
                     if not failure:
-                        offsets[public_address(topic.name), number] = Offset(offset, metadata or "")
+                        offsets[_stored_name(client, topic.name), number] = Offset(offset, metadata or "")
             failure = group.check_commit(request.member, request.generation, request.instance)
             if offsets and not failure:
                 await stored.commit(offsets)
@@ -161,17 +161,18 @@ class GroupRequests:
             if request.topics is None:
                 numbers: defaultdict[str, list[int]] = defaultdict(list)
                 for name, number in stored.all():
-                    numbers[name].append(number)
+                    numbers[client.names.short(name)].append(number)
                 topics = [OffsetFetchTopic(*item) for item in numbers.items()]
             _check_count(topics)
             places = [(topic.name, number) for topic in topics for number in topic.partitions]
             permitted = [place for place in places if not _reject_offset(client, *place)]
-            offsets = stored.find((public_address(name), number) for name, number in permitted)
+            offsets = stored.find((_stored_name(client, name), number) for name, number in permitted)
         except Mq9Error as raised:
             failure = _error_code(raised)
         found = []
         for topic in topics:
-            rows = [(number, offsets.get((public_address(topic.name), number), _NO_OFFSET)) for number in topic.partitions]
+            name = _stored_name(client, topic.name)
+            rows = [(number, offsets.get((name, number), _NO_OFFSET)) for number in topic.partitions]
             found.append(
                 GroupOffsets(topic.name, [GroupOffset(number, row.offset, row.metadata, failure) for number, row in rows])
             )
@@ -208,6 +209,11 @@ async def _has_only_missing_topics(client: KafkaClient, request: JoinGroupReques
                 continue
         return False
     return True
+
+
+def _stored_name(client: KafkaClient, topic: str) -> str:
+    """The name under which the offsets for a topic are stored."""
+    return topic if topic == AUDIT else public_address(client.address_of(topic).decode())
 
 
 def _error_code(failure: Mq9Error) -> ErrorCode:

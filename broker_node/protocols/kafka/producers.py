@@ -192,7 +192,7 @@ class _Append:
 
     def _step(self, batch: Batch, start: int, messages: list[Publish]) -> None:
         """Stage messages until one is refused: a later one must not overtake it."""
-        (partition, mailbox), port, address = self._open(), self._client.port, self._topic.encode()
+        (partition, mailbox), port, address = self._open(), self._client.port, self._client.address_of(self._topic)
         owner = id_owner(None if port.access is None else port.access.author)
         sequence = Sequence(partition, mailbox, owner, batch, self._producers.gaps) if batch.producer >= 0 else None
         sends = [(message, partial(self._on_result, index)) for index, message in enumerate(messages, start)]

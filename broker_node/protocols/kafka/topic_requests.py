@@ -82,8 +82,9 @@ class TopicRequests:
             if not found.done():
                 found.set_result(mailboxes)  # if some brokers did not reply, it is empty
 
-        self._broker.list_public(Page(b"", b"", KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id), on_listed)
-        names = [mailbox["mail_address"] for mailbox in await found]
+        page = Page(b"", client.names.prefix.encode(), KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id)
+        self._broker.list_public(page, on_listed)
+        names = [client.names.short(mailbox["mail_address"]) for mailbox in await found]
         names = [name for name in names if name != AUDIT and (client.may_read(name) or client.may_write(name))]
         return [AUDIT, *names] if self._topics.has_audit(client) else names
 
