@@ -78,6 +78,7 @@ class Background:
         self._make_embedder = make_embedder
         self.engine: SearchEngine | None = None  # the indexing thread creates both with its first job
         self.indexer: Indexer | None = None
+        self.loading_wait_s = LOADING_WAIT_S
         self._has_engine = threading.Event()
         self._loads = LoadTracker()
         self._closed = False
@@ -198,7 +199,7 @@ class Background:
         searches = [job for job in jobs if isinstance(job, SearchJob)]
         if not searches:
             return
-        is_loading = not self._loads.wait(LOADING_WAIT_S)
+        is_loading = not self._loads.wait(self.loading_wait_s)
         results = engine.search([job.query for job in searches])
         for result in results:
             result.loading = is_loading

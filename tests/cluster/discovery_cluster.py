@@ -26,7 +26,7 @@ from mq9.features import FEATURE_LEVEL
 from mq9.testing.clock import ManualClock
 from mq9.v1.peer_pb2 import PeerBatch
 from tests.cluster.memory_links import MemoryLink, MemoryNetwork
-from tests.registry.broker import CallbackLoop, RegistryBroker, WordModel, lmdb_opener
+from tests.registry.broker import TIMEOUT_S, CallbackLoop, RegistryBroker, WordModel, lmdb_opener
 
 SLOTS = 12
 TABLES = (Table.AGENT, Table.AGENT_VECTOR)
@@ -92,6 +92,7 @@ class Member(RegistryBroker):
         self.registry = Registry(
             self.store, self.commit, self.clock, self.settings, self.loop.call_soon, make_embedder=self._make_embedder
         )
+        self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
         self.registry.join_cluster(self._commit_of, SLOTS)
         self.coordinator = DiscoveryCoordinator(self.registry, self, self.clock, cluster.hooks)
         links = cluster.network.join(self.name)

@@ -117,6 +117,7 @@ class RegistryBroker:
         self.registry = Registry(
             self.store, self.commit, self.clock, self.settings, self.loop.call_soon, make_embedder=self._make_embedder
         )
+        self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
         self.registry.start()
 
     def _make_embedder(self, settings: Settings, clock: Clock) -> Embedder | None:
