@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from meta_service.change import Change, Refused, holders, start_epoch_by_data
-from mq9.features import VERIFIED_REPLICAS
+from mq9.features import VERIFIED_REPLICAS, WITHHELD_POSITIONS
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -78,9 +78,12 @@ def _is_decided(change: Change, slot: meta.Slot) -> bool:
     reports = _valid_reports(change, slot)
     if slot.lost_disk or not any(each.node in holders(slot) and each.HasField("position") for each in reports):
         return False
-    if len(reports) == len(slot.replicas) + len(slot.adding):
-        return True
     intact = sum(_is_intact(change, slot, each) for each in reports)
+    if len(reports) == len(slot.replicas) + len(slot.adding):
+        # A holder without a position may only withhold it for some seconds (decision 0101).
+        silent = [each for each in reports if each.node in holders(slot) and not each.HasField("position")]
+        may_lose = not intact and change.has_feature(WITHHELD_POSITIONS)
+        return not may_lose or all(each.waited_ms >= COMPARE_ALONE_WAIT_MS for each in silent)
     missing = len({*holders(slot)} - {each.node for each in reports})
     if not intact or 2 * missing > len(holders(slot)) or len(reports) < change.before.config.min_in_sync:
         return False

@@ -73,6 +73,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    AGENT_NAME_AS_ADDRESS: a mailbox can leave its address to an agent as a name. Brokers of level 6 would divert the mail.
    MARKED_DATA: meta nodes store the level in rows of a version that all earlier releases reject.
    PROMISES: brokers renew the leases of each other. Brokers of level 6 would not reply, so short renewals could run out.
+   WITHHELD_POSITIONS: an election waits for a former leader that reports no position. Meta nodes of level 6 would not wait.
 """
 
 from __future__ import annotations
@@ -133,6 +134,7 @@ TENANT_STATE: Final = 7
 LINE_COMMENTS: Final = 7
 MARKED_DATA: Final = 7
 PROMISES: Final = 7
+WITHHELD_POSITIONS: Final = 7
 AGENT_NAME_AS_ADDRESS: Final = 7
 HELD_NAMES: Final = 7
 RESTRICTED_FIELDS: Final = 6

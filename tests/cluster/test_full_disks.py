@@ -18,7 +18,7 @@ from mq9.v1 import peer_pb2 as peer
 from tests.cluster import full_disks
 from tests.cluster.full_disks import MESSAGE_BYTES, RESERVE_BYTES, FullWorld
 from tests.cluster.simulated_broker import InvariantError
-from tests.cluster.simulation import NODES, small_limits
+from tests.cluster.simulation import NODES, SESSION_S, small_limits
 from tests.cluster.test_simulation import Mutant
 from tests.fuzz.seeds import seeds
 
@@ -135,6 +135,19 @@ def test_full_leader_can_follow_after_it_gave_up_an_entry() -> None:
     world.disk("a").other_bytes = world.disk("a").free_bytes
     world.settle()
     assert world.view.slots[0].primary != "a"
+
+
+@pytest.mark.usefixtures("small_parts")
+def test_entry_is_undone_after_a_restart_of_its_leader() -> None:
+    world = world_with_small_disks("")
+    send(world, 5)
+    for name in "bc":
+        world.disk(name).other_bytes = world.disk(name).free_bytes
+        world.kill(name)
+    world.brokers["a"].partitions[0].write()
+    world.run(world.now_s + 2 * SESSION_S)
+    world.kill("a")
+    world.settle()
 
 
 @pytest.mark.usefixtures("small_parts")

@@ -194,3 +194,13 @@ def test_positions_need_all_brokers_to_know_them() -> None:
     world = World()
     with pytest.raises(Refused, match="not all brokers"):
         world.run(elections.report, meta.PositionsRequest(node="a", incarnation=world.incarnation("a")))
+
+
+def test_election_waits_for_a_withheld_position_if_the_others_are_behind() -> None:
+    slot = Slot()
+    slot.crash()
+    assert slot.come_back(a=None, b=9, c=9) == ""
+    assert slot.wait(COMPARE_WAIT_MS, a=10) == "a"
+    slot = Slot()
+    slot.crash()
+    assert slot.come_back(a=None, b=10, c=9) == "b"

@@ -58,6 +58,7 @@ from broker_node.cluster.view import ReplicaState
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
 from mq9.errors import StorageError
+from mq9.features import WITHHELD_POSITIONS
 from mq9.limits import COPY_BYTES, REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHORTAGE_WAIT_S, UNCOMMITTED_S_MAX
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
@@ -405,7 +406,10 @@ class Leader:
         """Whether a holder has every committed entry, and has had no room for the next ones."""
         full = (each for each in self.replicas.values() if each.state is State.FULL and each.rejections and each.is_complete)
         has_all = (each for each in full if max(each.match_offset, each.common_offset) >= self.committed)
-        return self.committed >= self.epoch_start_offset and any(each.node in self.holders() for each in has_all)
+        config = self.host.session.config
+        # Before its first commit, the leader does not know the committed entries. Then the election must check the holder.
+        is_safe = self.committed >= self.epoch_start_offset or (config is not None and config.feature_level >= WITHHELD_POSITIONS)
+        return is_safe and any(each.node in self.holders() for each in has_all)
 
     def lacks_room(self, node: str) -> bool:
         """Whether a broker must get no more messages than necessary."""

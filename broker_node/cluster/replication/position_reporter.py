@@ -19,7 +19,7 @@ from mq9.features import VERIFIED_REPLICAS
 from mq9.v1 import meta_pb2 as meta
 
 POSITION_REPORT_S: Final = 0.5  # between two reports; the meta service notices the loss of older entries
-WITHHOLD_S_MAX: Final = 30.0  # if no other broker can lead after this time, this one must
+WITHHOLD_S_MAX: Final = 10.0  # less than an election waits if no other replica has all committed entries
 
 
 class PositionReporter:
