@@ -196,7 +196,7 @@ def test_positions_need_all_brokers_to_know_them() -> None:
         world.run(elections.report, meta.PositionsRequest(node="a", incarnation=world.incarnation("a")))
 
 
-def test_election_waits_for_a_withheld_position_if_the_others_are_behind() -> None:
+def test_election_waits_for_a_withheld_position() -> None:
     slot = Slot()
     slot.crash()
     assert slot.come_back(a=None, b=9, c=9) == ""
