@@ -16,6 +16,7 @@ from mq9.limits import KAFKA_BATCH_RECORDS_MAX, KAFKA_RECORD_HEADERS_MAX
 
 # Length, format version, checksum, attributes, id and epoch of the producer, first sequence, number of records.
 _HEADER: Final = struct.Struct(">8xi4xbIh20xqhii")
+HEAD_BYTES: Final = _HEADER.size
 _LENGTH_END, _CHECKSUM_END = 12, 21
 _COMPRESSION, _TRANSACTION = 0x07, 0x30  # bits of the attributes
 _SNAPPY_BLOCKS: Final = b"\x82SNAPPY\0"  # then two version numbers, and blocks with their sizes
@@ -42,11 +43,21 @@ class Batch(NamedTuple):
     content: bytes  # without compression
 
 
+def head_of(data: bytes) -> Batch | None:
+    """A batch without its content, which may be invalid. None if it has no idempotent producer."""
+    if len(data) < HEAD_BYTES:
+        return None
+    _, version, _, _, producer, epoch, sequence, length = _HEADER.unpack_from(data)
+    return Batch(producer, epoch, sequence, length, b"") if version == 2 and producer >= 0 and length > 0 else None
+
+
 def parse_batch(data: bytes, bytes_max: int) -> Batch:
     """`bytes_max` limits the output of the decompression."""
     if len(data) < _HEADER.size:
         raise invalid("the batch is incomplete")
     size, version, checksum, attributes, producer, epoch, sequence, length = _HEADER.unpack_from(data)
+    if version == 2 and len(data) == HEAD_BYTES < size + _LENGTH_END:  # see long_requests.py
+        raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"the batches of a request may have {bytes_max} bytes")
     if version != 2 or size != len(data) - _LENGTH_END or length < 1:
         raise invalid("a partition needs one batch of format 2 with records")
     if checksum != crc32c(memoryview(data)[_CHECKSUM_END:]):

@@ -10,6 +10,7 @@ from broker_node.clients.authenticator import options_of
 from broker_node.clients.connect import ConnectOptions
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.long_requests import LongRequest
 from broker_node.protocols.kafka.messages import (
     API_VERSIONS,
     PRODUCE,
@@ -109,11 +110,14 @@ class Connection:
     async def _read(self) -> bytes:
         """The next request, without its size."""
         async with asyncio.timeout(KAFKA_IDLE_S):
-            size = int.from_bytes(await self._reader.readexactly(_SIZE_BYTES), "big")
-        if size > (self._server.producers.batch_bytes_max if self.is_open else KAFKA_LOGIN_BYTES_MAX):
+            size = int.from_bytes(await self._reader.readexactly(_SIZE_BYTES), "big", signed=True)
+        if size < 0 or (size > KAFKA_LOGIN_BYTES_MAX and not self.is_open):
             raise ProtocolError(f"a request of {size} bytes")
-        self._server.hold(self, size)
+        bytes_max = self._server.producers.batch_bytes_max
+        self._server.hold(self, min(size, bytes_max))
         async with asyncio.timeout(KAFKA_TRANSFER_S):
+            if size > bytes_max:
+                return await LongRequest(self._reader, size, bytes_max).read()
             frame = await self._reader.readexactly(size)
         if size > KAFKA_REQUEST_BYTES_MAX and int.from_bytes(frame[:2], "big") != PRODUCE:
             raise ProtocolError(f"a request of {size} bytes")

@@ -1,7 +1,8 @@
 """The Kafka messages that the broker understands: their fields, and the versions that it serves.
 
 The broker serves the oldest versions that librdkafka, aiokafka, kafka-python and the Java client all accept, because they are
-the simplest, and for groups also those that Java consumers with a `group.instance.id` need. Two rules come from the clients:
+the simplest. It also serves those that Java consumers with a `group.instance.id` need, and the older ones that kafka-go uses
+without asking. Two rules come from the clients:
 
 - Clients use zstd only with Produce 7 and Fetch 10. Produce 8 has the text of an error.
 - The reply to an unknown version of ApiVersions has the layout of version 0. Clients then ask again with a version of the list.
@@ -67,7 +68,7 @@ class ErrorCode(IntEnum):
 
 class MetadataRequest(NamedTuple):
     topics: list[str] | None  # None: all
-    may_create: Bool
+    may_create: Annotated[Bool, Since(4)] = False
 
 
 class BrokerAddress(NamedTuple):
@@ -95,7 +96,7 @@ class TopicMetadata(NamedTuple):
 
 class MetadataResponse(NamedTuple):
     brokers: list[BrokerAddress]
-    cluster_id: str | None
+    cluster_id: Annotated[str | None, Since(2)]
     controller: Int32
     topics: list[TopicMetadata]
 
@@ -431,14 +432,14 @@ APIS: Final = {
     PRODUCE: Api(3, 8, ProduceRequest),
     1: Api(4, 10, FetchRequest, 1),
     2: Api(1, 2, ListOffsetsRequest, 2),
-    3: Api(4, 5, MetadataRequest, 3),
+    3: Api(1, 5, MetadataRequest, 3),
     8: Api(2, 7, OffsetCommitRequest, 3),
     9: Api(1, 3, OffsetFetchRequest, 3),
     10: Api(0, 1, FindCoordinatorRequest, 1),
-    11: Api(2, 5, JoinGroupRequest, 2),
-    12: Api(1, 3, HeartbeatRequest, 1),
-    13: Api(1, 1, LeaveGroupRequest, 1),
-    14: Api(1, 3, SyncGroupRequest, 1),
+    11: Api(1, 5, JoinGroupRequest, 2),
+    12: Api(0, 3, HeartbeatRequest, 1),
+    13: Api(0, 1, LeaveGroupRequest, 1),
+    14: Api(0, 3, SyncGroupRequest, 1),
     17: Api(0, 1, SaslHandshakeRequest),
     API_VERSIONS: Api(0, 3, ApiVersionsRequest),
     22: Api(0, 1, InitProducerIdRequest, 0),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Final
 
@@ -16,7 +16,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.admission import CLIENT
 from broker_node.partition import Partition
 from broker_node.port import Sent
-from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, invalid, parse_batch, records_of
+from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, head_of, invalid, parse_batch, records_of
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.futures import finish
@@ -32,7 +32,8 @@ from broker_node.protocols.kafka.messages import (
     ProduceResults,
 )
 from broker_node.protocols.kafka.records import Record
-from broker_node.protocols.kafka.sequences import Gaps, Sequence, new_producer, record_id
+from broker_node.protocols.kafka.screening import Screening
+from broker_node.protocols.kafka.sequences import ID_BYTES_MAX, Gaps, Sequence, new_producer
 from broker_node.protocols.kafka.topics import AUDIT
 from broker_node.pubsub.publisher import Terms
 from mq9.errors import Mq9Error, RequestError, UnavailableError, error
@@ -48,6 +49,8 @@ _CODES: Final = {
     "POLICY_VIOLATION": ErrorCode.POLICY_VIOLATION,
     "PAYLOAD_TOO_LARGE": ErrorCode.MESSAGE_TOO_LARGE,
 }
+_FINAL_CODES: Final = (ErrorCode.POLICY_VIOLATION, ErrorCode.INVALID_RECORD, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+_ID_LINES: Final = {False: b"mq9-msg-id: %b\r\n", True: b"Nats-Msg-Id: %b\r\n"}  # by whether the topic is a stream
 _TOPICS_AT_ONCE: Final = 16  # of one request; they share commits
 _RECORD_BYTES: Final = 256  # more than a message needs beside its content, in memory or on disk
 _TEXT_CHARS_MAX: Final = 1000  # an error can quote the client, and the protocol limits texts
@@ -104,6 +107,12 @@ def _code_of(failure: Mq9Error) -> ErrorCode:
     return ErrorCode.NOT_LEADER_OR_FOLLOWER if isinstance(failure, UnavailableError) else ErrorCode.KAFKA_STORAGE_ERROR
 
 
+def _is_given_up(failure: Refusal | Mq9Error, batch: Batch) -> bool:
+    """Whether no client sends these records again. Some divide a batch that is too large."""
+    code = failure.code if isinstance(failure, Refusal) else _code_of(failure)
+    return code in _FINAL_CODES or (code == ErrorCode.MESSAGE_TOO_LARGE and batch.length == 1)
+
+
 class _Append:
     """One batch on its way to a mailbox or a stream. The methods raise Refusal or an Mq9Error."""
 
@@ -112,6 +121,7 @@ class _Append:
         self._account = client.port.account.name
         self._held_bytes = 0
         self._has_options = False
+        self._has_stored = False  # a record
         self._offset = -1
         self._failure: Mq9Error | None = None
         self._pending = 0  # results of the present step
@@ -121,24 +131,51 @@ class _Append:
         """Returns the offset of the first record, or -1 if it is not known."""
         try:
             await self._take_turn()
-            stream = self._open()[1].definition.stream
-            batch = parse_batch(data, self._producers.batch_bytes_max)
-            self._hold(2 * len(batch.content) + batch.length * _RECORD_BYTES)
-            messages = await self._convert(batch, _subjects_of(stream) if stream else None)
-            for start in range(0, batch.length, KAFKA_STEP_RECORDS):
-                await self._take_turn()
-                if stream and (barrier := self._broker.publisher.barrier) is not None and not barrier.is_current:
-                    await finish(partial(barrier.hold, messages[start]))  # otherwise the step would see no results
-                self._step(batch, start, messages[start : start + KAFKA_STEP_RECORDS])
-                while self._pending:
-                    self._has_results.clear()
-                    await self._has_results.wait()
-                if self._failure is not None:
-                    raise self._failure
-            return self._offset
+            return await self._store(data)
+        except (Refusal, Mq9Error) as failure:
+            if (batch := head_of(data)) is not None and _is_given_up(failure, batch):
+                await self._pass_over(batch)
+            raise
         finally:
             self._failure = None  # its traceback refers to this object
             self._producers.held_bytes.add(self._account, -self._held_bytes)
+
+    async def _store(self, data: bytes) -> int:
+        stream = self._open()[1].definition.stream
+        batch = parse_batch(data, self._producers.batch_bytes_max)
+        self._hold(2 * len(batch.content) + batch.length * _RECORD_BYTES)
+        messages = await self._convert(batch, _subjects_of(stream) if stream else None)
+        if batch.length > 1 and self._broker.access.checks is not None:
+            await self._screen(messages)
+        for start in range(0, batch.length, KAFKA_STEP_RECORDS):
+            await self._take_turn()
+            if stream and (barrier := self._broker.publisher.barrier) is not None and not barrier.is_current:
+                await finish(partial(barrier.hold, messages[start]))  # otherwise the step would see no results
+            self._step(batch, start, messages[start : start + KAFKA_STEP_RECORDS])
+            while self._pending:
+                self._has_results.clear()
+                await self._has_results.wait()
+            if self._failure is not None:
+                raise self._failure
+        return self._offset
+
+    async def _screen(self, messages: list[Publish]) -> None:
+        policy = Screening(self._broker, self._client.port)
+        for start in range(0, len(messages), KAFKA_STEP_RECORDS):
+            await self._take_turn()
+            await policy.check(*self._open(), messages[start : start + KAFKA_STEP_RECORDS])
+
+    async def _pass_over(self, batch: Batch) -> None:
+        """The later batches of the producer must not wait for this one. Raises Refusal if it must wait itself."""
+        if not self._client.may_write(self._topic):
+            return
+        with suppress(RequestError):  # the mailbox does not exist
+            sequence = self._sequence(*self._open(), batch)
+            await finish(partial(sequence.pass_over, is_partly_stored=self._has_stored))
+
+    def _sequence(self, partition: Partition, mailbox: Mailbox, batch: Batch) -> Sequence:
+        access = self._client.port.access
+        return Sequence(partition, mailbox, id_owner(None if access is None else access.author), batch, self._producers.gaps)
 
     async def _take_turn(self) -> None:
         async with self._producers.turn:
@@ -170,12 +207,12 @@ class _Append:
     async def _convert(self, batch: Batch, subjects: list[bytes] | None) -> list[Publish]:
         """`subjects`: of a stream."""
         messages, header_bytes, counted_bytes = [], 0, 0
-        id_line, limit = b"mq9-msg-id: %b\r\n" if subjects is None else b"Nats-Msg-Id: %b\r\n", self._broker.settings.max_payload
+        limit, id_bytes = self._broker.settings.max_payload, ID_BYTES_MAX if batch.producer >= 0 else 0
         for sent in records_of(batch):
             subject, record = (b"", sent) if subjects is None else _with_subject(sent, subjects)
-            lines = lines_of(record) + (id_line % record_id(batch, record.offset) if batch.producer >= 0 else b"")
+            lines = lines_of(record)
             header, payload = with_lines(b"", lines) if lines else b"", record.value or b""
-            if len(header) > HEADERS_BYTES_MAX:
+            if len(header) + id_bytes > HEADERS_BYTES_MAX:
                 raise invalid(f"the key and the headers need more than {HEADERS_BYTES_MAX} bytes")
             if (size := len(header) + len(payload)) > limit:
                 raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
@@ -193,10 +230,14 @@ class _Append:
     def _step(self, batch: Batch, start: int, messages: list[Publish]) -> None:
         """Stage messages until one is refused: a later one must not overtake it."""
         (partition, mailbox), port, address = self._open(), self._client.port, self._client.address_of(self._topic)
-        owner = id_owner(None if port.access is None else port.access.author)
-        sequence = Sequence(partition, mailbox, owner, batch, self._producers.gaps) if batch.producer >= 0 else None
-        sends = [(message, partial(self._on_result, index)) for index, message in enumerate(messages, start)]
         last_id, is_stream = mailbox.last_id, address.startswith(STREAM_PREFIX)
+        sequence = self._sequence(partition, mailbox, batch) if batch.producer >= 0 else None
+        if sequence is not None:
+            lines = (_ID_LINES[is_stream] % sequence.record_id(index) for index in range(start, start + len(messages)))
+            messages = [
+                Publish(m.subject, b"", with_lines(m.header, line), m.payload) for m, line in zip(messages, lines, strict=True)
+            ]
+        sends = [(message, partial(self._on_result, index)) for index, message in enumerate(messages, start)]
         for run in [sends] if not is_stream and self._is_run(mailbox, messages) else ([each] for each in sends):
             self._pending += len(run)
             if is_stream:
@@ -237,8 +278,9 @@ class _Append:
     def _on_result(self, index: int, result: Sent | Mq9Error | None) -> None:
         if isinstance(result, Mq9Error):
             self._failure = self._failure or result
-        elif result is not None and not index:
-            self._offset = result.msg_id
+        elif index >= 0:
+            self._has_stored = True
+            self._offset = result.msg_id if result is not None and not index else self._offset
         self._pending -= 1
         if not self._pending:
             self._has_results.set()

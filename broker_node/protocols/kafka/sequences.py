@@ -2,6 +2,9 @@
 
 Each record has an idempotency id, so that a repeated one is not stored. One more idempotency id of the mailbox contains, in place
 of a msg_id, the sequence that the producer must send next.
+
+After a refused batch, some clients continue behind it, and others use its sequences again. Both work, because its sequences count
+as sent, and none of its ids is known. If a part of it is stored, the later ids of the producer get a new *round*.
 """
 
 from __future__ import annotations
@@ -20,16 +23,12 @@ from mq9.limits import KAFKA_GAP_S, KAFKA_GAPS_MAX, KAFKA_PRODUCER_KEPT_S
 
 _SEQUENCES: Final = 1 << 31  # then they begin with 0 again
 _RANDOM_BITS: Final = 31  # below the second in which the producer has got its id
+ID_BYTES_MAX: Final = len(ID_START) + 72  # with the rest of its line, and of its header block
 
 
 def new_producer(now_ms: int) -> int:
     """An id that contains the time. Brokers need not agree on it."""
     return now_ms // 1000 << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
-
-
-def record_id(batch: Batch, index: int) -> bytes:
-    """The idempotency id of a record. Those of 16 records share a row."""
-    return b"%b%x.%x.%x" % (ID_START, batch.producer, batch.epoch, (batch.sequence + index) % _SEQUENCES)
 
 
 class Gaps:
@@ -60,7 +59,7 @@ class Sequence:
         # With the address, it has a row of its own. An entry of a full row could not change.
         self._id = b"%bkafka-producer.%x.%x.%b." % (owner, batch.producer, batch.epoch, mailbox.address)
         found = partition.writer.ids.find(mailbox, self._id)
-        expected = found[0] if found is not None else 0 if self._is_new() else batch.sequence
+        self._round, expected = divmod(found[0] if found is not None else 0 if self._is_new() else batch.sequence, _SEQUENCES)
         known = (expected - batch.sequence) % _SEQUENCES  # records from the beginning of the batch on
         is_early = known > _SEQUENCES // 2
         gaps.check(self._id, expected, is_early=is_early)
@@ -73,9 +72,19 @@ class Sequence:
         is_younger = stored_ms(clock, clock.real_ms() - age_ms) > definition.created_ms
         return is_younger and age_ms < KAFKA_PRODUCER_KEPT_S * 1000 and not definition.memory
 
+    def record_id(self, index: int) -> bytes:
+        """The idempotency id of a record. Those of 16 records share a row."""
+        batch, part = self._batch, b"r%x" % self._round if self._round else b""
+        return b"%b%x.%x%b.%x" % (ID_START, batch.producer, batch.epoch, part, (batch.sequence + index) % _SEQUENCES)
+
+    def pass_over(self, done: Done, *, is_partly_stored: bool) -> None:
+        """The batch is refused, and its client will not repeat it."""
+        self._round += is_partly_stored
+        self.advance(self._batch.length, done)
+
     def advance(self, count: int, done: Done) -> None:
         """So many records of the batch are staged or stored."""
-        expected = (self._batch.sequence + max(count, self._known)) % _SEQUENCES
+        expected = self._round * _SEQUENCES + (self._batch.sequence + max(count, self._known)) % _SEQUENCES
         until_ms = self._partition.clock.wall_ms() + KAFKA_PRODUCER_KEPT_S * 1000
         self._partition.writer.ids.stage(self._mailbox, self._id, expected, until_ms)
         self._mailbox.after_commit(done)

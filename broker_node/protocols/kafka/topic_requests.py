@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from broker_node.mailbox.reports.listing import Page
+from broker_node.mailbox.reports.listing import Page, Search
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.messages import (
@@ -29,7 +31,9 @@ from broker_node.protocols.kafka.messages import (
 from broker_node.protocols.kafka.records import Record, encode_batch, encode_gap
 from broker_node.protocols.kafka.topics import AUDIT, Topic, Topics
 from mq9.errors import Mq9Error, StorageError, UnavailableError
-from mq9.limits import FETCH_BYTES_MAX, KAFKA_TOPICS_LISTED_MAX, KAFKA_WAIT_MS_MAX, QUERY_MESSAGES_MAX
+from mq9.features import MAILBOX_PATTERNS
+from mq9.limits import FETCH_BYTES_MAX, KAFKA_TOPICS_LISTED_MAX, KAFKA_WAIT_MS_MAX, PATTERN_SCAN_MAX, QUERY_MESSAGES_MAX
+from mq9.shares import network_of
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
@@ -37,6 +41,7 @@ if TYPE_CHECKING:
 _END: Final = -1  # instead of a time in ListOffsets
 _BEGINNING: Final = -2
 _GATHER_S: Final = 0.05
+_may_be_secret: Final = re.compile(r"[^._-]{16}").search  # without access control, a random word is the protection of a mailbox
 
 
 class _Read(NamedTuple):
@@ -75,18 +80,28 @@ class TopicRequests:
         return MetadataResponse(self._brokers.addresses(), self._brokers.cluster_id, self._brokers.number, topics)
 
     async def _list(self, client: KafkaClient) -> list[str]:
-        """The audit log and the public mailboxes, if the client may use them."""
+        """The audit log and the mailboxes that the client may know. kafka-go writes only to topics in this list."""
+        prefix = client.names.prefix.encode()
+        page = Page(b"", prefix, KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id)
+        addresses = await self._find(page)
+        has_grants = client.port.access is not None
+        if (has_grants or _is_local(client.address)) and self._brokers.feature_level >= MAILBOX_PATTERNS:
+            search = Search(is_of_all=True, rows_left=PATTERN_SCAN_MAX, pattern=prefix + b">")
+            others = await self._find(page._replace(account=client.port.account.name, search=search))
+            addresses += [each for each in others if has_grants or not _may_be_secret(each)]
+        names = list(map(client.names.short, dict.fromkeys(addresses)))[:KAFKA_TOPICS_LISTED_MAX]
+        names = [name for name in names if name != AUDIT and (client.may_read(name) or client.may_write(name))]
+        return [AUDIT, *names] if self._topics.has_audit(client) else names
+
+    async def _find(self, page: Page) -> list[str]:
         found: asyncio.Future[list[dict[str, Any]]] = asyncio.get_running_loop().create_future()
 
         def on_listed(_: Mq9Error | None, mailboxes: list[dict[str, Any]], __: bytes) -> None:
             if not found.done():
                 found.set_result(mailboxes)  # if some brokers did not reply, it is empty
 
-        page = Page(b"", client.names.prefix.encode(), KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id)
         self._broker.list_public(page, on_listed)
-        names = [client.names.short(mailbox["mail_address"]) for mailbox in await found]
-        names = [name for name in names if name != AUDIT and (client.may_read(name) or client.may_write(name))]
-        return [AUDIT, *names] if self._topics.has_audit(client) else names
+        return [mailbox["mail_address"] for mailbox in await found]
 
     async def _describe(self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool) -> TopicMetadata:
         await asyncio.sleep(0)  # other clients have their turn
@@ -220,6 +235,13 @@ class TopicRequests:
         finally:
             for topic, _ in waiting:
                 topic.stop(owner)
+
+
+def _is_local(address: str) -> bool:
+    try:
+        return ip_address(network_of(address) if "." in address else address).is_loopback
+    except ValueError:
+        return False
 
 
 def _topic_metadata(name: str, leaders: list[int]) -> TopicMetadata:

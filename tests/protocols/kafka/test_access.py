@@ -13,6 +13,7 @@ import pytest
 import mq9
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
+from tests.conftest import MakeServer
 from tests.protocols.kafka.clients import AiokafkaReader, ConfluentReader, KafkaPythonReader, KafkaReader, leaves_sockets
 from tests.support.certificates import Authority, client_context
 from tests.support.issuer import Issuer
@@ -99,3 +100,18 @@ def test_topic_without_a_grant_does_not_exist_for_the_client(site: Site) -> None
     names = ("orders.in", "orders.secret", "hr.in", "orders.missing", "mq9.audit")
     assert _topic_errors(site, "anna", PASSWORD, *names) == [None, None, unknown, unknown, unknown]
     assert _topic_errors(site, "token", site.key, *names) == [None, unknown, unknown, unknown, unknown]
+
+
+def test_list_of_topics_follows_the_grants(site: Site) -> None:
+    assert site.reader().topics() == {"orders.in", "orders.secret"}
+    assert site.reader("token", site.key).topics() == {"orders.in"}
+
+
+@pytest.mark.slow
+def test_list_without_grants_has_no_secret_address(start_server: MakeServer) -> None:
+    server = start_server(kafka_port=0, embedding="none")
+    with mq9.connect_sync(server.url) as client:
+        for name in ("orders.in", "orders.0123456789abcdef", None):
+            client.mailbox_create(name)
+        client.mailbox_create("orders.own", private=True)
+    assert ConfluentReader(server.kafka_address).topics() == {"orders.in"}

@@ -19,7 +19,7 @@ from tests.interop.programs import prepare
 from tests.meta.cluster import until
 from tests.protocols.kafka.clients import ConfluentReader, leaves_sockets
 from tests.protocols.kafka.test_producers import create, records, write
-from tests.protocols.kafka.test_programs import JAVA
+from tests.protocols.kafka.test_programs import GO, JAVA, run
 from tests.protocols.kafka.test_shared_address import RoundRobin
 from tests.support.ports import free_ports
 from tests.support.server import ServerProcess
@@ -76,6 +76,24 @@ def test_java_producer_uses_each_compression(shared_kafka: ServerProcess) -> Non
     is_done.set()
     count = sum(with_java(shared_kafka.kafka_address, is_done, topic, kind) for kind in ("gzip", "snappy", "lz4", "zstd"))
     assert len(ConfluentReader(shared_kafka.kafka_address).read_all(topic)) == count
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_kafka_go_writes_and_reads(shared_kafka: ServerProcess) -> None:
+    command = [*prepare(GO), shared_kafka.kafka_address, create(shared_kafka, "from.go")]
+    assert [run(*command, text) for text in ("one", "two")] == [["1 one"], ["2 two"]]
+
+
+@pytest.mark.long
+@pytest.mark.anyio
+@pytest.mark.timeout(1200)
+async def test_kafka_go_uses_each_broker(tmp_path: Path) -> None:
+    command = prepare(GO)
+    async with Cluster(tmp_path, metas=1, meta_settings={"slots": 6}, kafka_port=0) as cluster:
+        await asyncio.to_thread(create, cluster.running[0], TOPIC)
+        for offset, broker in enumerate(cluster.running, 1):
+            assert await asyncio.to_thread(run, *command, broker.kafka_address, TOPIC, f"m{offset}") == [f"{offset} m{offset}"]
 
 
 @pytest.mark.long

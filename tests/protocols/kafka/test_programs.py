@@ -1,4 +1,4 @@
-"""Kafka clients that are not Python libraries: kcat and the Java client."""
+"""Kafka clients that are not Python libraries: kcat, the Java client and kafka-go."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 import mq9
 from tests.conftest import MakeServer
-from tests.interop.programs import COPY_JARS, MAVEN, Program, prepare
+from tests.interop.programs import COPY_JARS, GO_BUILD, MAVEN, Program, prepare
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.interop
@@ -22,6 +22,16 @@ JAVA = Program(
     ((*MAVEN, COPY_JARS, "-DoutputDirectory={build}/lib"),),
     (("javac", "-cp", "{build}/lib/*", "-d", "{build}/classes", "Reader.java", "Writer.java"),),
     ("java", "-cp", "{build}/lib/*:{build}/classes", "Reader"),
+    root=Path(__file__).parent,
+)
+
+GO = Program(
+    "kafka-go",
+    "go",
+    ("go",),
+    (("go", "mod", "download"),),
+    ((*GO_BUILD, "-o", "{build}/program", "."),),
+    ("{build}/program",),
     root=Path(__file__).parent,
 )
 

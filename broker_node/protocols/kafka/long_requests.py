@@ -1,0 +1,70 @@
+"""Reads a Produce that is too large for the memory. After a closed connection, its client would only send it again."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from broker_node.protocols.kafka.batches import HEAD_BYTES
+from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.messages import PRODUCE
+from mq9.limits import KAFKA_REQUEST_BYTES_MAX
+
+_SKIPPED_BYTES: Final = 256 * 1024  # in one step
+
+
+class LongRequest:
+    """Keeps the batches that fit into `bytes_max`, and of the others only their heads."""
+
+    def __init__(self, reader: asyncio.StreamReader, size_bytes: int, bytes_max: int) -> None:
+        self._reader = reader
+        self._unread_bytes = size_bytes
+        self._room_bytes = bytes_max  # for batches
+        self._bytes_max = bytes_max + KAFKA_REQUEST_BYTES_MAX
+        self._kept = bytearray()
+
+    async def read(self) -> bytes:
+        """Raises ProtocolError for another request."""
+        size_bytes = self._unread_bytes
+        if await self._number(2) != PRODUCE:
+            raise ProtocolError(f"a request of {size_bytes} bytes")
+        await self._keep(6)  # its version and its number
+        await self._text()  # the name of the client
+        await self._text()  # of its transaction
+        await self._keep(6)  # acks, and the timeout
+        for _ in range(await self._number(4)):
+            await self._text()
+            for _ in range(await self._number(4)):
+                await self._keep(4)  # the partition
+                await self._batch()
+        if self._unread_bytes:
+            raise ProtocolError("bytes after the end of a request")
+        return bytes(self._kept)
+
+    async def _batch(self) -> None:
+        size = max(int.from_bytes(await self._take(4), signed=True), 0)
+        kept = size if size <= self._room_bytes else min(size, HEAD_BYTES)
+        self._room_bytes -= kept
+        self._kept += kept.to_bytes(4)
+        await self._keep(kept)
+        for start in range(kept, size, _SKIPPED_BYTES):
+            await self._take(min(_SKIPPED_BYTES, size - start))
+
+    async def _text(self) -> None:
+        await self._keep(max(await self._number(2), 0))
+
+    async def _number(self, size: int) -> int:
+        return int.from_bytes(await self._keep(size), signed=True)
+
+    async def _keep(self, size: int) -> bytes:
+        if len(self._kept) + size > self._bytes_max:
+            raise ProtocolError("a request with too many topics")
+        data = await self._take(size)
+        self._kept += data
+        return data
+
+    async def _take(self, size: int) -> bytes:
+        if size > self._unread_bytes:
+            raise ProtocolError("a request is incomplete")
+        self._unread_bytes -= size
+        return await self._reader.readexactly(size)

@@ -1,0 +1,48 @@
+"""Applies the content policy to all records of a batch before the first one is stored. Each SEND then applies it again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from broker_node.broker import Broker
+from broker_node.mailbox.audit_log import AuditEvent
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing import screening
+from broker_node.mailbox.writing.admission import CLIENT, Offer
+from broker_node.partition import Partition
+from broker_node.port import Port
+from broker_node.protocols.kafka.futures import finish
+from mq9.errors import Mq9Error, NotLoaded
+from mq9.nats.frames import Publish
+from mq9.protocol.headers import NO_OPTIONS
+
+
+class Screening:
+    """What the content policy needs of a request, for one batch."""
+
+    def __init__(self, broker: Broker, port: Port) -> None:
+        self.broker = broker
+        self.author = None if port.access is None else port.access.author
+        self.event: AuditEvent | None = None
+        self._port = port
+
+    async def check(self, partition: Partition, mailbox: Mailbox, messages: Sequence[Publish]) -> None:
+        """Raise POLICY_VIOLATION if it rejects one of them."""
+        offers = [self._offer(mailbox, each) for each in messages]
+        while True:
+            try:
+                screening.find(partition.mailboxes, offers)
+            except NotLoaded as missing:
+                load = partial(missing.load, account=self._port.account.name)
+            except Mq9Error as failure:
+                if self.broker.audit is not None:
+                    self.broker.audit.add_refusal(self._port.actor, "MSG.SEND", mailbox.address, failure.code)
+                raise
+            else:
+                return
+            await finish(load)
+
+    def _offer(self, mailbox: Mailbox, message: Publish) -> Offer:
+        options = CLIENT.parse(message.header) if message.header and mailbox.stream is None else NO_OPTIONS
+        return Offer(CLIENT, mailbox, mailbox.address, message.header, b"", message.payload, self.author, self, options)
