@@ -14,6 +14,7 @@ _REFERENCE: Final = "#/components/schemas/{name}"
 _IN_PATH: Final = {
     "address": "The address of a mailbox, or the name of an agent.",
     "task": "The id of the task.",
+    "id": "The `id` of the reference. Its `mailbox` is the address.",
     "name": "The name of the signal.",
 }
 _OF_MESSAGES: Final = {
@@ -22,6 +23,7 @@ _OF_MESSAGES: Final = {
     "mq9-ttl": "Seconds until the message expires.",
     "mq9-tags": "Tags, separated by commas.",
 }
+_FILE: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
 _WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer", "signal", "retry")
 
 
@@ -35,15 +37,25 @@ def description() -> bytes:
         "paths": {each.path: {each.method.lower(): _operation(each)} for each in OPERATIONS},
         "security": [{"bearer": []}, {"basic": []}, {}],
         "components": {
-            "schemas": msgspec.json.schema_components([Failure, *kinds], ref_template=_REFERENCE)[1],
+            "schemas": _with_items(msgspec.json.schema_components([Failure, *kinds], ref_template=_REFERENCE)[1]),
             "securitySchemes": {name: {"type": "http", "scheme": name} for name in ("bearer", "basic")},
         },
     })  # fmt: skip
 
 
+def _with_items(schema: Any) -> Any:
+    """Generators of clients need `items` in each array, also if they can be any value."""
+    if isinstance(schema, list):
+        return [_with_items(each) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    missing: dict[str, Any] = {"items": {}} if schema.get("type") == "array" else {}
+    return missing | {name: _with_items(value) for name, value in schema.items()}
+
+
 def _operation(operation: Operation) -> dict[str, Any]:
     responses = {
-        "200": {"description": "Success.", "content": _content(operation.reply)},
+        "200": {"description": "Success.", "content": _FILE if operation.reply is bytes else _content(operation.reply)},
         "default": {"description": "An error. After 429 and 503, repeat the request.", "content": _content(Failure)},
     }
     headers = dict(_OF_MESSAGES) if operation.body is bytes else {}

@@ -11,6 +11,7 @@ from aiohttp import web
 
 from broker_node.protocols.http import shapes, steps
 from broker_node.protocols.http.caller import HttpCaller
+from broker_node.protocols.http.files import download
 from broker_node.protocols.http.headers import command_header, message_header
 from broker_node.protocols.http.tasks import follow, read_task, with_address
 from mq9.errors import error
@@ -21,7 +22,8 @@ _decoder: Final = cache(msgspec.json.Decoder)
 
 
 class Operation(NamedTuple):
-    """One method of one path. `body` is `bytes` for a payload, and `Raw` for any JSON. `reply` is None for server-sent events."""
+    """One method of one path. `body` is `bytes` for a payload, and `Raw` for any JSON. `reply` is None for server-sent
+    events, and `bytes` for a file."""
 
     name: str
     path: str
@@ -88,6 +90,7 @@ OPERATIONS: Final = (
     Operation("send", f"{_BOX}/messages", "Send a message", _send, bytes, shapes.Sent),
     Operation("fetch", f"{_BOX}/fetch", "Lease the next messages or tasks", _fetch, shapes.Fetch, shapes.Fetched),
     Operation("ack", f"{_BOX}/ack", "Acknowledge or return messages", partial(_relay, "MSG.ACK"), shapes.Ack),
+    Operation("download", _BOX + "/objects/{id}", "Download the content of a reference", download, None, bytes, shapes.Parts),
     Operation("submit", f"{_BOX}/tasks", "Submit a task", _submit, bytes, shapes.Submitted),
     Operation("delegate", "/v1/tasks", "Submit to the best agent", _submit_to_best, bytes, shapes.Submitted, shapes.Capability),
     Operation("read", _TASK, "Read the state and the result of a task", read_task, None, shapes.Task, shapes.Wait),

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from mq9.errors import Mq9Error
+from mq9.limits import OBJECT_PARTS_MAX
 from mq9.protocol.requests import AskRequest, CreateRequest, SendItem
 
 Text = Annotated[str, Meta(min_length=1)]
@@ -140,6 +141,10 @@ class Capability(Strict):
 class Wait(Strict):
     max_wait_ms: Annotated[Count, Meta(description="Wait until the task ends, or it or a subtask asks, for up to 60000 ms.")] = 0
     after: Annotated[Count, Meta(description="Return only events with a higher generation, and wait for any such event.")] = 0
+
+
+class Parts(Strict):
+    parts: Annotated[int, Meta(ge=1, le=OBJECT_PARTS_MAX, description="The `parts` of the reference.")]
 
 
 class Page(Strict):

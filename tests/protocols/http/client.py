@@ -98,6 +98,13 @@ class Http:
         body = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], **fields}
         return self.post(f"{box}/ack", body, headers)
 
+    def download(self, reference: dict[str, Any]) -> bytes:
+        path = "{mailbox}/objects/{id}?parts={parts}".format(**reference)
+        with closing(self.begin(path)) as link, link.getresponse() as response:
+            assert response.headers["Content-Type"] == "application/octet-stream", response.read()
+            self.used.add("download")
+            return response.read()
+
     @contextmanager
     def follow(self, task: str, last: str = "") -> Iterator[Iterator[Event]]:
         with closing(self.begin(f"{task}/events", None, {"Last-Event-ID": last})) as link, link.getresponse() as response:

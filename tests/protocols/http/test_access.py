@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -127,6 +128,16 @@ def test_tenant_uses_short_addresses(site: Site) -> None:
         assert http.ack("own", http.fetch("own")[0]).status == 200
         assert list(events)[-1].data["mail_address"] == "own"
     assert site.http("operator").get(f"acme.{task}")["state"] == "completed"
+
+
+def test_tenant_downloads_its_files(site: Site) -> None:
+    http, url = site.http("member"), site.server.url.replace("nats", "tls")
+    http.create("scans")
+    with mq9.connect_sync(url, token=KEYS["member"][0], tls=site.tls) as client:
+        client.submit("scans", [mq9.File(b"invoice")])
+    reference = json.loads(http.fetch("scans")[0]["payload"])[0]["$object"]
+    assert http.download(reference) == b"invoice"
+    assert site.http().get(f"acme.scans/objects/{reference['id']}?parts=1").status == 401
 
 
 def test_wait_ends_with_its_access_token(site: Site) -> None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import random
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from http.client import IncompleteRead
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +49,13 @@ async def register(server: ServerProcess, name: str, description: str) -> str:
         return str((await client.command("AGENT.REGISTER", fields={"name": name, "description": description}))["mailbox"])
 
 
+def send_file(site: ServerProcess, http: Http, box: str, content: bytes) -> Any:
+    """Returns the reference that a worker gets."""
+    with mq9.connect_sync(site.url) as client:
+        client.submit(box, {"scan": mq9.File(content, name="scan.bin")})
+    return json.loads(http.fetch(box)[0]["payload"])["scan"]["$object"]
+
+
 def test_each_described_operation_works(site: ServerProcess, http: Http) -> None:
     http.create("all")
     assert [http.post("all/messages", b"x", KEY).get("duplicate") for _ in range(2)] == [None, True]
@@ -76,7 +86,25 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
         assert list(stream)[-1].data["result"] == http.get(task)["result"] == {"lines": 1}
     assert [http.get(f"{task}/{each}")[each][0]["name"] for each in ("steps", "signals")] == ["write", "stop"]
     http.post(f"{address}/tasks/{best['task']}/retry")
+    assert http.download(send_file(site, http, "all", b"poem")) == b"poem"
     assert http.used == {each["operationId"] for path in DESCRIPTION["paths"].values() for each in path.values()}
+
+
+def test_download_has_all_parts_or_fails(site: ServerProcess, http: Http) -> None:
+    http.create("scans")
+    content = random.Random(1).randbytes(4 * PAYLOAD_MAX)
+    reference = send_file(site, http, "scans", content)
+    assert (reference["parts"] > 1, http.download(reference)) == (True, content)
+    with pytest.raises((IncompleteRead, ConnectionError)):
+        http.download(reference | {"parts": reference["parts"] + 1})
+    paths = [f"scans/objects/{'0' * 32}?parts=1", "scans/objects/x?parts=1", f"scans/objects/{reference['id']}"]
+    assert [http.get(each).status for each in paths] == [404, 400, 400]
+
+
+def test_each_array_of_the_description_has_items() -> None:
+    arrays: list[Any] = []
+    json.loads(json.dumps(DESCRIPTION), object_hook=lambda each: arrays.append(each) if each.get("type") == "array" else each)
+    assert {"items" in each for each in arrays} == {True}
 
 
 def test_description_is_valid(http: Http) -> None:
