@@ -54,6 +54,7 @@ _HEADER_START: Final = b"NATS/1.0"
 _HEADER_END: Final = b"\r\n\r\n"
 _SIZE_DIGITS_MAX: Final = 9  # far above the hard limit of payloads, and int() is still fast
 _VERBS: Final = frozenset((b"PUB", b"HPUB", b"SUB", b"UNSUB"))
+WRONG_PORT: Final = "this port is for NATS clients: start the broker with --amqp-port, and connect AMQP clients there"
 RUN_MAX: Final = 256  # publications in one list
 _PING: Final = Ping()
 _PONG: Final = Pong()
@@ -125,6 +126,8 @@ class Parser:
     def _resume(self, data: bytes) -> Generator[Frame, None, int]:
         """Complete the frame of the previous chunk, or parse the CONNECT. Returns the position after it."""
         position = 0
+        if not (self._connected or self._line) and data.startswith(b"AMQP"):  # this greeting has no line end
+            raise ProtocolError(WRONG_PORT)
         if not self._connected or self._line:
             position = yield from self._parse_line(data, 0)
         if self._head is not None:

@@ -28,6 +28,7 @@ HIDDEN: Final = "(hidden)"  # replaces an address that the reader must not know
 
 _STRICT: Final = re.compile(rb"[a-z0-9](?:[a-z0-9.]*[a-z0-9])?")
 _EXTENDED: Final = re.compile(rb"[a-z0-9](?:[a-z0-9._-]*[a-z0-9])?")
+_ADVICE: Final = "; write a dot in place of - and _, or start the broker with --naming extended"
 _PUBLIC: Final = re.compile(rb"[^\x00-\x20\x7f.*>~]+(?:\.[^\x00-\x20\x7f.*>~]+)*")
 _TOKEN: Final = re.compile(rb"[A-Za-z0-9_-]*")
 _SEPARATORS: Final = re.compile(r"[^a-z0-9]+")
@@ -49,7 +50,8 @@ def check_address(name: bytes, naming: str) -> bytes:
         raise error("INVALID_ADDRESS", reason="two dots in a row")
     if not (_EXTENDED if extended else _STRICT).fullmatch(name):
         allowed = "a-z, 0-9, '.', '-' and '_'" if extended else "a-z, 0-9 and '.'"
-        raise error("INVALID_ADDRESS", reason=f"only {allowed}, beginning and ending with a letter or digit")
+        advice = _ADVICE if not extended and _EXTENDED.fullmatch(name) else ""
+        raise error("INVALID_ADDRESS", reason=f"only {allowed}, beginning and ending with a letter or digit{advice}")
     return name
 
 

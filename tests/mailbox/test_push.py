@@ -262,6 +262,11 @@ def test_create_with_public_gets_a_v1_reply(broker: InProcessBroker, public: boo
     assert client.command("MAILBOX.CREATE", {"name": "private"})["error"] == ""
 
 
+def test_name_with_an_underscore_gets_advice(broker: InProcessBroker) -> None:
+    errors = [broker.client().command("MAILBOX.CREATE", {"name": name})["error"] for name in ("orders_v1", "Orders")]
+    assert ["--naming extended" in each for each in errors] == [True, False]
+
+
 def test_public_name_may_be_any_subject_tokens(broker: InProcessBroker) -> None:
     client, name = broker.client(), "Task.Q_1-ü"
     assert client.command("MAILBOX.CREATE", {"name": name})["code"] == "INVALID_ADDRESS"

@@ -107,6 +107,10 @@ def test_first_frame_must_be_connect(data: bytes) -> None:
     assert read([data]) == ([], "Authorization Violation")
 
 
+def test_greeting_of_amqp_gets_advice() -> None:
+    assert "--amqp-port" in str(read([b"AMQP\0\0\x09\x01"])[1])
+
+
 def test_payload_before_connect_is_not_buffered() -> None:
     parser = Parser(1 << 20)
     assert list(parser.feed(b"PUB a 1000000")) == []
