@@ -37,6 +37,7 @@ from broker_node.pubsub.sublist import Receiver, Subscription
 from broker_node.registry.clients import Presence
 from mq9.access.principal import Actor, Identity
 from mq9.errors import Mq9Error, error, from_reply
+from mq9.limits import AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import hide_owner_tokens
 from mq9.protocol.message import Fetched
@@ -64,6 +65,13 @@ _sent: Final = msgspec.json.Decoder(Sent)
 _messages: Final = msgspec.msgpack.Decoder(list[Fetched])
 
 
+class _LongSend(Request):
+    """RabbitMQ accepts headers that fill a frame."""
+
+    __slots__ = ()
+    header_bytes_max = AMQP_HEADERS_BYTES_MAX
+
+
 @holds(for_clients="_expected _sends _subscriptions")
 class Port(NullClient):
     """For the core, it is the `Client`. It may do everything until the protocol calls `log_in`, or sets `access`."""
@@ -74,6 +82,7 @@ class Port(NullClient):
         self.id, self.lang = number, protocol
         if number:
             self.presence = Presence()
+        self.has_long_headers = False  # in the messages that it sends
         self._broker = broker
         self._prefix = prefix
         self._inbox = INBOX_PREFIX + protocol.encode()
@@ -105,7 +114,8 @@ class Port(NullClient):
         Several messages without reply subjects are a run, which is much faster. The results can come in any order.
         """
         subject, inbox = b"%bMSG.SEND.%b" % (self._prefix, address), self._inbox
-        if len(messages) > 1 and self.presence.is_connected and not any(message.reply for message, _ in messages):
+        is_run = len(messages) > 1 and self.presence.is_connected
+        if is_run and not any(message.reply or len(message.header) > HEADERS_BYTES_MAX for message, _ in messages):
             run = []
             for message, done in messages:
                 reply_to = b"%b.%d" % (inbox, next(self._numbers))
@@ -113,12 +123,13 @@ class Port(NullClient):
                 run.append(Publish(subject, reply_to, message.header, message.payload))
             self._broker.on_run(self, run)
             return
+        kind = _LongSend if self.has_long_headers else Request
         for message, done in messages:
             if (failure := self._check_reply(message.reply)) is not None:
                 done(failure)
                 continue
             client = _Detached(self, partial(_on_sent, done))
-            self._broker.on_command(client, subject, message.reply or inbox, message.header, message.payload)
+            self._broker.on_command(client, subject, message.reply or inbox, message.header, message.payload, kind)
 
     def reader(self, address: bytes, group: str = "", *, is_own: bool = False) -> Reader:
         """For fetching. `is_own`: the protocol, and not its client, has chosen the mailbox and the group: no grant is needed."""

@@ -73,6 +73,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    AGENT_NAME_AS_ADDRESS: a mailbox can leave its address to an agent as a name. Brokers of level 6 would divert the mail.
    MARKED_DATA: meta nodes store the level in rows of a version that all earlier releases reject.
    PROMISES: brokers renew the leases of each other. Brokers of level 6 would not reply, so short renewals could run out.
+   AMQP_ROUTES: bindings between exchanges or with arguments, and long headers. Brokers of level 6 would misread them.
    WITHHELD_POSITIONS: an election waits for a former leader that reports no position. Meta nodes of level 6 would not wait.
 """
 
@@ -145,4 +146,5 @@ SIGNED_CARDS: Final = 6
 OPEN_WINDOWS: Final = 6
 SUBTASKS: Final = 6
 AMQP: Final = 6
+AMQP_ROUTES: Final = 7
 STEPS: Final = 7

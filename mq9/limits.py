@@ -527,6 +527,10 @@ AMQP_COPIES_MAX: Final = 1000  #: queues that get one message; all copies are in
 AMQP_COPIES_BYTES_MAX: Final = 32 * 1024 * 1024  #: these copies together: half of what may wait for a commit
 AMQP_MATCH_STEPS_MAX: Final = 50_000  # to match a routing key with patterns that are full of wildcards: some milliseconds
 AMQP_OWNER_WAIT_S: Final = 10  #: after so long without a link to a broker, its connections lose their temporary queues
+AMQP_HEADERS_BYTES_MAX: Final = 384 * 1024  # as lines: a frame full of headers, each as a text and in Base64
+AMQP_TRANSACTION_BYTES_MAX: Final = 32 * 1024 * 1024  #: publications of one channel that wait for their commit, in memory
+AMQP_AWAITED_TASKS_MAX: Final = 20_000  #: open tasks with `reply_to` of one connection; further ones are refused
+AMQP_ROOM_S: Final = 2.0  # a consumer with room asks again within this time, unless its client does not read
 AMQP_UNACKED_MAX: Final = 65_535  #: deliveries of one channel without an acknowledgement: the largest prefetch count
 
 # --- Kafka clients --------------------------------------------------------------------------------------------

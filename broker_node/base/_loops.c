@@ -883,7 +883,7 @@ static PyObject *read_row(PyObject *key, PyObject *row, uint64_t now_ms) {
     Py_ssize_t rest = body_size - MESSAGE_BYTES;
     for (int i = 0; i < 4; i++) {
         parts[i].size = (Py_ssize_t)get_little_endian(body + 16 + 2 * i, 2);
-        if (parts[i].size > rest) return NULL;
+        if (parts[i].size > rest || parts[i].size == UINT16_MAX) return NULL; /* a long header has its size in front of it */
         rest -= parts[i].size;
         parts[i + 1].start = parts[i].start + parts[i].size;
     }

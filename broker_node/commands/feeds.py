@@ -36,6 +36,8 @@ class FeedFetch(msgspec.Struct, omit_defaults=True):
     after: tuple[int, ...] = (0,) * TIERS  # without a group: the last id of each tier that the client has
     stamp: tuple[int, ...] = ()  # of the connection, if the group belongs to its session
     asks_end: bool = False  # the reply is one empty message with the last id of the mailbox
+    room: int = 0  # of a consumer that takes turns with others: how many messages it can get without an acknowledgement
+    mailbox_id: int = 0  # a later mailbox with the same address counts as missing
 
 
 class FeedRequest(Request):
@@ -53,6 +55,7 @@ def fetch_for_feed(request: Request) -> None:
     """Reply with FOUND."""
     body = _decoder.decode(request.payload)
     mailbox = request.mailbox()
+    mailbox.check_id(body.mailbox_id)
     if request.event is not None:
         request.event.group = body.group
     params = FetchParams(
@@ -69,7 +72,10 @@ def fetch_for_feed(request: Request) -> None:
         after=body.after,
         stamp=body.stamp,
         presence=request.client.presence if body.group else DISCONNECTED,
+        shares=body.room > 0,
     )
+    if mailbox.keeper is not None:
+        mailbox.keeper.on_room(params.owner, body.feed, body.room)
     request.partition.fetcher.fetch(mailbox, params, partial(_on_fetched, request, body, mailbox))
 
 
@@ -82,6 +88,8 @@ def log_lease(request: Request, messages: list[Fetched]) -> None:
 
 
 def _on_fetched(request: Request, body: FeedFetch, mailbox: Mailbox, failure: Mq9Error | None, messages: list[Fetched]) -> None:
+    if mailbox.keeper is not None:
+        mailbox.keeper.on_room(request.client.id, body.feed, body.room - len(messages))
     if failure is not None:
         request.fail(failure)
         return

@@ -43,6 +43,7 @@ from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.access.tenants import NO_TENANT, Names
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
+from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import parse_send_headers
 from mq9.protocol.message import Fetched
@@ -223,6 +224,7 @@ class Request:
 
     partition: Partition  # set before the handler runs; commands of Scope.BROKER have none
     names: Names = NO_TENANT  # on the broker of the client: see tenants.py
+    header_bytes_max: ClassVar[int] = HEADERS_BYTES_MAX
     is_remote: ClassVar = False  # the client is connected to another broker
 
     def __init__(self, broker: Broker, client: Client, route: Route, reply_to: bytes, header: bytes, payload: bytes) -> None:

@@ -24,6 +24,8 @@ from mq9.protocol.message import StoredMessage
 VERSION: Final = 1
 _SEAL_BYTES: Final = SEAL.size
 _MESSAGE_BYTES: Final = MESSAGE.size
+LONG_HEADER: Final = 0xFFFF  # in place of the size of a header with so many bytes or more. Its size follows the head
+_LONG_SIZE: Final = struct.Struct("<I")
 
 
 def unseal(key: bytes, value: bytes, version: int = VERSION) -> bytes:
@@ -47,13 +49,22 @@ def label(key: bytes) -> str:
 def pack_message(key: bytes, message: StoredMessage) -> bytes:
     """The sealed record of `message` under the row key `key`."""
     create_ms, expires_ms, header, mq9_key, tags, reply, payload = message
-    head = MESSAGE.pack(create_ms, expires_ms, len(header), len(mq9_key), len(tags), len(reply))
+    head = MESSAGE.pack(create_ms, expires_ms, min(len(header), LONG_HEADER), len(mq9_key), len(tags), len(reply))
+    if len(header) >= LONG_HEADER:
+        head += _LONG_SIZE.pack(len(header))
     return seal(key, b"".join((head, header, mq9_key, tags, reply, payload)))
 
 
 def message_size(message: StoredMessage) -> int:
     """The size of the sealed record of `message`, in bytes."""
-    return _SEAL_BYTES + _MESSAGE_BYTES + sum(map(len, message[2:]))
+    size = _SEAL_BYTES + _MESSAGE_BYTES + sum(map(len, message[2:]))
+    return size if size < LONG_HEADER or len(message.header) < LONG_HEADER else size + _LONG_SIZE.size
+
+
+def _long_header(body: bytes) -> tuple[int, int]:
+    """Where it begins, and its size."""
+    start = _MESSAGE_BYTES + _LONG_SIZE.size
+    return start, int.from_bytes(body[_MESSAGE_BYTES:start], "little")
 
 
 def unpack_message(key: bytes, value: bytes) -> StoredMessage:
@@ -67,6 +78,8 @@ def unpack_message(key: bytes, value: bytes) -> StoredMessage:
     if not header_len:
         start = at + reply_len
         return StoredMessage(create_ms, expires_ms, b"", b"", b"", body[at:start], body[start:])
+    if header_len == LONG_HEADER:
+        at, header_len = _long_header(body)
     header_end = at + header_len
     key_end = header_end + key_len
     tags_end = key_end + tags_len
@@ -96,7 +109,10 @@ def unpack_head(key: bytes, value: bytes) -> MessageHead:
     """A part of `unpack_message`, which takes two thirds of the time."""
     body = unseal(key, value)
     create_ms, expires_ms, header_bytes, key_bytes, _, _ = MESSAGE.unpack_from(body)
-    header = body[_MESSAGE_BYTES : _MESSAGE_BYTES + header_bytes] if header_bytes else b""
+    start = _MESSAGE_BYTES
+    if header_bytes == LONG_HEADER:
+        start, header_bytes = _long_header(body)
+    header = body[start : start + header_bytes] if header_bytes else b""
     return MessageHead(body, create_ms, expires_ms, header, key_bytes)
 
 

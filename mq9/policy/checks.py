@@ -23,6 +23,7 @@ from mq9.nats.subjects import is_valid_subscription
 from mq9.peers import ClusterNames
 from mq9.policy.detectors import Detector, check_pattern
 from mq9.policy.kinds import FILE_KINDS, TEXT_KINDS
+from mq9.policy.tables import with_open_tables
 from mq9.protocol import headers
 from mq9.protocol.address import check_address
 
@@ -84,7 +85,7 @@ class Check:
         is_sealed = is_sealed_message(header, payload)
         findings = self.find_in_text(payload, "the payload", is_sealed=is_sealed)
         if header and self.detector and not headers.ONLY_MSG_ID.fullmatch(header):
-            findings += self.find_in_text(_TECHNICAL_LINES.sub(b"", header), "the headers")
+            findings += self.find_in_text(with_open_tables(_TECHNICAL_LINES.sub(b"", header)), "the headers")
         for kind in self.actions:
             if kind in FILE_KINDS and FILE_KINDS[kind](payload):
                 findings += self.found(kind)

@@ -130,6 +130,7 @@ class AckRequest(msgspec.Struct):
     fence: str | None = None
     ack_wait_ms: int | None = None
     sends: list[SendItem] | None = None
+    mailbox_id: int = 0  # only the protocols of the broker know it: see `FeedFetch`
 
 
 class SingleAckRequest(msgspec.Struct, forbid_unknown_fields=True, gc=False):

@@ -7,10 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker_node.base.loops import pack_plain_message
-from broker_node.storage.layout import mailbox_key
-from broker_node.storage.records import label, message_size, pack_message, seal, unpack_message, unseal
+from broker_node.storage.layout import mailbox_key, message_key
+from broker_node.storage.records import LONG_HEADER, label, message_size, pack_message, seal, unpack_head, unpack_message, unseal
 from mq9.errors import StorageError
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.priority import NORMAL
 
 BYTES = st.binary(max_size=40)
 
@@ -22,6 +23,14 @@ def test_plain_message_has_same_record(create_ms: int, header: bytes, reply: byt
     record = pack_plain_message(key, create_ms, header, reply, payload)
     assert record == pack_message(key, message)
     assert unpack_message(key, record) == message
+    assert len(record) == message_size(message)
+
+
+@pytest.mark.parametrize("size", [LONG_HEADER - 1, LONG_HEADER, LONG_HEADER + 1, 300_000])
+def test_long_header_is_read_whole(size: int) -> None:
+    key, message = message_key(1, NORMAL, 1), StoredMessage(7, 0, b"h" * size, b"key", b"tags", b"reply", b"payload")
+    record = pack_message(key, message)
+    assert (unpack_message(key, record), unpack_head(key, record).header) == (message, message.header)
     assert len(record) == message_size(message)
 
 

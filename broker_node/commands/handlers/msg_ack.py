@@ -36,6 +36,7 @@ def handle(request: Request) -> None:
     body = decode(ack_decoder, request.payload)
     partition = request.partition
     mailbox = request.mailbox()
+    mailbox.check_id(body.mailbox_id)
     ack = _ack(request, body, mailbox)
     if request.event is not None:
         describe(request.event, ack)

@@ -26,6 +26,7 @@ from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, Grou
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, client_key, is_same_client
 from broker_node.mailbox.reading.taker import FetchEvents, Taker
+from broker_node.mailbox.reading.waiting import share_of_one
 from broker_node.mailbox.tasks.staged_tasks import reach_staged
 from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
@@ -356,6 +357,8 @@ class Fetcher:
                 return FetchBatch(params._replace(limit=0), Lease(params.owner), 0)
             # Each attempt begins a lease of its own, so that an acknowledgement cannot count for a later delivery.
             params = params._replace(limit=room, fence=poll.window.new_fence(), request=client_key(params.request))
+        elif params.shares and (others := _count_sharing(poll)):
+            params = params._replace(limit=min(params.limit, share_of_one(mailbox, group, others + 1)))
         batch = self.taker.take(mailbox, group, params, poll.examined if poll.is_searching else None)
         if poll.window is not None and mailbox.staged_openings:
             for delivery, message in reach_staged(mailbox, group, batch):
@@ -441,6 +444,8 @@ class Fetcher:
     def wake(self, mailbox: Mailbox) -> None:
         """The mailbox may have messages for waiting requests and subscribers. They are served after the
         current iteration of the event loop."""
+        if mailbox.keeper is not None:
+            mailbox.keeper.plan(0)  # returned messages count for its limits
         if mailbox.is_wake_scheduled or not (mailbox.long_polls or mailbox.has_subscribers):
             return
         mailbox.is_wake_scheduled = True
@@ -506,6 +511,13 @@ class Fetcher:
         for polls in list(self.long_polls_of.values()):
             for poll in list(polls):
                 self._finish(poll, _stopping(), [])
+
+
+def _count_sharing(poll: LongPoll) -> int:
+    """The other waiting requests with which it shares the messages."""
+    others = (each.params for each in poll.mailbox.long_polls if each is not poll)
+    sharing = (each for each in others if each.shares and each.group == poll.params.group and not each.presence.is_silent)
+    return sum(1 for _ in sharing)
 
 
 def _end_turn(poll: LongPoll) -> None:

@@ -73,6 +73,7 @@ class FetchParams(NamedTuple):
     presence: Presence = DISCONNECTED  # of a worker: the request gets nothing while it is silent
     worker: str = ""  # the name that the client has given itself
     is_lasting: bool = False  # with `fence`: the lease does not depend on a connection
+    shares: bool = False  # it leaves equal parts of the messages to other such requests that wait
 
 
 class GroupSummary(msgspec.Struct):

@@ -174,7 +174,7 @@ class Taker:
             batch.needs_commit = True
         else:
             group.lease(batch.lease, delivery)
-        batch.add(Fetched(delivery.tier, delivery.msg_id, message, delivery.count), len(message.payload))
+        batch.add(Fetched(delivery.tier, delivery.msg_id, message, delivery.count), len(message.header) + len(message.payload))
 
     def _take_new(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch) -> None:
         """Lease messages that the group reaches for the first time."""

@@ -29,7 +29,7 @@ from broker_node.storage.layout import (
     message_key,
     unpack_compaction_value,
 )
-from broker_node.storage.records import pack_message, seal, unpack_message, unseal
+from broker_node.storage.records import LONG_HEADER, pack_message, seal, unpack_message, unseal
 from mq9.errors import Mq9Error, error
 from mq9.features import FAIR_KEYS
 from mq9.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
@@ -69,7 +69,11 @@ def stage_plain(mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, p
     mailbox.last_id = msg_id = mailbox.last_id + 1
     row_key = message_key(mailbox.id, NORMAL, msg_id)
     batch = mailbox.backend.commit.batch
-    batch.tables[_MESSAGE][row_key] = record = pack_plain_message(row_key, create_ms, header, reply, payload)
+    if len(header) < LONG_HEADER:
+        record = pack_plain_message(row_key, create_ms, header, reply, payload)
+    else:
+        record = pack_message(row_key, StoredMessage(create_ms, 0, header, b"", b"", reply, payload))
+    batch.tables[_MESSAGE][row_key] = record
     batch.bytes_staged += len(record)
     mailbox.size_bytes += len(record)
     mailbox.counts[NORMAL] += 1
@@ -106,7 +110,7 @@ class MessageWriter:
             self.send_plain(mailbox, message, done)
             return
         current = self.current_for_key(mailbox, options.key) if options.key else None
-        self.check_room(mailbox, len(message.payload) + len(message.header), current)
+        self.check_room(mailbox, len(message.payload) + len(message.header), current, len(message.payload))
         self._store(mailbox, message, current, done)
 
     def accept(self, mailbox: Mailbox, message: NewMessage) -> None:
@@ -138,7 +142,7 @@ class MessageWriter:
         The idempotency id, if there is one, must be new.
         """
         header, reply, payload, idempotency_id = new.header, new.reply, new.payload, new.options.idempotency_id
-        self.check_room(mailbox, len(payload) + len(header))
+        self.check_room(mailbox, len(payload) + len(header), None, len(payload))
         now_ms = self.mailboxes.clock.wall_ms()
         create_ms = max(mailbox.last_ms, now_ms)
         msg_id = stage_plain(mailbox, create_ms, header, reply, payload)
@@ -307,13 +311,13 @@ class MessageWriter:
             self.counters.sends += 1
         done(failure, msg_id, False)
 
-    def check_room(self, mailbox: Mailbox, size: int, replaced: KeyedMessage | None = None) -> None:
+    def check_room(self, mailbox: Mailbox, size: int, replaced: KeyedMessage | None = None, payload_bytes: int = 0) -> None:
         """Raise STORAGE_FULL, LIMIT_EXCEEDED or MAILBOX_FULL if `size` bytes have no room, even in place of `replaced`, and of
         messages that are not needed any more."""
         if mailbox.definition.stream:
             mailbox.check_not_stream()
         if mailbox.keeper is not None and replaced is None:
-            mailbox.keeper.check_room()
+            mailbox.keeper.check_room(payload_bytes)
         backend, account = mailbox.backend, mailbox.definition.account
         is_full = not backend.is_writable or (self.full_accounts and account in self.full_accounts)
         if is_full or (backend.in_memory is not None and not backend.has_room(account, size)):

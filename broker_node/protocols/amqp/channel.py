@@ -8,13 +8,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pamqp import commands
 from pamqp.base import Frame
-from pamqp.commands import Basic, Confirm, Exchange, Queue
+from pamqp.commands import Basic, Confirm, Exchange, Queue, Tx
 
 from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.protocols.amqp.deliveries import Deliveries
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure, amqp_error
 from broker_node.protocols.amqp.publishing import Publisher
 from broker_node.protocols.amqp.replies import REPLY_QUEUE
+from broker_node.protocols.amqp.transaction import Transaction
+from broker_node.protocols.amqp.unacked import Unacked
 from broker_node.protocols.amqp.wire.codec import Ack, Content, Method, close_frame, content_frames, method_frame
 
 if TYPE_CHECKING:
@@ -30,16 +32,18 @@ class Channel:
         self.connection, self.number = connection, number
         self.is_open = True
         self.publisher = Publisher(self)
+        self.unacked = Unacked(self)
         self.deliveries = Deliveries(self)
+        self.transaction: Transaction | None = None
         self._queue = ""  # the latest declared one, which an empty name stands for
 
     def process(self, item: Content | Ack | Frame) -> None:
         try:
             if isinstance(item, Content):
                 if self.is_open:
-                    self.publisher.add(item)
+                    (self.transaction or self.publisher).add(item)
             elif isinstance(item, Ack):
-                self.deliveries.settle(item.tag, Outcome.DONE, is_multiple=bool(item.bits & 1))
+                (self.transaction or self.unacked).settle(item.tag, Outcome.DONE, is_multiple=bool(item.bits & 1))
             elif isinstance(item, commands.Channel.Close | commands.Channel.CloseOk):
                 self._on_close(item)
             elif self.is_open:
@@ -54,7 +58,8 @@ class Channel:
         match method:
             case Basic.Nack() | Basic.Reject():
                 outcome = Outcome.RETRY if method.requeue else Outcome.DEAD
-                self.deliveries.settle(method.delivery_tag or 0, outcome, is_multiple=getattr(method, "multiple", False))
+                is_multiple = getattr(method, "multiple", False)
+                (self.transaction or self.unacked).settle(method.delivery_tag or 0, outcome, is_multiple=is_multiple)
             case Basic.Get():
                 self.deliveries.get(method)
             case Basic.Consume():
@@ -68,15 +73,33 @@ class Channel:
                 self.deliveries.limit(method.prefetch_count, is_shared=method.global_ or self.connection.lang == "py-amqp")
                 self.reply(method)
             case Basic.Recover(requeue=True) | Basic.RecoverAsync(requeue=True):
-                self.deliveries.settle(0, Outcome.RETRY, is_multiple=True)
+                (self.transaction or self.unacked).recover()
                 self.reply(method)
-            case Confirm.Select():
-                self.publisher.confirms = True
-                self.reply(method)
+            case Confirm.Select() | Tx.Select() | Tx.Commit() | Tx.Rollback():
+                self._on_mode(method)
             case commands.Channel.Flow(active=True) | Basic.CancelOk():
                 self.reply(method, 1)
             case _:
                 self._route(method)
+
+    def _on_mode(self, method: Frame) -> None:
+        """A channel has confirms, or transactions."""
+        if isinstance(method, Confirm.Select):
+            if self.transaction is not None:
+                raise AmqpError(Code.PRECONDITION_FAILED, "cannot switch from tx to confirm mode")
+            self.publisher.confirms = True
+        elif isinstance(method, Tx.Select):
+            if self.publisher.confirms:
+                raise AmqpError(Code.PRECONDITION_FAILED, "cannot switch from confirm to tx mode")
+            self.transaction = self.transaction or Transaction(self)
+        elif self.transaction is None:
+            raise AmqpError(Code.PRECONDITION_FAILED, "channel is not transactional")
+        elif isinstance(method, Tx.Commit):
+            self.transaction.commit(method)
+            return
+        else:
+            self.transaction.roll_back()
+        self.reply(method)
 
     def _use_latest_queue(self, method: Any) -> None:
         if not self._queue:
@@ -148,4 +171,8 @@ class Channel:
 
     def close(self) -> None:
         self.is_open = False
+        if self.transaction is not None:
+            self.transaction.roll_back()
+            self.transaction = None
         self.deliveries.close()
+        self.unacked.close()

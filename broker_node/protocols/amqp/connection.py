@@ -69,6 +69,7 @@ log = logging.getLogger("mq9.amqp")
 _CAPABILITIES: Final = (
     "publisher_confirms",
     "basic.nack",
+    "exchange_exchange_bindings",
     "consumer_cancel_notify",
     "authentication_failure_close",
     "per_consumer_qos",
@@ -104,6 +105,8 @@ class AmqpConnection(BaseSession[Input]):
     tenant: str = ""
     names: Names = NO_TENANT
     frame_bytes_max: int = AMQP_FRAME_BYTES_MAX
+    transaction_bytes: int = 0  # that wait for a commit
+    awaited_tasks: int = 0
     accepts_cancel: bool = False
     has_ended: bool = False
     _parser: Parser = field(init=False)
@@ -126,7 +129,7 @@ class AmqpConnection(BaseSession[Input]):
 
     @property
     def incomplete_bytes(self) -> int:
-        return self._parser.buffered + len(self._backlog)
+        return self._parser.buffered + len(self._backlog) + self.transaction_bytes
 
     def _feed(self, data: bytes) -> Iterator[Input]:
         if self.caller.presence.is_silent:
@@ -183,7 +186,7 @@ class AmqpConnection(BaseSession[Input]):
         channels, self._collecting = self._collecting, {}
         for channel in channels:
             channel.publisher.flush()
-            channel.deliveries.flush()
+            channel.unacked.flush()
 
     def _on_method(self, method: Method) -> None:
         number, fields = method.channel, method.fields
@@ -232,12 +235,12 @@ class AmqpConnection(BaseSession[Input]):
             self._wait_for_turn()  # not at once: the caller can be in the middle of a commit
 
     def take_place(self) -> bool:
-        """Count a channel, a consumer or an awaited task like a subscription. False: the connection has ended."""
+        """Count a channel or a consumer like a subscription. False: the connection has ended."""
         places = self._manager.subscriptions
         if self._places - len(self.channels) >= self._manager.settings.max_subscriptions or not places.has_room(
             self.account.name
         ):
-            self.end(AmqpError(Code.RESOURCE_ERROR, "too many channels, consumers and awaited tasks; see --max-subscriptions"))
+            self.end(AmqpError(Code.RESOURCE_ERROR, "too many channels and consumers; see --max-subscriptions"))
         if not self.has_ended:
             self._places += 1
             places.add(self.account.name)

@@ -11,12 +11,13 @@ from pamqp.commands import Basic
 
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
 from broker_node.protocols.amqp.replies import ANSWER_PREFIX, DIRECT_PREFIX, REPLY_QUEUE, permitted_reply, send_direct
+from broker_node.protocols.amqp.routing.model import is_overflow
 from broker_node.protocols.amqp.tasks import RESULT_PREFIX, AwaitedTask, opens_task, send_answer, store_result
 from broker_node.protocols.amqp.wire.codec import Content, Target, ack_frame, method_frame
-from broker_node.protocols.amqp.wire.messages import header_of
+from broker_node.protocols.amqp.wire.messages import header_of, more_keys_in
 from broker_node.protocols.amqp.wire.properties import Values, read_properties
 from mq9.errors import Mq9Error, RequestError
-from mq9.limits import AMQP_RUN_MAX, HEADERS_BYTES_MAX
+from mq9.limits import AMQP_RUN_MAX
 from mq9.nats.frames import Publish
 
 if TYPE_CHECKING:
@@ -34,8 +35,9 @@ class _Run:
     """Consecutive publications with one target. They are confirmed together."""
 
     target: Target
-    first_tag: int
     are_calls: bool  # tasks with `reply_to`
+    more_keys: tuple[str, ...]  # in the headers CC and BCC
+    first_tag: int
     count: int = 0
     weight: int = 0  # for AMQP_UNCONFIRMED_MAX
     ended: int = 0
@@ -64,17 +66,16 @@ class Publisher:
             self._properties, self._header = content.properties, header_of(content.target, values)
             self._reply = permitted_reply(self._channel.connection, values)
             are_calls = b"reply-to" in values and opens_task(self._header) is not None
-            if run is None or (run.target, run.are_calls) != (content.target, are_calls) or run.count >= AMQP_RUN_MAX:
+            way = content.target, are_calls, more_keys_in(values)
+            if run is None or (run.target, run.are_calls, run.more_keys) != way or run.count >= AMQP_RUN_MAX:
                 self.flush()
-                self._run = run = _Run(content.target, self._next_tag, are_calls)
+                self._run = run = _Run(*way, self._next_tag)
         done = partial(self._on_routed, run, run.first_tag + run.count, content)
         self._messages.append((Publish(b"", self._reply, self._header, content.body), done))
         run.count += 1
         run.weight += 1 + (content.size + len(self._header)) // _WEIGHT_BYTES
 
     def _values(self, content: Content) -> Values:
-        if len(content.properties) > HEADERS_BYTES_MAX:
-            raise AmqpError(Code.PRECONDITION_FAILED, f"the properties may have {HEADERS_BYTES_MAX} bytes")
         values, connection = read_properties(content.properties), self._channel.connection
         user = connection.user if connection.access is None else connection.actor.name
         if values.get(b"user-id", b"") not in (b"", user.encode()):
@@ -92,9 +93,16 @@ class Publisher:
             self._next_tag += run.count * self.confirms
             self._begun[run] = None
             self._channel.connection.add_progress(run.weight)
-            self.route(run.target, messages, are_calls=run.are_calls)
+            self.route(run.target, messages, run.more_keys, are_calls=run.are_calls)
 
-    def route(self, target: Target, messages: Sequence[tuple[Publish, Routed]], *, are_calls: bool = False) -> None:
+    def route(
+        self,
+        target: Target,
+        messages: Sequence[tuple[Publish, Routed]],
+        more_keys: tuple[str, ...] = (),
+        *,
+        are_calls: bool = False,
+    ) -> None:
         """Pass messages to their queues, to a direct consumer, or to the task whose result or answer they are."""
         connection = self._channel.connection
         if not target.exchange and target.key.startswith(_REPLY_PREFIXES):
@@ -105,7 +113,7 @@ class Publisher:
             for message, done in messages:
                 AwaitedTask(self._channel, message.header).submit(target, message, done)
         else:
-            connection.routing.publish(target.exchange, target.key, messages)
+            connection.routing.publish(target.exchange, target.key, messages, more_keys)
 
     def _on_routed(self, run: _Run, tag: int, content: Content, result: bool | Failure) -> None:
         channel, target = self._channel, run.target
@@ -115,8 +123,10 @@ class Publisher:
                 channel.send_message(method, content.properties, content.body)
         elif self.confirms and isinstance(result, Mq9Error) and not isinstance(result, RequestError):
             run.refused |= {tag}
-        else:
+        elif not is_overflow(result):
             channel.fail(result, Basic.Publish)
+        elif channel.transaction is not None:
+            channel.transaction.is_partial = True
         run.ended += 1
         if run.ended == run.count:
             if self.confirms and channel.is_open:

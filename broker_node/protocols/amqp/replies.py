@@ -16,7 +16,7 @@ from broker_node.pubsub.publisher import Terms
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.tenants import inbox_prefix
 from mq9.errors import Mq9Error
-from mq9.limits import HEADERS_BYTES_MAX
+from mq9.limits import AMQP_HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import is_valid_publication
 from mq9.protocol.address import public_address
@@ -108,7 +108,7 @@ class DirectConsumer:
         self.port.subscribe(Subscription(self.port, _subject_of(channel.connection, self.name), b"", b""), self)
 
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
-        self.deliver(Publish(subject, reply, foreign_header(header[:HEADERS_BYTES_MAX]), payload))
+        self.deliver(Publish(subject, reply, foreign_header(header[:AMQP_HEADERS_BYTES_MAX]), payload))
 
     def deliver(self, message: Publish) -> None:
         channel, (target, values) = self._channel, delivery_of(message.header, NORMAL, self.name)

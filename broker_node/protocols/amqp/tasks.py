@@ -17,8 +17,8 @@ from broker_node.protocols.amqp.replies import Asked, answer_queue, asked_in, pe
 from broker_node.protocols.amqp.wire.codec import Target
 from broker_node.protocols.amqp.wire.messages import delivery_of, header_of
 from broker_node.protocols.amqp.wire.properties import text_entry, write_table
-from mq9.errors import Mq9Error, NotFound, TaskChanged, TaskEnded
-from mq9.limits import AMQP_RETRY_S, FETCH_WAIT_MS_MAX
+from mq9.errors import Mq9Error, NotFound, TaskChanged, TaskEnded, error
+from mq9.limits import AMQP_AWAITED_TASKS_MAX, AMQP_RETRY_S, FETCH_WAIT_MS_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.priority import NORMAL
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from broker_node.protocols.amqp.publishing import Routed
 
 RESULT_PREFIX: Final = "amq.mq9.result."
+ONLY_RESULT_PREFIX: Final = RESULT_PREFIX + "only."  # the consumer does not acknowledge, so its first result ends the task
 opens_task: Final = re.compile(rb"(?i)\nmq9-task: new\r").search
 _wants_questions: Final = re.compile(rb"(?i)\ntask-questions: true\r").search
 _UNTIL_END: Final = {"after": 1 << 32, "limit": 0, "max_wait_ms": FETCH_WAIT_MS_MAX}
@@ -65,6 +66,7 @@ class Attempt:
     storing: int = 0  # results
     is_lost: bool = False  # its result is not stored, so its acknowledgement must not complete the task
     then: list[Callable[[], None]] = field(default_factory=list)  # its acknowledgement, which must not overtake them
+    on_answered: Callable[[], None] | None = None  # acknowledges for a consumer that does not
 
 
 def _value_in(body: bytes) -> object:
@@ -99,7 +101,9 @@ def send_answer(connection: AmqpConnection, reply_to: str, message: Publish, don
 def store_result(connection: AmqpConnection, reply_to: str, message: Publish, done: Routed) -> None:
     """The acknowledgement of the delivery completes the task."""
     if (attempt := connection.attempts.get(reply_to)) is None:
-        done(AmqpError(Code.PRECONDITION_FAILED, "publish the result of a task on its connection, before its acknowledgement"))
+        is_extra = reply_to.startswith(ONLY_RESULT_PREFIX)
+        text = "publish the result of a task on its connection, before its acknowledgement"
+        done(False if is_extra else AmqpError(Code.PRECONDITION_FAILED, text))
         return
     try:
         result = _value_in(message.payload)
@@ -128,6 +132,8 @@ def store_result(connection: AmqpConnection, reply_to: str, message: Publish, do
         done(isinstance(outcome, Sent))
 
     attempt.storing += 1
+    if attempt.on_answered is not None:
+        attempt.on_answered()
     ask = partial(connection.caller.call, b"TASK.GET." + attempt.path, {"limit": 0}, _Task, on_task)
     ask()
 
@@ -148,8 +154,26 @@ class AwaitedTask:
     def submit(self, target: Target, message: Publish, done: Routed) -> None:
         if target.exchange:
             done(AmqpError(Code.PRECONDITION_FAILED, "a task with reply_to needs the default exchange"))
+        elif self._connection.awaited_tasks >= AMQP_AWAITED_TASKS_MAX:
+            self._refuse(done)
         else:
-            self._connection.routing.find(target.key, partial(self._send, message, done))
+            self._connection.awaited_tasks += 1
+            self._connection.routing.find(target.key, partial(self._send, message, partial(self._on_submitted, done)))
+
+    def _refuse(self, done: Routed) -> None:
+        """The end of the connection would lose the results of the other tasks. So without confirms, the caller gets a reply."""
+        failure = error("LIMIT_EXCEEDED", reason=f"{AMQP_AWAITED_TASKS_MAX} open tasks of one connection")
+        if self._channel.publisher.confirms:
+            done(failure)
+        else:
+            self._reply(self._message(b"null", {b"task-state": TaskState.REJECTED, b"task-reason": failure.text}), done)
+
+    def _on_submitted(self, done: Routed, result: bool | Failure) -> None:
+        done(result)
+        if self._task:
+            self.ask()
+        else:
+            self._connection.awaited_tasks -= 1
 
     def _send(self, message: Publish, done: Routed, address: bytes | Failure) -> None:
         if isinstance(address, Failure):
@@ -162,10 +186,8 @@ class AwaitedTask:
         if (failure := failure_in(reply)) is not None:
             done(False if isinstance(failure, NotFound) else failure)
             return
-        done(True)
         self._task = msgspec.json.decode(reply).get("task", "").encode()  # a message in quarantine has none
-        if self._task and self._connection.take_place():
-            self.ask()
+        done(True)
 
     def ask(self) -> None:
         if not self._connection.has_ended:
@@ -225,6 +247,6 @@ class AwaitedTask:
         if isinstance(result, Mq9Error) and result.retryable:
             self._connection.broker.hooks.call_later(AMQP_RETRY_S, self.ask)
             return
-        self._connection.return_places()
+        self._connection.awaited_tasks -= 1
         if isinstance(result, Failure):
             self._channel.fail(result, Basic.Publish)

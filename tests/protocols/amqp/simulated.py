@@ -52,6 +52,10 @@ class Port:
         assert program.call(Channel.Open()).name == "Channel.OpenOk"
         return program
 
+    def connect(self) -> Program:
+        """Without a login."""
+        return Program(self)
+
     def advance(self, seconds: float) -> None:
         self.scene.host.loop.advance(seconds)
         self.manager.sweep()

@@ -54,7 +54,8 @@ def test_publisher_continues_after_its_limit(amqp: Port) -> None:
 
 def test_urgent_message_overtakes_beyond_the_prefetch(amqp: Port) -> None:
     program = amqp()
-    program.fill("jobs", b"", b"2" * 9000, b"3", b"4")
+    program.call(Queue.Declare(queue="jobs", arguments={"x-max-priority": 10}))
+    program.send(*(frame for each in (b"", b"2" * 9000, b"3", b"4") for frame in publication("jobs", each)))
     assert bodies(program.consume("jobs", 2)) == [b"", b"2" * 9000]
     assert not program.send(*publication("jobs", b"now", priority=9), *publication("jobs", priority=9, expiration="1000"))
     amqp.advance(2)
@@ -119,7 +120,7 @@ def test_deleted_queue_cancels_its_consumer(amqp: Port, prefetch: int) -> None:
     other.fill("jobs", b"new")
     other.consume("jobs")
     assert not program.send(Basic.Ack(1))
-    assert other.call(Basic.Nack(1)).properties.headers == {"x-delivery-count": 1}
+    assert other.call(Basic.Nack(1)).method.redelivered
 
 
 @in_cluster
@@ -146,14 +147,15 @@ def test_mistakes_get_their_codes(amqp: Port) -> None:
         (406, publication("jobs", expiration="soon")),
         (406, publication("jobs", user_id="boss")),
         (406, publication("jobs", reply_to=REPLY_QUEUE)),
-        (406, publication("jobs", headers={"CC": ["other"]})),
+        (406, publication("jobs", headers={"CC": "other"})),
         (406, publication("jobs", headers={"mq9-delay": "soon"})),
+        (406, [Tx.Commit()]),
+        (406, [Tx.Select(), Confirm.Select()]),
         (504, [Channel.Open()]),
         (504, [encoded(Basic.Get(0, "jobs"), channel=2)]),
         (505, publication("jobs")[1:]),
         (506, [Basic.Consume(0, "jobs")] * 6),
         (530, [Basic.Consume(0, "jobs", "twice")] * 2),
-        (540, [Tx.Select()]),
         (540, [Basic.Qos(1)]),
         (540, [Basic.Publish(immediate=True)]),
     ]

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from itertools import groupby, islice
 from typing import Any, Final, NamedTuple, TypeVar
 
+import msgspec
+from msgspec.structs import replace
 from pamqp.base import Frame
 from pamqp.commands import Exchange, Queue
 
@@ -19,13 +21,15 @@ from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.port import Port, Sent
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
 from broker_node.protocols.amqp.routing import model
-from broker_node.protocols.amqp.routing.model import Ask, Binding, Copies, refused
+from broker_node.protocols.amqp.routing.matching import texts_of_arguments
+from broker_node.protocols.amqp.routing.model import ALTERNATE, Ask, Binding, Copies, Opened, refused
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
+from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
 from broker_node.protocols.amqp.routing.steps import gather, spawn, wait
 from mq9.access.tenants import Names
 from mq9.errors import Mq9Error, error, from_reply
-from mq9.features import AMQP
-from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_RUN_MAX, HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
+from mq9.features import AMQP, AMQP_ROUTES
+from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_HEADERS_BYTES_MAX, AMQP_RUN_MAX, HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import hash_token, new_secret, split_token
 
@@ -41,7 +45,7 @@ class Source(NamedTuple):
     """Where a consumer reads."""
 
     address: bytes
-    messages: int
+    opened: Opened
     group: str = model.GROUP
     is_own: bool = False
 
@@ -49,6 +53,7 @@ class Source(NamedTuple):
 class _Publication(NamedTuple):
     exchange: str
     key: str
+    more_keys: tuple[str, ...]
     message: Publish
     done: Routed
 
@@ -56,6 +61,22 @@ class _Publication(NamedTuple):
 class _Job(NamedTuple):
     work: Callable[[], Coroutine[Any, None, object]]
     done: Callable[[Any], None]
+
+
+def _depends_on_queue(header: bytes) -> bool:
+    return b"amqp-" in header and bool(model.priority_in(header) or model.expires_soon(header))
+
+
+def _for_all(count: int, done: Routed) -> Routed:
+    """The `done` for each copy of a message."""
+    results: list[bool | Failure] = []
+
+    def on_result(result: bool | Failure) -> None:
+        results.append(result)
+        if len(results) == count:
+            done(next((each for each in results if not isinstance(each, bool)), any(results)))
+
+    return on_result
 
 
 def _flags(method: Frame) -> model.Options:
@@ -68,6 +89,7 @@ class Routing:
     def __init__(self, broker: Broker, port: Port, names: Names) -> None:
         """`names`: those of the tenant of the client."""
         self._broker, self._port, self._names = broker, port, names
+        port.has_long_headers = True
         self._extension = broker.parts[RoutingExtension]
         self._id = f"{self._extension.node} {secrets.token_hex(8)}"
         self._extension.open_connections.add(self._id)
@@ -90,24 +112,23 @@ class Routing:
         """A method of the classes Queue and Exchange. The result is its reply."""
         self._add(_Job(partial(self._run, method), done))
 
-    def open(self, queue: str, done: Callable[[Any], None], *, consumes: bool, exclusive: bool = False) -> None:
-        """Before a consumer begins, and before each `get`. The result is a `Source`."""
-        self._add(_Job(partial(self._open, queue, -1 if exclusive else int(consumes)), done))
+    def open(self, queue: str, done: Callable[[Any], None], *, consumes: bool, exclusive: bool = False, number: int = -1) -> None:
+        """Before a consumer begins, while it waits for its turn, and before each `get`. The result is a `Source`."""
+        self._add(_Job(partial(self._open, queue, -1 if exclusive else int(consumes), number), done))
 
-    def cancel(self, source: Source, done: Callable[[Any], None]) -> None:
-        self._add(_Job(partial(self._cancel, split_token(source.address)[0]), done))
+    def cancel(self, source: Source, done: Callable[[Any], None], number: int = -1) -> None:
+        self._add(_Job(partial(self._cancel, split_token(source.address)[0], number), done))
 
-    def publish(self, exchange: str, key: str, messages: Sequence[tuple[Publish, Routed]]) -> None:
-        """The result says whether a queue has the message."""
-        if (
-            not (exchange or self._is_busy)
-            and key in self._addresses
-            and not any(model.priority_in(m.header) for m, _ in messages)
-        ):
+    def publish(
+        self, exchange: str, key: str, messages: Sequence[tuple[Publish, Routed]], more_keys: tuple[str, ...] = ()
+    ) -> None:
+        """The result says whether a queue has the message. `more_keys`: those in the headers CC and BCC."""
+        is_known = not (exchange or more_keys or self._is_busy) and key in self._addresses
+        if is_known and not any(len(each.header) > HEADERS_BYTES_MAX or _depends_on_queue(each.header) for each, _ in messages):
             self._send("", Binding(self._addresses[key], key=key), messages)
         else:
             self._extension.unrouted_bytes += sum(len(each.header) + len(each.payload) for each, _ in messages)
-            self._add(*[_Publication(exchange, key, *each) for each in messages])
+            self._add(*[_Publication(exchange, key, more_keys, *each) for each in messages])
 
     def close(self, done: Callable[[Any], None] = ignore_result) -> None:
         """End the consumers and the exclusive queues. Publications continue."""
@@ -140,9 +161,12 @@ class Routing:
             await wait(partial(setattr, self, "_on_sent_all"))
             self._on_sent_all = ignore_result
 
+    def _require(self, level: int, what: str) -> None:
+        if self._broker.feature_level < level:
+            raise error("UNAVAILABLE", reason=f"{what} needs the newest release on all brokers")
+
     async def _call(self, command: str, address: bytes, kind: type[T], name: str = "", **fields: Any) -> T:
-        if self._broker.feature_level < AMQP:
-            raise error("UNAVAILABLE", reason="AMQP needs the newest release on all brokers")
+        self._require(AMQP, "AMQP")
         address, token = (address, b"") if address.startswith(model.EXCHANGES) else split_token(address)
         ask = Ask(name, self._names.prefix, self._id, hash_token(token), is_exact=self._names.is_exact, **fields)
         try:
@@ -177,20 +201,18 @@ class Routing:
     async def _run(self, method: Any) -> Frame:
         if isinstance(method, Queue.Declare):
             return await self._declare(method)
-        if getattr(method, "arguments", None) and not getattr(method, "passive", False):
-            raise refused(f"the argument '{next(iter(method.arguments))}' is not supported")
         if isinstance(method, Exchange.Declare):
-            if not method.passive and method.exchange_type not in model.BUILT_IN.values():
-                code = Code.NOT_IMPLEMENTED if method.exchange_type == "headers" else Code.COMMAND_INVALID
-                raise AmqpError(code, f"the exchange type '{method.exchange_type}' is not supported: use direct, fanout or topic")
-            options = None if method.passive else {"type": method.exchange_type, **_flags(method)}
+            options = None if method.passive else self._exchange_options(method)
             await self._call("DECLARE_EXCHANGE", self._exchange(method.exchange), object, method.exchange, options=options)
             return Exchange.DeclareOk()
         if isinstance(method, Exchange.Delete):
             await self._call("DELETE_EXCHANGE", self._exchange(method.exchange), object, method.exchange, options=_flags(method))
             return Exchange.DeleteOk()
         if isinstance(method, Exchange.Bind | Exchange.Unbind):
-            raise AmqpError(Code.NOT_IMPLEMENTED, "bindings between exchanges are not supported")
+            self._require(AMQP_ROUTES, "a binding between exchanges")
+            is_new, destination = isinstance(method, Exchange.Bind), method.destination
+            await self._bind("BIND_EXCHANGE" if is_new else "UNBIND_EXCHANGE", self._exchange(destination), destination, method)
+            return Exchange.BindOk() if is_new else Exchange.UnbindOk()
         address = await self._find(name := method.queue)
         if isinstance(method, Queue.Delete):
             count = await self._call("DELETE", address, int, name, options=_flags(method))
@@ -202,16 +224,36 @@ class Routing:
                 more, until_id = await self._call("PURGE", address, tuple[int, int], name, until_id=until_id)
                 count += more
             return Queue.PurgeOk(count)
-        self._exchange(method.exchange)
         is_new = isinstance(method, Queue.Bind)
-        try:
-            await self._call(
-                "BIND" if is_new else "UNBIND", address, object, name, exchange=method.exchange, keys=[method.routing_key]
-            )
-        except AmqpError as failure:
-            if is_new or failure.code != Code.NOT_FOUND:
-                raise
+        await self._bind("BIND" if is_new else "UNBIND", address, name, method)
         return Queue.BindOk() if is_new else Queue.UnbindOk()
+
+    def _exchange_options(self, method: Exchange.Declare) -> model.Options:
+        if (kind := method.exchange_type) not in model.BUILT_IN.values():
+            raise AmqpError(
+                Code.COMMAND_INVALID, f"the exchange type '{kind}' is not supported: use direct, fanout, topic or headers"
+            )
+        arguments = method.arguments or {}
+        for name, value in arguments.items():
+            if name != ALTERNATE:
+                raise refused(f"the argument '{name}' is not supported")
+            if not isinstance(value, str):
+                raise refused(f"invalid arg '{name}': it must be the name of an exchange")
+        if arguments or kind == "headers":
+            self._require(AMQP_ROUTES, "this exchange")
+        return {"type": kind, **_flags(method), **arguments}
+
+    async def _bind(self, command: str, address: bytes, name: str, method: Any) -> None:
+        """Add or remove a binding that leads to this queue or exchange."""
+        source = getattr(method, "source", None) or getattr(method, "exchange", "")
+        self._exchange(source)
+        if arguments := texts_of_arguments(method.arguments or {}):
+            self._require(AMQP_ROUTES, "a binding with arguments")
+        try:
+            await self._call(command, address, object, name, exchange=source, keys=[method.routing_key], arguments=arguments)
+        except AmqpError as failure:
+            if failure.code != Code.NOT_FOUND or not command.startswith("UN"):
+                raise
 
     async def _declare(self, method: Queue.Declare) -> Queue.DeclareOk:
         name, options = method.queue, None
@@ -222,6 +264,8 @@ class Routing:
                 name or _GENERATED + new_secret().decode(),
                 _flags(method) | model.check_arguments(method.arguments or {}),
             )
+            if any(each in options for each in model.SINCE_ROUTES):
+                self._require(AMQP_ROUTES, "this queue")
         address = await self._find(name)
         reply = Queue.DeclareOk("", *await self._call("DECLARE", address, tuple[int, int], name, options=options))
         reply.queue = name  # the constructor rejects names that RabbitMQ accepts
@@ -229,20 +273,20 @@ class Routing:
             self._owned.add(split_token(address)[0])
         return reply
 
-    async def _open(self, queue: str, more: int) -> Source:
+    async def _open(self, queue: str, more: int, number: int) -> Source:
         address = await self._find(queue)
         count = self._consumers.get(public := split_token(address)[0], 0)
         if count and more and min(count, more) < 0:
             raise AmqpError(Code.ACCESS_REFUSED, f"queue '{queue}' in exclusive use")
-        messages = await self._call("OPEN", address, int, queue, consumers=more and count + more)
+        reply = await self._call("OPEN", address, object, queue, consumers=more and count + more, consumer=number)
         if more:
             self._consumers[public] = count + more
-        return Source(address, messages)
+        return Source(address, Opened(reply) if isinstance(reply, int) else msgspec.convert(reply, Opened))
 
-    async def _cancel(self, address: bytes) -> None:
+    async def _cancel(self, address: bytes, number: int) -> None:
         if count := abs(self._consumers.pop(address, 1)) - 1:
             self._consumers[address] = count
-        await self._call("CANCEL", address, object, consumers=count)
+        await self._call("CANCEL", address, object, consumers=count, consumer=number)
 
     async def _leave(self) -> None:
         """If this fails, the leader of a queue finds out later that the connection has ended."""
@@ -284,22 +328,47 @@ class Routing:
         def only_queue(item: tuple[_Publication, list[Binding]]) -> Binding | None:
             """A change of the way waits for a commit, so plain messages go with those for several queues."""
             each, bindings = item
-            is_direct = len(bindings) == 1 and (not has_copies or bindings[0].is_limited or b"9-" in each.message.header)
+            is_direct = len(bindings) == 1 and (
+                not (has_copies and exchange) or bindings[0].is_limited or b"9-" in each.message.header
+            )
             return bindings[0] if is_direct else None
 
         for binding, same in groupby(routed, only_queue):
-            if binding is None:
+            if binding is None and exchange:
                 await self._store(exchange, list(same))
+            elif binding is None:
+                self._send_copies(same)
             else:
                 self._send(exchange, binding, [(each.message, each.done) for each, _ in same])
 
     async def _route(self, exchange: str, run: list[_Publication]) -> list[list[Binding]]:
-        keys = [each.key for each in run]
+        if any(each.more_keys for each in run):
+            self._require(AMQP_ROUTES, "CC")
         if exchange:
-            return await self._call("ROUTE", self._exchange(exchange), list[list[Binding]], exchange, keys=keys)
-        with_priority = {each.key for each in run if model.priority_in(each.message.header)}
-        scales = {key: await self._call("SCALE", await self._find(key), int) for key in with_priority}
-        return [[Binding(await self._find(key), key=key, max_priority=scales.get(key, 0))] for key in keys]
+            self._require(AMQP, "AMQP")
+            address, ask = self._exchange(exchange), Ask(exchange, connection=self._id)
+            envelopes = [Envelope(each.key, each.more_keys, each.message.header) for each in run]
+            routes = await self._extension.without_stale(address, await find_queues(self._port, address, ask, envelopes))
+        else:
+            routes = [
+                [Binding(await self._find(key), key=key) for key in dict.fromkeys((each.key, *each.more_keys))] for each in run
+            ]
+        return await self._prepare(run, routes, has_scales=bool(exchange))
+
+    async def _prepare(self, run: list[_Publication], routes: list[list[Binding]], *, has_scales: bool) -> list[list[Binding]]:
+        """Tell the queues about messages that expire soon, and get the `max_priority` that their bindings lack."""
+        asked: dict[bytes, bool] = {}
+        for each, bindings in zip(run, routes, strict=False):
+            if _depends_on_queue(header := each.message.header):
+                is_short = self._broker.feature_level >= AMQP_ROUTES and model.expires_soon(header) is not None
+                if is_short or not has_scales:
+                    asked |= {binding.queue: is_short or asked.get(binding.queue, False) for binding in bindings}
+        if not asked:
+            return routes
+        scales = {queue: await self._call("SCALE", queue, int, has_short_life=is_short) for queue, is_short in asked.items()}
+        return [
+            [replace(each, max_priority=scales.get(each.queue, each.max_priority)) for each in bindings] for bindings in routes
+        ]
 
     def _check(self, publication: _Publication, queues: int) -> None:
         access, message = self._port.access, publication.message
@@ -311,8 +380,10 @@ class Routing:
                 raise access.forbidden("publish", name)
             if message.reply and not self._broker.publisher.may_name_reply(access, message.reply):
                 raise access.forbidden("ask for a reply to", message.reply)
+        if len(message.header) > AMQP_HEADERS_BYTES_MAX:
+            raise refused(f"the properties and headers need more than {AMQP_HEADERS_BYTES_MAX} bytes as lines")
         if len(message.header) > HEADERS_BYTES_MAX:
-            raise refused(f"the properties and headers may have {HEADERS_BYTES_MAX} bytes")
+            self._require(AMQP_ROUTES, "a message with such long headers")
         model.check_copies(queues, len(message.payload))
 
     def _send(self, exchange: str, binding: Binding, messages: Sequence[tuple[Publish, Routed]]) -> None:
@@ -321,6 +392,13 @@ class Routing:
         self._sends += len(messages)
         self._port.send(binding.queue, [(message, partial(self._on_sent, exchange, binding, done)) for message, done in messages])
 
+    def _send_copies(self, routed: Iterable[tuple[_Publication, list[Binding]]]) -> None:
+        """The default exchange has no commit of its own, so each queue gets its own SEND."""
+        for each, bindings in routed:
+            done = _for_all(len(bindings), each.done)
+            for binding in bindings:
+                self._send("", binding, [(each.message, done)])
+
     def _on_sent(self, exchange: str, binding: Binding, done: Routed, result: Sent | Mq9Error) -> None:
         if not isinstance(result, Mq9Error):
             done(True)
@@ -328,7 +406,7 @@ class Routing:
             done(result)
         else:
             if exchange:
-                self._extension.forget(self._exchange(exchange), binding)
+                self._extension.forget(binding.source or self._exchange(exchange), binding)
             else:
                 self._addresses.pop(binding.key, None)
             done(False)

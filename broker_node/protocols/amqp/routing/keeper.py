@@ -1,166 +1,148 @@
-"""The ready messages of a queue: their number, their time to live, the limit of their number, and their dead letters."""
+"""The limits for the messages that wait in a queue: their time to live, their number, and their bytes.
+
+RabbitMQ passes a message to a consumer with room before it enters the queue. Here it is stored first, and then the consumer
+fetches it. So the keeper knows the room of the consumers, and no limit applies to as many messages.
+"""
 
 from __future__ import annotations
 
-import logging
 import re
-from base64 import b64decode, b64encode
-from collections import deque
-from contextlib import suppress
-from functools import partial
-from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
-from urllib.parse import quote, unquote
 
-from broker_node.access.control import Need
 from broker_node.base.timers import Timer
-from broker_node.mailbox.mailboxes import ignore_result
-from broker_node.mailbox.model import NEVER_MS, UNTIL_ACKED, Mailbox, MessageRef, Transfer
-from broker_node.mailbox.reading.delivery import DELAYED, READY, Delivery
+from broker_node.mailbox.model import NEVER_MS, ConnectionId, Mailbox
+from broker_node.mailbox.reading.delivery import Delivery
 from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.taker import MAX_DELIVER
-from broker_node.mailbox.writing.admission import DEAD_LETTER, Offer, admit, stored_options
-from broker_node.mailbox.writing.dead_letters import MOVES
-from broker_node.partition import Partition
-from broker_node.protocols.amqp.errors import AmqpError
-from broker_node.protocols.amqp.routing import model
-from broker_node.protocols.amqp.routing.exchanges import check_queues
-from broker_node.protocols.amqp.routing.model import GROUP, Ask, Binding, Declared, need
-from broker_node.protocols.amqp.routing.steps import spawn
-from broker_node.protocols.amqp.wire.properties import Values, read_table, text_entry, write_table
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import TIERS, tier_range
-from broker_node.storage.records import message_size
-from mq9.errors import Mq9Error, error
-from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_COPIES_MAX, GROUP_LAG_COUNT_MAX, UNACKED_PER_GROUP_MAX
-from mq9.protocol.address import split_token
-from mq9.protocol.headers import SendOptions, dead_letter_header, header_dict, task_in, without_lines
-from mq9.protocol.message import Fetched, StoredMessage
+from broker_node.mailbox.reading.waiting import count_waiting, first_waiting
+from broker_node.mailbox.writing.admission import stored_options
+from broker_node.protocols.amqp.routing.letters import STEP, Letters
+from broker_node.protocols.amqp.routing.model import GROUP, Declared
+from broker_node.protocols.amqp.routing.sizes import BodySizes
+from broker_node.storage.layout import TIERS
+from mq9.errors import error
+from mq9.limits import AMQP_ROOM_S, UNACKED_PER_GROUP_MAX
+from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.routing.queues import Queues
 
-log = logging.getLogger("mq9.amqp")
-
-STEP: Final = 128  # messages that are removed in one turn
-_RETRY_S: Final = 1.0
-_DELIVERY_MS: Final = 100  # a consumer gets a message with a shorter time to live, although the commit takes some time
-_DEATHS_MAX: Final = 16  # entries of x-death
+_ROOM_MS: Final = round(1000 * AMQP_ROOM_S)
+_NO_LIMIT: Final = 1 << 63
 _has_ttl: Final = re.compile(rb"(?i)9-ttl").search
-_REPLACED: Final = re.compile(
-    rb"(?i)\r\n(?:amqp-(?:exchange|routing-key|expiration|headers)|mq9-(?:ttl|delay|dead-letter-[a-z-]*))[ \t]*:[^\r\n]*"
-)
 
 
-def count_ready(partition: Partition, mailbox: Mailbox) -> int:
-    """The messages that wait for a consumer, including staged ones."""
-    if (group := partition.groups.find(mailbox, GROUP)) is None:
-        return mailbox.messages
-    returned = len({msg_id for cursor in group.tiers for msg_id, each in cursor.ready if each.state == READY})
-    if mailbox.messages > GROUP_LAG_COUNT_MAX and (mailbox.definition.retention != UNTIL_ACKED or len(mailbox.groups) > 1):
-        return returned + next(each.lag - each.unacked for each in partition.groups.summaries(mailbox) if each.name == GROUP)
-    reached = 0
-    for tier, cursor in enumerate(group.tiers):
-        position = cursor.last_delivered_id
-        for low, high in [(0, position), *((max(low, position), high) for low, high in cursor.unread_ranges)]:
-            if low < high and mailbox.counts[tier]:
-                keys = mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, low, high), mailbox.last_id)
-                staged = mailbox.staged_deletions
-                reached += sum(int.from_bytes(key[-8:]) not in staged for key in keys) if staged else len(keys)
-    return max(mailbox.messages - reached + returned, 0)
+class _Room(NamedTuple):
+    """Of one consumer."""
 
-
-def first_ready(partition: Partition, mailbox: Mailbox, tier: int) -> tuple[Group, Delivery] | None:
-    """The next delivery of a tier. It stays READY."""
-    groups = partition.groups
-    group = groups.find(mailbox, GROUP) or groups.create_group(mailbox, None, FetchParams(0, GROUP))
-    cursor, delivery = group.tiers[tier], group.pop_ready(tier)
-    while delivery is None and cursor.last_delivered_id < mailbox.visible_id:
-        keys = mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, cursor.last_delivered_id, mailbox.visible_id), 1)
-        if not keys:
-            break
-        if acked_id := cursor.acked_until(msg_id := int.from_bytes(keys[0][-8:])):
-            cursor.last_delivered_id = acked_id
-        elif msg_id in group.by_id:
-            group.catch_up(group.by_id[msg_id])
-        else:
-            delivery = group.track(tier, msg_id)
-    if delivery is None:
-        return None
-    group.skip(delivery)
-    return group, delivery
-
-
-def discard(partition: Partition, mailbox: Mailbox, delivery: Delivery, reason: str) -> bool:
-    """Delete a message for all groups, and cancel its task. False: it was gone."""
-    tier, msg_id = delivery.tier, delivery.msg_id
-    message = partition.reader.read(mailbox, tier, msg_id, partition.clock.wall_ms())
-    with mailbox.backend.commit.atomic():
-        if message is not None:
-            if (task := task_in(message.header)) and partition.is_needed(mailbox, task, msg_id):
-                partition.tasks.cancel(mailbox, task, f"its queue has removed the message: {reason}", ignore_result)
-            partition.deleter.stage(mailbox, MessageRef(tier, msg_id, message_size(message), message.expires_ms, message.key))
-        partition.deleter.on_deleted(mailbox, MessageRef(tier, msg_id, 0))
-        mailbox.after_commit(ignore_result)
-    return message is not None
-
-
-class _Letter(NamedTuple):
-    group: Group
-    delivery: Delivery
-    reason: str  # as in x-death
+    messages: int
+    until_ms: int  # or while its request waits
 
 
 class QueueKeeper:
-    """The `Keeper` of a queue with such arguments. A letter stays unacknowledged until the commit that has its copies."""
+    """The `Keeper` of a queue with such arguments, or with an exchange for dead letters."""
 
     def __init__(self, queues: Queues, mailbox: Mailbox, declared: Declared) -> None:
         self._queues, self._partition, self._mailbox = queues, queues.partition, mailbox
         self.declared = declared
-        self._length: int = declared.get("x-max-length", NEVER_MS)
+        self._length: int = declared.get("x-max-length", _NO_LIMIT)
+        self._bytes_max: int = declared.get("x-max-length-bytes", _NO_LIMIT)
         self._rejects = declared.get("x-overflow") == "reject-publish"
-        self._exchange: str | None = declared.get("x-dead-letter-exchange")
-        self._letters: deque[_Letter] = deque()
+        self._letters = Letters(queues, mailbox)
+        self._sizes = BodySizes(queues.partition, mailbox)
+        self._rooms: dict[tuple[ConnectionId, int], _Room] = {}
+        self._seen_id = mailbox.visible_id
+        self._awaited = range(0)  # the ids of the latest messages that have arrived while a consumer had room for them
         self._timer: Timer | None = None
-        self._served_until_ms = 0  # a consumer was waiting, and gets this time for a burst above the length
         self.idle_until_ms = 0  # no message needs the keeper before this time
 
-    def check_room(self) -> None:
+    # --- The room of the consumers --------------------------------------------------------------------------------
+
+    def on_room(self, owner: ConnectionId, feed: int, room: int) -> None:
+        if room > 0:
+            self._rooms[owner, feed] = _Room(room, self._partition.clock.wall_ms() + _ROOM_MS)
+        elif self._rooms.pop((owner, feed), None) is not None and self._mailbox.messages:
+            self.plan(0)
+
+    def _room(self) -> int:
+        """How many more messages the consumers take."""
+        now_ms = self._partition.clock.wall_ms()
+        if any(each.until_ms <= now_ms for each in self._rooms.values()):
+            waiting = {(poll.params.owner, poll.params.feed) for poll in self._mailbox.long_polls}
+            renewed = {key: _Room(each.messages, now_ms + _ROOM_MS) for key, each in self._rooms.items() if key in waiting}
+            self._rooms = {key: each for key, each in (self._rooms | renewed).items() if each.until_ms > now_ms}
+        return sum(each.messages for each in self._rooms.values())
+
+    def _count_unwanted(self) -> int:
+        """The waiting messages for which no consumer has room, with the staged ones. Negative: so much room is left."""
+        room = self._room()
+        if self._mailbox.messages < room:
+            return self._mailbox.messages - room
+        return count_waiting(self._partition.groups, self._mailbox, GROUP) - room
+
+    # --- Events ---------------------------------------------------------------------------------------------------
+
+    def check_room(self, payload_bytes: int) -> None:
         mailbox = self._mailbox
-        if self._rejects and mailbox.messages >= self._length and count_ready(self._partition, mailbox) >= self._length:
+        if not self._rejects:
+            return
+        if mailbox.messages >= self._length and self._count_unwanted() >= self._length:
             raise error("MAILBOX_FULL", name=mailbox.name, reason=f"{self._length} messages, its x-max-length")
+        if self._bytes_max == _NO_LIMIT:
+            return
+        if mailbox.size_bytes + payload_bytes >= self._bytes_max and self._count_unwanted() >= 0:
+            size_bytes = self._sizes.waiting_bytes() + self._sizes.staged_bytes()
+            if not self._room() and size_bytes + max(payload_bytes, 1) > self._bytes_max:
+                raise error("MAILBOX_FULL", name=mailbox.name, reason=f"{self._bytes_max} bytes, its x-max-length-bytes")
+        self._sizes.on_staged(payload_bytes)
 
     def on_changed(self) -> None:
+        first_id, self._seen_id = self._seen_id + 1, self._mailbox.last_id
+        if first_id <= self._seen_id and self._rooms:
+            stop = self._seen_id + 1 - max(self._count_unwanted(), 0)
+            if first_id < stop:
+                self._awaited = range(self._awaited.start if self._awaited.stop == first_id else first_id, stop)
         self.idle_until_ms = 0
-        if self._mailbox.long_polls and self.declared.consumers and len(self._mailbox.groups) == 1:
-            self._served_until_ms = self._partition.clock.wall_ms() + _DELIVERY_MS
         self._queues.set_alarm(self._mailbox, self.declared)
         self.plan(0)
 
     def withholds(self, group: Group, delivery: Delivery, message: StoredMessage) -> bool:
-        if self._end_ms(message) > self._partition.clock.wall_ms():
+        if self._end_ms(delivery, message) > self._partition.clock.wall_ms():
             return False
         if group.name == GROUP:
-            self._drop(_Letter(group, delivery, "expired"))
+            self._letters.add(group, delivery, "expired")
         else:
             self._partition.groups.stage_changes(self._mailbox, group, group.untrack(delivery.msg_id))
         return True
 
     def takes_letter(self, group: Group, delivery: Delivery, reason: str) -> bool:
-        if self._exchange is not None:
-            self._drop(_Letter(group, delivery, "delivery_limit" if reason == MAX_DELIVER else "rejected"))
-        return self._exchange is not None
+        if self.declared.get("x-dead-letter-exchange") is None:
+            return False
+        self._letters.add(group, delivery, "delivery_limit" if reason == MAX_DELIVER else "rejected")
+        return True
 
-    def _end_ms(self, message: StoredMessage) -> int:
+    # --- Dropping -------------------------------------------------------------------------------------------------
+
+    def _end_ms(self, delivery: Delivery, message: StoredMessage) -> int:
         own_ms = stored_options(message.header).ttl_ms if _has_ttl(message.header) else 0
-        ttl_ms: int = min(self.declared.get("x-message-ttl", NEVER_MS), own_ms or NEVER_MS)
-        return message.create_ms + max(ttl_ms, _DELIVERY_MS if self.declared.consumers else 0)
+        end_ms: int = message.create_ms + min(self.declared.get("x-message-ttl", NEVER_MS), own_ms or NEVER_MS)
+        if delivery.msg_id in self._awaited and not delivery.count and self._room():
+            return max(end_ms, self._partition.clock.wall_ms() + _ROOM_MS)
+        return end_ms
 
     def plan(self, wait_ms: int) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._partition.timers.at(self._partition.clock.monotonic_s() + wait_ms / 1000, self.trim)
+
+    def _excess(self, staged: int) -> tuple[int, int]:
+        """How many messages and bytes must go. None while a consumer has room, because it gets the first ones."""
+        mailbox = self._mailbox
+        if self._rejects or self._room():
+            return 0, 0
+        messages = self._count_unwanted() - staged - self._length if mailbox.messages > self._length else 0
+        is_large = mailbox.size_bytes > self._bytes_max
+        return messages, self._sizes.waiting_bytes() - self._bytes_max if is_large else 0
 
     def trim(self) -> None:
         """Drop the first messages while they have expired, or are too many. Lower priorities go first."""
@@ -168,151 +150,23 @@ class QueueKeeper:
         if partition.mailboxes.by_id.get(mailbox.id) is not mailbox or len(self._letters) >= UNACKED_PER_GROUP_MAX // 2:
             return
         staged = mailbox.last_id - mailbox.visible_id if mailbox.staged_ops else 0
-        is_long = not self._rejects and mailbox.messages > self._length
-        excess = count_ready(partition, mailbox) - staged - self._length if is_long else 0
-        next_ms, steps = NEVER_MS, 0
-        if excess > 0 and now_ms < self._served_until_ms:
-            excess, next_ms = 0, self._served_until_ms
+        excess, excess_bytes = self._excess(staged)
+        next_ms, steps = now_ms + _ROOM_MS if self._rooms and mailbox.messages else NEVER_MS, 0
         for tier in reversed(range(TIERS)):
-            while steps < STEP and mailbox.counts[tier] and (first := first_ready(partition, mailbox, tier)):
+            while steps < STEP and mailbox.counts[tier] and (first := first_waiting(partition.groups, mailbox, GROUP, tier)):
                 message = partition.reader.read(mailbox, tier, first[1].msg_id, now_ms)
-                end_ms = self._end_ms(message) if message is not None else 0
-                if end_ms > now_ms and steps >= excess:
+                end_ms = self._end_ms(first[1], message) if message is not None else 0
+                if end_ms > now_ms and steps >= excess and excess_bytes <= 0:
                     next_ms = min(next_ms, end_ms)
                     break
-                self._drop(_Letter(*first, "maxlen" if end_ms > now_ms else "expired"))
+                self._letters.add(*first, "maxlen" if end_ms > now_ms else "expired")
+                excess_bytes -= len(message.payload) if message is not None else 0
                 steps += 1
         is_busy = staged or self._letters or any(group.leases for group in mailbox.groups.values())
         self.idle_until_ms = 0 if is_busy else next_ms
-        if steps == STEP or next_ms < NEVER_MS:
-            self.plan(0 if steps == STEP else next_ms - now_ms)
+        if steps == STEP or not self._sizes.is_complete:
+            self.plan(0)
+        elif next_ms < NEVER_MS:
+            self.plan(next_ms - now_ms)
         if staged:
             mailbox.backend.commit.then(lambda _: self.plan(0))
-
-    # --- Dead letters ---------------------------------------------------------------------------------------------
-
-    def _drop(self, letter: _Letter) -> None:
-        letter.group.delay([letter.delivery])
-        letter.delivery.lease = None  # its last worker is too late
-        self._letters.append(letter)
-        if len(self._letters) == 1:
-            self._continue(None)
-
-    def _continue(self, failure: object) -> None:
-        if self._letters:
-            due_s = self._partition.clock.monotonic_s() + (_RETRY_S if failure else 0)
-            self._partition.timers.at(due_s, lambda: spawn(self._move(), self._continue))
-
-    def _read(self, letter: _Letter) -> Fetched | None:
-        group, delivery, _ = letter
-        if not self._mailbox.has_group(group) or delivery.state != DELAYED:
-            return None
-        message = self._partition.reader.read(self._mailbox, delivery.tier, delivery.msg_id, self._partition.clock.wall_ms())
-        return message and Fetched(delivery.tier, delivery.msg_id, message, delivery.count)
-
-    async def _move(self) -> None:
-        """Move the first letters in their order. After an error, they wait."""
-        partition, mailbox = self._partition, self._mailbox
-        routes: dict[str, list[Binding]] = {}
-        moves: list[list[Transfer]] = []
-        count = size = 0
-        for letter in list(islice(self._letters, STEP)):
-            item = self._read(letter) if self._exchange is not None else None
-            moves.append(await self._copies(item, letter.reason, routes) if item else [])
-            count, size = count + len(moves[-1]), size + sum(len(each.payload) for each in moves[-1])
-            if count >= AMQP_COPIES_MAX or size >= AMQP_COPIES_BYTES_MAX:
-                break
-        failures = await check_queues(partition, mailbox, (each.address for copies in moves for each in copies), "")
-        for failure in failures.values():
-            if failure.code != "MAILBOX_NOT_FOUND":
-                raise failure
-        for copies in moves:
-            group, delivery, reason = letter = self._letters[0]
-            with mailbox.backend.commit.atomic():
-                if (item := self._read(letter)) is not None and item.msg_id not in mailbox.staged_deletions:
-                    for copy in [partition.transfers.hold(mailbox, each) for each in copies if each.address not in failures]:
-                        partition.transfers.stage(mailbox, copy)
-                if item is not None and reason in ("rejected", "delivery_limit"):
-                    partition.dead_letters.stage_removal(mailbox, group, delivery, item)
-                elif mailbox.has_group(group) and delivery.state == DELAYED:
-                    discard(partition, mailbox, delivery, reason)
-            self._letters.popleft()
-
-    async def _copies(self, item: Fetched, reason: str, routes: dict[str, list[Binding]]) -> list[Transfer]:
-        mailboxes, mailbox, declared, message = self._partition.mailboxes, self._mailbox, self.declared, item.message
-        key, lines, passed = with_death(message.header, declared, reason, self._partition.clock.real_ms() // 1000)
-        if key not in routes:
-            routes[key] = await self._route(key)
-            self._partition.check_open()
-        circle = {model.queue_address(declared.names, name) for name in passed}
-        queues = [each.queue for each in routes[key] if each.queue not in circle]
-        needs = [*letter_needs(mailbox.address, declared), *(need("send", each) for each in queues)]
-        if not mailboxes.stops.permits(MOVES, mailbox.address, "amqp", declared.author, needs):
-            raise error("FORBIDDEN", reason="a grant for dead letters is missing")
-        header = without_lines(message.header, _REPLACED)
-        header = dead_letter_header(header, mailbox.address, reason, item.deliveries, item.msg_id, lines)
-        offer = partial(
-            Offer, DEAD_LETTER, mailbox, header=header, reply=message.reply, payload=message.payload, author=declared.author,
-            options=SendOptions(item.tier, tags=message.tags), link=mailboxes.large_objects.of_message(mailbox, item.msg_id),
-        )  # fmt: skip
-        try:
-            model.check_copies(len(queues), len(message.payload))
-            return [admit(mailboxes, offer(each)).transfer() for each in queues]
-        except (Mq9Error, AmqpError) as failure:
-            if failure.code == "LIMIT_EXCEEDED":  # the rate of a grant
-                raise
-            log.warning("a dead letter of mailbox id %d is dropped: %s", mailbox.id, failure.code)
-            return []
-
-    async def _route(self, key: str) -> list[Binding]:
-        if not self._exchange:
-            return [Binding(split_token(model.queue_address(self.declared.names, key))[0])]
-        address, ask = model.exchange_address(self.declared.names, self._exchange), Ask(self._exchange, keys=[key])
-        try:
-            return (await model.call(self._queues.port, "ROUTE", address, ask, list[list[Binding]]))[0]
-        except AmqpError:
-            return []  # the exchange does not exist
-
-
-def letter_needs(address: bytes, declared: Declared) -> list[Need]:
-    """The rights of the author of a queue with dead letters, as far as its arguments tell them."""
-    exchange, key = declared.get("x-dead-letter-exchange"), declared.get("x-dead-letter-routing-key")
-    needs = [] if exchange is None else [need("receive", address)]
-    if exchange:
-        needs.append(need("publish", model.exchange_address(declared.names, exchange)))
-    elif key is not None:
-        needs.append(need("send", model.queue_address(declared.names, key)))
-    return needs
-
-
-def _nested(kind: bytes, content: bytes) -> bytes:
-    return kind + len(content).to_bytes(4) + content
-
-
-def with_death(header: bytes, queue: Declared, reason: str, time_s: int) -> tuple[str, bytes, list[str]]:
-    """The routing key of a dead letter, its header lines, and the queues to which it must not return without a rejection."""
-    lines, table, deaths = header_dict(header), Values(), list[Values]()
-    with suppress(ValueError, AmqpError):  # each client can write this header
-        table = read_table(b64decode(lines.get("amqp-headers", "")))
-        rest = table.get(b"x-death", b"")[5:]
-        while rest.startswith(b"F") and len(deaths) < _DEATHS_MAX:
-            end = 5 + int.from_bytes(rest[1:5])
-            deaths.append(read_table(rest[5:end]))
-            rest = rest[end:]
-    key = unquote(lines["amqp-routing-key"]) if "amqp-routing-key" in lines else queue.name
-    texts = {b"queue": queue.name, b"reason": reason, b"exchange": unquote(lines.get("amqp-exchange", ""))}
-    death = {name: text_entry(text.encode()) for name, text in texts.items()}
-    if not deaths:
-        table |= {b"x-first-death-" + name: value for name, value in death.items()}
-    death |= {b"time": b"T" + time_s.to_bytes(8), b"routing-keys": _nested(b"A", text_entry(key.encode()))}
-    if "amqp-expiration" in lines:
-        death[b"original-expiration"] = text_entry(lines["amqp-expiration"].encode())
-    death = next((each for each in deaths if all(each.get(name) == death[name] for name in (b"queue", b"reason"))), death)
-    death[b"count"] = b"l" + (int.from_bytes(death.get(b"count", b"")[1:][-7:]) + 1).to_bytes(8)
-    deaths = [death, *(each for each in deaths if each is not death)]
-    table[b"x-death"] = _nested(b"A", b"".join(_nested(b"F", write_table(each)) for each in deaths))
-    automatic = takewhile(lambda each: each.get(b"reason") != text_entry(b"rejected"), deaths)
-    key, exchange = queue.get("x-dead-letter-routing-key", key), queue.get("x-dead-letter-exchange")
-    new = f"amqp-exchange: {quote(exchange)}\r\namqp-routing-key: {quote(key)}\r\n" if exchange else ""
-    new += f"amqp-headers: {b64encode(write_table(table)).decode()}\r\n"
-    return key, new.encode(), [each.get(b"queue", b"")[5:].decode(errors="replace") for each in automatic]

@@ -17,7 +17,7 @@ from broker_node.protocols.amqp.routing.steps import wait
 from mq9 import limits
 from mq9.access.principal import Author
 from mq9.access.tenants import Names
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines, without_lines
 
@@ -26,18 +26,23 @@ T = TypeVar("T")
 GROUP: Final = "default"  # as in the clients of mq9, so that their workers and AMQP consumers share the messages
 REQUESTS: Final = b"$mq9.AMQP."  # the name of a request and an address follow. No client can send these subjects
 EXCHANGES: Final = INTERNAL_PREFIX + b"amqp."
-BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic")}
+BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic", "headers")} | {"amq.match": "headers"}
+ALTERNATE: Final = "alternate-exchange"
+WITHOUT_PRIORITIES: Final = -1  # in place of the x-max-priority of a queue that keeps its order
 
 _ESCAPED: Final = re.compile(r"[\x00-\x20\x7f*>~%]|\A[$.]|\.(?=\.|\Z)")
 _TOKEN: Final = re.compile(rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MIN},{limits.OWNER_TOKEN_CHARS_MAX}}}\Z")
 priority_in: Final = re.compile(rb"\r\namqp-priority: ([1-9][0-9]{0,2})\r").search
+expires_soon: Final = re.compile(rb"\r\namqp-expiration: [0-9]{1,3}\r").search
 _TIER_LINES: Final = re.compile(rb"(?i)\r\nmq9-priority:[^\r\n]*")
-_MS_MAX: Final = 1000 * limits.TTL_S_MAX
+_MS_MAX: Final = 3650 * 86_400_000  # same as RabbitMQ; Celery has a queue for delays of four years
 _HINTS: Final = ("x-queue-master-locator", "x-queue-leader-locator")  # Spring sends one; the slot decides
 _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with their values; None: a name
     "x-message-ttl": range(_MS_MAX + 1),
     "x-expires": range(1, _MS_MAX + 1),
     "x-max-length": range(1 << 63),
+    "x-max-length-bytes": range(1 << 63),
+    "x-consumer-timeout": range(1, _MS_MAX + 1),
     "x-overflow": ("drop-head", "reject-publish"),
     "x-dead-letter-exchange": None,
     "x-dead-letter-routing-key": None,
@@ -46,11 +51,18 @@ _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with thei
     "x-queue-type": ("classic", "quorum"),
     "x-queue-mode": ("default", "lazy"),
     **dict.fromkeys(_HINTS, ("client-local", "balanced", "min-masters", "least-leaders", "random")),
-    "x-single-active-consumer": (False,),
+    "x-single-active-consumer": (False, True),
 }
+# They tell RabbitMQ how to store and replicate a queue.
+_IGNORED: Final = (
+    "x-dead-letter-strategy", "x-ha-policy", "x-ha-policy-params", "x-initial-cluster-size", "x-max-in-memory-bytes",
+    "x-max-in-memory-length", "x-queue-version", "x-quorum-initial-group-size", "x-quorum-target-group-size",
+)  # fmt: skip
+SINCE_ROUTES: Final = ("x-max-length-bytes", "x-consumer-timeout", "x-single-active-consumer")  # need AMQP_ROUTES
 OF_EACH_MAILBOX: Final = ("durable", "x-max-priority", "x-queue-type", "x-queue-mode", *_HINTS)
 _NAME_BYTES_MAX: Final = 255
 
+Texts = tuple[tuple[str, str], ...]  # headers or the arguments of a binding, sorted: see matching.py
 Options = dict[str, Any]  # the arguments of a declaration, and those of its flags that are set
 
 
@@ -66,10 +78,24 @@ class Declared(msgspec.Struct, array_like=True):
     consumers: dict[str, int] = {}  # by connection; -1: one exclusive consumer
     exchanges: list[bytes] = []  # those that may have bindings of the queue
     is_exact: bool = False  # see `Names`
+    turns: list[tuple[str, int]] = []  # with a single active consumer: the connection and number of each, the active one first
+    accounts: dict[str, str] = {}  # of `consumers`, with access control
+    has_short_lives: bool = False  # a message has had an expiration that can end before a waiting consumer gets it
 
     @property
     def names(self) -> Names:
         return Names(self.prefix, self.is_exact)
+
+    @property
+    def max_priority(self) -> int:
+        """0 for the mailbox of another protocol."""
+        return 0 if self.options is None else self.get("x-max-priority") or WITHOUT_PRIORITIES
+
+    def remove_consumers(self, connections: set[str]) -> None:
+        """These connections have no consumers any more."""
+        self.consumers = {each: count for each, count in self.consumers.items() if each not in connections}
+        self.accounts = {each: name for each, name in self.accounts.items() if each not in connections}
+        self.turns = [each for each in self.turns if each[0] not in connections]
 
     def get(self, option: str, default: object = None) -> Any:
         return (self.options or {}).get(option, default)
@@ -84,13 +110,34 @@ class Declared(msgspec.Struct, array_like=True):
 class Binding(msgspec.Struct, array_like=True, frozen=True):
     """The payload of a message in the mailbox of an exchange."""
 
-    queue: bytes
+    queue: bytes  # or the address of an exchange
     birth: str = ""
     key: str = ""
     author: Author | None = None
     account: str = ""
     is_limited: bool = False  # the queue rejects messages above a length, so each one needs its own check
     max_priority: int = 0
+    arguments: Texts = ()
+    source: bytes = b""  # not stored: its exchange, if the message has come there from another one
+
+    @property
+    def name(self) -> str:
+        """What tells it from the other bindings of its queue."""
+        return f"{self.key}\0{sha256(msgspec.msgpack.encode(self.arguments)).hexdigest()}" if self.arguments else self.key
+
+    @property
+    def is_to_exchange(self) -> bool:
+        return self.queue.startswith(EXCHANGES)
+
+
+class Opened(msgspec.Struct, array_like=True):
+    """What a consumer must know of its queue."""
+
+    messages: int
+    mailbox_id: int = 0
+    timeout_ms: int = 0  # for an acknowledgement; 0: none
+    counts_deliveries: bool = False  # in a header
+    is_active: bool = True  # False: another consumer is the single active one
 
 
 class Copies(msgspec.Struct, array_like=True):
@@ -116,6 +163,11 @@ class Ask(msgspec.Struct, omit_defaults=True):
     keys: list[str] = []
     binding: Binding | None = None
     messages: list[Copies] = []
+    consumer: int = 0  # its number in the connection; -1: one `get`
+    more_keys: list[tuple[str, ...]] = []  # for each of `keys`, if a message has CC or BCC
+    headers: list[Texts] | None = None  # for each of `keys`, if the exchange has asked for them
+    arguments: Texts = ()  # of a binding
+    has_short_life: bool = False  # see `Declared`
     is_exact: bool = False  # see `Names`
 
     @property
@@ -129,7 +181,8 @@ def refused(text: str) -> AmqpError:
 
 
 def check_arguments(arguments: Options) -> Options:
-    """Those of a queue, without the ones that only name a default."""
+    """Those of a queue, without the ones that only name a default, or have no effect."""
+    arguments = {name: value for name, value in arguments.items() if name not in _IGNORED}
     for name, value in arguments.items():
         if name not in _ARGUMENTS:
             raise refused(f"the argument '{name}' is not supported")
@@ -166,7 +219,7 @@ def exchange_address(names: Names, name: str) -> bytes:
 
 
 def scaled(header: bytes, max_priority: int) -> bytes:
-    """The header block with the tier for a queue that has x-max-priority."""
+    """The header block with the tier for this `Declared.max_priority`."""
     if not (max_priority and (found := priority_in(header))):
         return header
     share, header = int(found[1]) / max_priority, without_lines(header, _TIER_LINES)
@@ -207,6 +260,11 @@ async def call(port: Port, name: str, address: bytes, ask: Ask, kind: type[T]) -
     if code:
         raise AmqpError(code, result)
     return msgspec.convert(result, kind)
+
+
+def is_overflow(failure: object) -> bool:
+    """Whether a queue has rejected a message because its declaration says so."""
+    return isinstance(failure, Mq9Error) and failure.code == "MAILBOX_FULL" and "x-max-length" in failure.text
 
 
 def check_copies(count: int, size: int) -> None:

@@ -11,22 +11,25 @@ from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import NEVER_MS, UNTIL_ACKED, Definition, Mailbox
 from broker_node.mailbox.reading.group_store import FetchParams
+from broker_node.mailbox.reading.waiting import count_waiting, first_waiting
 from broker_node.partition import Partition
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.exchanges import Exchanges
-from broker_node.protocols.amqp.routing.keeper import STEP, QueueKeeper, count_ready, discard, first_ready, letter_needs
-from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared, declared_in, need, refused, require
+from broker_node.protocols.amqp.routing.keeper import QueueKeeper
+from broker_node.protocols.amqp.routing.letters import STEP, discard, letter_needs
+from broker_node.protocols.amqp.routing.model import GROUP, Ask, Binding, Declared, Opened, declared_in, need, refused, require
 from broker_node.protocols.amqp.routing.steps import gather, spawn, wait
 from broker_node.storage.layout import TIERS, ExpiryKind, pack_u64
 from broker_node.tenant_state import Owner, State, owned_mailboxes
 from mq9.errors import error
 from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_QUEUE_USERS_MAX
+from mq9.shares import has_room
 
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.routing.requests import RoutingExtension
 
-_KEPT: Final = ("x-message-ttl", "x-max-length", "x-dead-letter-exchange")
+_KEPT: Final = ("x-message-ttl", "x-max-length", "x-max-length-bytes", "x-dead-letter-exchange")
 _MESSAGES_ALARM_MS: Final = 2000  # a new leader looks at the messages of such a queue after this time
 _NO_KEY: Final = "." * 256  # longer than each key of a binding
 
@@ -35,8 +38,8 @@ class Queues(PartitionPart):
     """The handlers of one partition. After each `await`, the queue may have changed."""
 
     def __init__(self, partition: Partition, extension: RoutingExtension) -> None:
-        self.partition, self._extension, self.port = partition, extension, extension.own_port
-        self.exchanges = Exchanges(partition, extension.forget)
+        self.partition, self.extension, self.port = partition, extension, extension.own_port
+        self.exchanges = Exchanges(partition, self.port, extension.forget)
         self._opened_ms = partition.clock.wall_ms()
         self._used_ms: dict[int, int] = {}  # this and the next one: by mailbox id
         self._alarms_ms: dict[int, int] = {}
@@ -48,8 +51,12 @@ class Queues(PartitionPart):
     # --- Events ---------------------------------------------------------------------------------------------------
 
     def on_active(self, mailbox: Mailbox) -> None:
-        if mailbox.definition.attached and any(name in _KEPT for name in declared_in(mailbox.definition).options or ()):
-            keeper = QueueKeeper(self, mailbox, declared_in(mailbox.definition))
+        if mailbox.definition.attached:
+            self._keep(mailbox, declared_in(mailbox.definition))
+
+    def _keep(self, mailbox: Mailbox, declared: Declared) -> None:
+        if declared.has_short_lives or any(name in _KEPT for name in declared.options or ()):
+            keeper = QueueKeeper(self, mailbox, declared)
             self.partition.mailboxes.keep(mailbox, keeper)
             keeper.plan(0)
 
@@ -101,6 +108,8 @@ class Queues(PartitionPart):
             self._used_ms[mailbox.id] = self.partition.clock.wall_ms()
         if isinstance(mailbox.keeper, QueueKeeper):
             mailbox.keeper.declared = declared
+        elif declared.has_short_lives:
+            self._keep(mailbox, declared)
         self.set_alarm(mailbox, declared)
         if declared != old:
             mailboxes.update(mailbox, model.with_declared(mailbox.definition, declared), ignore_result)
@@ -114,7 +123,7 @@ class Queues(PartitionPart):
     async def _unbind_all(self, mailbox: Mailbox) -> None:
         declared = declared_in(mailbox.definition)
         binding = Binding(mailbox.address, declared.birth)
-        await gather([partial(self._extension.forget, exchange, binding) for exchange in declared.exchanges])
+        await gather([partial(self.extension.forget, exchange, binding) for exchange in declared.exchanges])
 
     async def _visit(self, address: bytes, ask: Ask) -> Mailbox | None:
         """The mailbox, after the end of its closed connections and of its time."""
@@ -122,13 +131,15 @@ class Queues(PartitionPart):
         if (mailbox := mailboxes.lookup(address)) is None:
             return None
         declared = declared_in(mailbox.definition)
-        closed = await self._extension.find_closed({declared.owner, *declared.consumers} - {"", ask.connection})
+        closed = await self.extension.find_closed(
+            {declared.owner, *declared.consumers, *dict(declared.turns)} - {"", ask.connection}
+        )
         self.partition.check_open()
         if (mailbox := mailboxes.lookup(address)) is None:
             return None
         declared = declared_in(mailbox.definition)
         if closed:
-            declared.consumers = {each: count for each, count in declared.consumers.items() if each not in closed}
+            declared.remove_consumers(closed)
             declared.owner = "" if declared.owner in closed else declared.owner
             self._save(mailbox, declared)
         elif self._expires_ms(mailbox, declared) <= self.partition.clock.wall_ms():
@@ -150,7 +161,7 @@ class Queues(PartitionPart):
         mailbox = self.partition.mailboxes.find(request.argument, ask.owner_hash if needs_token else None)
         declared = declared_in(mailbox.definition)
         if declared.owner not in ("", ask.connection):
-            self._extension.check_reachable(declared.owner)
+            self.extension.check_reachable(declared.owner)
             raise AmqpError(Code.RESOURCE_LOCKED, f"cannot obtain exclusive access to locked queue '{ask.name}'")
         return mailbox, declared
 
@@ -158,7 +169,7 @@ class Queues(PartitionPart):
         if mailbox.backend.next_expiry_ms <= self.partition.clock.wall_ms():
             self.partition.expire_now(mailbox.backend)
             mailbox.backend.commit.then(ignore_result)
-        return count_ready(self.partition, mailbox)
+        return count_waiting(self.partition.groups, mailbox, GROUP)
 
     async def declare(self, request: Request, ask: Ask) -> tuple[int, int]:
         """Returns the numbers of messages and consumers. After MAILBOX_NOT_FOUND, the core creates the mailbox of an agent."""
@@ -196,37 +207,60 @@ class Queues(PartitionPart):
             mailbox = self.partition.mailboxes.create(
                 request.argument, model.with_declared(plain, declared), done, request.account
             )
-            self.partition.groups.create_group(mailbox, None, FetchParams(0, model.GROUP))  # other groups must not empty it
+            self.partition.groups.create_group(mailbox, None, FetchParams(0, GROUP))  # other groups must not empty it
             self._save(mailbox, declared)
 
-    async def open(self, request: Request, ask: Ask) -> int:
-        """For a new consumer, or for one `get`. Returns the number of messages."""
+    async def open(self, request: Request, ask: Ask) -> Opened | int:
+        """For a new consumer, for one that waits for its turn, or for one `get`. An earlier release gets only the count."""
         mailbox, declared = await self._find(request, ask, "receive")
         if ask.consumers:
-            others = {each: count for each, count in declared.consumers.items() if each != ask.connection}
-            if others and min(ask.consumers, *others.values()) < 0:
-                self._extension.check_reachable(next(iter(others)))
-                raise AmqpError(Code.ACCESS_REFUSED, f"queue '{ask.name}' in exclusive use")
-            if len(others) >= AMQP_QUEUE_USERS_MAX:
-                raise error("LIMIT_EXCEEDED", reason=f"{AMQP_QUEUE_USERS_MAX} connections that consume from one queue")
-            declared.consumers[ask.connection] = ask.consumers
+            self._add_consumer(declared, ask, request.account.name if request.author else "")
+        turn, is_single = (ask.connection, ask.consumer), ask.consumer > 0 and declared.get("x-single-active-consumer")
+        if is_single and turn not in declared.turns:
+            declared.turns.append(turn)
         self._save(mailbox, declared)
-        count = self._count(mailbox)
+        opened = Opened(self._count(mailbox), mailbox.id, declared.get("x-consumer-timeout", 0))
+        opened.counts_deliveries = declared.get("x-queue-type") == "quorum" or declared.get("x-delivery-limit") is not None
+        opened.is_active = not is_single or declared.turns[0] == turn
         await self._commit(mailbox)
-        return count
+        return opened if ask.consumer else opened.messages
+
+    def _add_consumer(self, declared: Declared, ask: Ask, account: str) -> None:
+        others = {each: count for each, count in declared.consumers.items() if each != ask.connection}
+        if others and min(ask.consumers, *others.values()) < 0:
+            self.extension.check_reachable(next(iter(others)))
+            raise AmqpError(Code.ACCESS_REFUSED, f"queue '{ask.name}' in exclusive use")
+        accounts = (declared.accounts.get(each, "") for each in others)
+        if not has_room(account, AMQP_QUEUE_USERS_MAX, len(others), accounts) or len(declared.turns) >= AMQP_QUEUE_USERS_MAX:
+            raise error("LIMIT_EXCEEDED", reason=f"{AMQP_QUEUE_USERS_MAX} consumers of one queue, or a share of them")
+        declared.consumers[ask.connection] = ask.consumers
+        if account:
+            declared.accounts[ask.connection] = account
 
     async def cancel(self, request: Request, ask: Ask) -> None:
         """A consumer has ended; without `ask.connection`, a connection."""
         if (mailbox := await self._visit(request.argument, ask)) is not None:
             declared = declared_in(mailbox.definition)
-            if declared.consumers.pop(ask.connection, 0) and ask.consumers:
+            declared.turns = [each for each in declared.turns if each != (ask.connection, ask.consumer)]
+            if ask.connection in declared.consumers and ask.consumers:
                 declared.consumers[ask.connection] = ask.consumers
+            else:
+                declared.remove_consumers({ask.connection})
             self._save(mailbox, declared)
             await self._commit(mailbox)
 
-    async def max_priority(self, request: Request, _: Ask) -> int:
+    async def prepare(self, request: Request, ask: Ask) -> int:
+        """Before a publication that depends on the queue. Returns its `max_priority`. With `binding`, it must be that queue."""
         mailbox = self.partition.mailboxes.lookup(request.argument)
-        return int(declared_in(mailbox.definition).get("x-max-priority", 0)) if mailbox else 0
+        declared = declared_in(mailbox.definition) if mailbox else Declared()
+        if ask.binding is not None and ask.binding.birth != declared.birth:
+            raise error("MAILBOX_NOT_FOUND", name=ask.name)
+        if mailbox and ask.has_short_life and declared.consumers and not declared.has_short_lives:
+            require(request, need("send", request.argument, is_owner=bool(ask.owner_hash)))
+            declared.has_short_lives = True
+            self._save(mailbox, declared)
+            await self._commit(mailbox)
+        return declared.max_priority
 
     async def purge(self, request: Request, ask: Ask) -> tuple[int, int]:
         """Remove some ready messages. Returns their number, and `until_id` for the next request; 0 at the end."""
@@ -234,7 +268,9 @@ class Queues(PartitionPart):
         removed: list[bool] = []
         until_id = ask.until_id or mailbox.visible_id
         for tier in range(TIERS):
-            while len(removed) < STEP and (first := first_ready(self.partition, mailbox, tier)) and first[1].msg_id <= until_id:
+            while len(removed) < STEP and (first := first_waiting(self.partition.groups, mailbox, GROUP, tier)):
+                if first[1].msg_id > until_id:
+                    break
                 removed.append(discard(self.partition, mailbox, first[1], "purged"))
         await self._commit(mailbox)
         return sum(removed), until_id if len(removed) == STEP else 0
@@ -272,7 +308,7 @@ class Queues(PartitionPart):
         declared.birth = declared.birth or secrets.token_hex(8)
         self._save(mailbox, declared)
         await self._commit(mailbox)
-        rules = declared.get("x-overflow") == "reject-publish", declared.get("x-max-priority", 0)
+        rules = declared.get("x-overflow") == "reject-publish", declared.max_priority, ask.arguments
         binding = Binding(mailbox.address, declared.birth, ask.keys[0], request.author, request.account.name, *rules)
         await model.call(self.port, "ADD", exchange, Ask(ask.exchange, binding=binding), object)
         if mailbox.is_removed:
@@ -280,5 +316,5 @@ class Queues(PartitionPart):
 
     async def unbind(self, request: Request, ask: Ask) -> None:
         mailbox, declared = await self._find(request, ask, "manage")
-        removal = Ask(keys=ask.keys, binding=Binding(mailbox.address, declared.birth))
+        removal = Ask(keys=ask.keys, binding=Binding(mailbox.address, declared.birth), arguments=ask.arguments)
         await model.call(self.port, "REMOVE", model.exchange_address(ask.names, ask.exchange), removal, bool)

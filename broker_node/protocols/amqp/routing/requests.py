@@ -20,7 +20,7 @@ from broker_node.protocols.amqp.routing.exchanges import Exchanges
 from broker_node.protocols.amqp.routing.model import EXCHANGES, REQUESTS, Ask, Binding, call
 from broker_node.protocols.amqp.routing.queues import Queues
 from broker_node.protocols.amqp.routing.steps import gather, spawn
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, NotFound, error
 from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_RETRY_S
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from broker_node.cluster.view import ClusterView, PeerLink
 
 _CLOSED: Final = b"$mq9.IN.AMQP.CLOSED"  # which of these connections of a broker have ended?
+_SEEN_QUEUES_MAX: Final = 100_000
 _UNAUDITED: Final = ("AMQP.ROUTE", "AMQP.OPEN", "AMQP.CANCEL", "AMQP.ADD", "AMQP.REMOVE", "AMQP.SCALE")  # only steps
 
 
@@ -53,7 +54,7 @@ _HANDLERS: Final[dict[str, Callable[..., Coroutine[Any, None, object]]]] = {
     "DECLARE": Queues.declare, "OPEN": Queues.open, "CANCEL": Queues.cancel, "PURGE": Queues.purge, "DELETE": Queues.delete,
     "BIND": Queues.bind, "UNBIND": Queues.unbind, "DECLARE_EXCHANGE": Exchanges.declare, "DELETE_EXCHANGE": Exchanges.delete,
     "ADD": Exchanges.add, "REMOVE": Exchanges.remove, "ROUTE": Exchanges.route, "PUBLISH": Exchanges.store,
-    "SCALE": Queues.max_priority,
+    "BIND_EXCHANGE": Exchanges.bind, "UNBIND_EXCHANGE": Exchanges.unbind, "SCALE": Queues.prepare,
 }  # fmt: skip
 
 
@@ -67,6 +68,7 @@ class RoutingExtension(ClusterExtension):
         self.node = ""
         self.unrouted_bytes = 0
         self.open_connections: set[str] = set()  # as in `Ask`
+        self.seen_queues: set[tuple[bytes, str]] = set()  # with their births: a leader that has not failed since has had them
         self._router: MailboxRouter | None = None
         self._started_s = broker.clock.monotonic_s()
         self._awaited: list[str] = []  # brokers whose link has just closed; they may return
@@ -91,6 +93,7 @@ class RoutingExtension(ClusterExtension):
         )
 
     def on_link_down(self, link: PeerLink) -> None:
+        self.seen_queues.clear()  # that broker may have removed a queue, and not yet its bindings
         self._awaited.append(link.node)
         self.broker.hooks.call_later(AMQP_OWNER_WAIT_S, partial(self._awaited.remove, link.node))
 
@@ -117,6 +120,22 @@ class RoutingExtension(ClusterExtension):
         """The client that waits for a queue may be the one that has lost this connection, and must try again."""
         if self._router is not None and connection.rpartition(" ")[0] not in (self.node, *self._router.linked_nodes):
             raise error("UNAVAILABLE", reason="the queue belongs to a connection whose broker is out of reach, retry")
+
+    async def without_stale(self, exchange: bytes, routes: list[list[Binding]]) -> list[list[Binding]]:
+        """After a crash, a binding can outlive its queue. A new queue with the same name must not get its messages."""
+        new = {(each.queue, each.birth): each for bindings in routes for each in bindings}
+        new = {queue: binding for queue, binding in new.items() if queue not in self.seen_queues}
+        if not new:
+            return routes
+        if len(self.seen_queues) > _SEEN_QUEUES_MAX:
+            self.seen_queues.clear()
+        checks = [call(self.own_port, "SCALE", each.queue, Ask(binding=each), int) for each in new.values()]
+        results = dict(zip(new, await gather([partial(spawn, each) for each in checks]), strict=True))
+        self.seen_queues.update(queue for queue, result in results.items() if isinstance(result, int))
+        stale = {queue for queue, result in results.items() if isinstance(result, NotFound)}
+        for queue in stale:
+            self.forget(new[queue].source or exchange, new[queue])
+        return [[each for each in bindings if (each.queue, each.birth) not in stale] for bindings in routes]
 
     def forget(self, exchange: bytes, binding: Binding, done: Callable[[], None] = ignore_result) -> None:
         """Remove the bindings of a queue that is gone. `done` follows the first attempt."""

@@ -20,7 +20,7 @@ from pamqp.decode import embedded_value
 
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.wire.codec import Target
-from broker_node.protocols.amqp.wire.properties import NAMES, NUMBERS, Values, read_table, text_entry, write_table
+from broker_node.protocols.amqp.wire.properties import NAMES, NUMBERS, Values, read_table, text_entry, texts_in, write_table
 from mq9.limits import TTL_S_MAX
 from mq9.protocol.headers import with_lines
 from mq9.protocol.priority import CRITICAL, URGENT
@@ -36,6 +36,12 @@ _is_option: Final = re.compile(rb"(?i)[^!-~]*mq9-").match
 _HIDDEN: Final = (b"mq9-msg-id", b"mq9-ttl")  # they must not apply again if the consumer publishes the same headers
 
 
+def more_keys_in(properties: Values) -> tuple[str, ...]:
+    """The further routing keys in the headers CC and BCC. Raises AmqpError."""
+    table = read_table(properties[b"headers"]) if b"CC" in properties.get(b"headers", b"") else {}
+    return (*texts_in(table.get(b"CC")), *texts_in(table.get(b"BCC")))
+
+
 def header_of(target: Target, properties: Values) -> bytes:
     """The header block of a publication. Entries that begin with `mq9-` are options of the SEND. Raises AmqpError."""
     values = {b"delivery-mode": b"\0", **properties}
@@ -43,7 +49,9 @@ def header_of(target: Target, properties: Values) -> bytes:
     if values[b"delivery-mode"] == _PERSISTENT:
         del values[b"delivery-mode"]
     if target.exchange:
-        values |= {b"exchange": target.exchange.encode(), b"routing-key": target.key.encode()}
+        values[b"exchange"] = target.exchange.encode()
+    if target.exchange or more_keys_in(properties):
+        values[b"routing-key"] = target.key.encode()
     for name, value in values.items():
         text = b"%d" % int.from_bytes(value) if name in NUMBERS else quote_from_bytes(value, _KEPT).encode()
         lines.append(b"amqp-%b: %b\r\n" % (name, text if text == text.strip() else text.replace(b" ", b"%20")))
@@ -59,8 +67,8 @@ def header_of(target: Target, properties: Values) -> bytes:
 def _table_lines(table: bytes) -> list[bytes]:
     lines, exact = [], {}
     for name, value in read_table(table).items():
-        if name in (b"CC", b"BCC"):
-            raise AmqpError(Code.PRECONDITION_FAILED, "the headers CC and BCC are not supported: use bindings")
+        if name == b"BCC":
+            continue
         text = _text_of(value) if _is_name(name) else None
         if text is not None:
             lines.append(b"%b: %b\r\n" % (name, text))
@@ -69,7 +77,7 @@ def _table_lines(table: bytes) -> list[bytes]:
                 raise AmqpError(Code.PRECONDITION_FAILED, "a header that begins with mq9- needs one line of text, or a number")
         elif text is None or value != text_entry(text.strip()):
             exact[name] = value
-    if exact or not table:
+    if exact or not lines:
         lines.append(b"amqp-headers: %b\r\n" % b64encode(write_table(exact)))
     return lines
 

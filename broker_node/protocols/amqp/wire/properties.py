@@ -48,11 +48,15 @@ def write_properties(values: Mapping[bytes, bytes]) -> bytes:
     return flags.to_bytes(2) + b"".join(parts)
 
 
-def read_table(data: bytes, depth: int = 0, *, is_array: bool = False) -> Values:
+def read_table(data: bytes) -> Values:
     """The entries, each beginning with its type. Nested ones are checked: they could stop a consumer. Raises AmqpError."""
+    return dict(_entries(data, 0, is_array=False))
+
+
+def _entries(data: bytes, depth: int, *, is_array: bool) -> list[tuple[bytes, bytes]]:
     if depth > AMQP_TABLE_DEPTH_MAX:
         raise AmqpError(Code.PRECONDITION_FAILED, f"the headers may have {AMQP_TABLE_DEPTH_MAX} levels")
-    end, entries = 0, {}
+    end, entries = 0, []
     while end < len(data):
         start = end if is_array else end + 1 + data[end]
         name, kind = data[end + 1 : start], data[start] if start < len(data) else 0
@@ -61,13 +65,23 @@ def read_table(data: bytes, depth: int = 0, *, is_array: bool = False) -> Values
         elif kind in b"SxAF":
             end = start + 5 + int.from_bytes(data[start + 1 : start + 5])
             if kind in b"AF":
-                read_table(data[start + 5 : end], depth + 1, is_array=kind in b"A")
+                _entries(data[start + 5 : end], depth + 1, is_array=kind in b"A")
         else:
             raise _malformed()
-        entries[name] = data[start:end]
+        entries.append((name, data[start:end]))
     if end > len(data):
         raise _malformed()
     return entries
+
+
+def texts_in(value: bytes | None) -> list[str]:
+    """The texts in an entry that is an array. Raises AmqpError for another one."""
+    if value is None:
+        return []
+    if not value.startswith(b"A"):
+        raise AmqpError(Code.PRECONDITION_FAILED, "the headers CC and BCC must be arrays of texts")
+    items = (each for _, each in _entries(value[5:], 0, is_array=True))
+    return [each[5:].decode(errors="replace") for each in items if each.startswith(b"S")]
 
 
 def write_table(entries: Mapping[bytes, bytes]) -> bytes:

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from itertools import product
 
+import pytest
 from pamqp.commands import Exchange, Queue
 
-from broker_node.protocols.amqp.routing.exchanges import Bindings
-from broker_node.protocols.amqp.routing.model import Binding, Declared
+from broker_node.protocols.amqp.routing import model
+from broker_node.protocols.amqp.routing.matching import Bindings
+from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared
+from broker_node.protocols.amqp.routing.requests import RoutingExtension
+from broker_node.protocols.amqp.routing.steps import spawn
+from mq9.access.tenants import Names
 from mq9.limits import AMQP_COPIES_BYTES_MAX
 from mq9.testing.broker import header_block
 from tests.protocols.amqp.routing.conftest import World
@@ -36,7 +41,7 @@ def test_topic_patterns_match_like_the_definition():
             table.remove(Binding(b"q", key=".".join(pattern)))
             patterns.remove(pattern)
         for words in (each for size in range(5) for each in product("ab", repeat=size)):
-            assert {each.key for each in table.match(".".join(words))} == {
+            assert {each.key for each in table.match([".".join(words)], ())} == {
                 ".".join(each) for each in patterns if matches(each, words)
             }
     assert (table.by_queue, table.shares.used) == ({}, 0)
@@ -56,9 +61,9 @@ def test_exchanges_refuse_what_they_cannot_do(one):
     one.declare("q")
     assert one.exchange("x", passive=True) == one.publish("x", "") == one.bind("q", "x") == one.bind("no", "amq.topic") == 404
     assert one.exchange("amq.x") == one.bind("q", "") == one.run(Exchange.Delete, exchange="amq.topic") == 403
-    assert one.exchange("x", "headers") == one.run(Exchange.Bind) == 540
+    assert (one.exchange("x", "x-delayed-message"), one.run(Exchange.Bind)) == (503, 403)
     assert one.exchange("x", internal=True, auto_delete=True) == one.bind("q", "x") == ()
-    assert one.exchange("x") == one.exchange("y", arguments={"alternate-exchange": "x"}) == 406
+    assert one.exchange("x") == one.exchange("y", arguments={"x-delayed-type": "topic"}) == 406
     assert one.run(Exchange.Delete, exchange="x", if_unused=True) == 406
     assert one.publish("x", "") == 403
     one.run(Queue.Delete, queue="q")
@@ -86,14 +91,15 @@ def test_each_way_to_a_queue_keeps_the_order(one):
     assert one.bodies("q1") == [b"%d" % number for number in range(20)]
 
 
-def test_a_message_is_stored_in_all_queues_or_in_none(one):
+def test_full_queue_keeps_no_message_from_the_others(one):
     bind_all(one)
     one.declare("short", x_max_length=2, x_overflow="reject-publish")
     one.bind("short", "amq.fanout")
     assert one.publish("amq.fanout", "", header=header_block(task="new")) == 406
     assert one.publish("amq.fanout", "", bytes(AMQP_COPIES_BYTES_MAX // 4)) == 406
     assert one.burst([("amq.fanout", "")] * 4) == [True, True, False, False]
-    assert [one.bodies(queue) for queue in (*QUEUES, "short")] == [[b"0", b"1"]] * 5
+    assert [one.bodies(queue) for queue in QUEUES] == [[b"0", b"1", b"2", b"3"]] * 4
+    assert one.bodies("short") == [b"0", b"1"]
 
 
 def test_an_exchange_lends_no_rights(world):
@@ -137,3 +143,52 @@ def test_content_policy_and_audit_log_see_the_copies(tmp_path):
     assert [(each["user"], each["subject"]) for each in events if each["command"] == "PUB"] == [("bob", "amq.fanout")]
     ann.close()
     world.close()
+
+
+def test_bindings_of_exchanges_lend_no_rights(world):
+    lines = ["bob may subscribe, publish, manage, receive >", "ann may publish first", "ann may send q1", "eve may manage own"]
+    world.grant(*lines)
+    ann, bob, eve = map(world.connect, ("ann", "bob", "eve"))
+    bob.exchange("first")
+    bind_all(bob)
+    assert eve.exchange("own", arguments={"alternate-exchange": "first"}) == 403
+    assert (eve.exchange("own"), eve.run(Exchange.Bind, destination="own", source="first")) == ((), 403)
+    assert bob.run(Exchange.Bind, destination="amq.fanout", source="first") == ()
+    assert ann.publish("first", "") == 403
+    world.grant(*lines, "ann may send *")
+    assert ann.publish("first", "") is True
+
+
+def test_alternate_exchange_is_in_the_tenant_of_its_owner(world):
+    first, second = world.connect(prefix="a."), world.connect(prefix="b.")
+    for each in (first, second):
+        each.exchange("x", arguments={"alternate-exchange": "amq.fanout"})
+        bind_all(each)
+    world.reopen()
+    first, second = world.connect(prefix="a."), world.connect(prefix="b.")
+    assert first.publish("x", "") is True
+    assert (first.bodies("q1"), second.bodies("q1")) == ([b"m"], [])
+
+
+def test_new_queue_inherits_no_binding_after_a_crash(world, one):
+    """The crash came before the exchange has removed the binding."""
+    bind_all(one)
+    exchange, port = model.exchange_address(Names(""), "amq.fanout"), one.host.broker.parts[RoutingExtension].own_port
+    (bindings,) = one.call(spawn, model.call(port, "ROUTE", exchange, Ask("amq.fanout", keys=[""]), list[list[Binding]]))
+    one.run(Queue.Delete, queue="q1")
+    stale = next(each for each in bindings if each.queue == b"q1")
+    assert not isinstance(one.call(spawn, model.call(port, "ADD", exchange, Ask("amq.fanout", binding=stale), object)), int)
+    world.reopen()
+    one = world.connect()
+    one.declare("q1")
+    assert one.publish("amq.fanout", "") is True
+    assert [one.bodies(queue) for queue in QUEUES[:2]] == [[], [b"m"]]
+
+
+@pytest.mark.slow
+def test_many_bindings_are_loaded_in_steps(world, one):
+    one.declare("q")
+    for number in range(1100):
+        one.bind("q", "amq.direct", str(number))
+    world.reopen()
+    assert world.connect().burst([("amq.direct", key) for key in ("0", "499", "500", "1099", "1100")]) == [True] * 4 + [False]

@@ -7,7 +7,7 @@ from pamqp.commands import Queue
 
 from broker_node.commands.feeds import FeedFetch
 from broker_node.mailbox.reading.group_store import ALL_TIERS
-from mq9.limits import AMQP_OWNER_WAIT_S
+from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_ROOM_S
 from mq9.testing.broker import header_block
 from tests.protocols.amqp.routing.conftest import deaths_of
 
@@ -213,9 +213,9 @@ def test_priorities_are_relative_to_the_maximum_of_each_queue(one, exchange):
 def test_a_waiting_consumer_gets_a_burst_above_the_length(world, one):
     one.declare("q", x_max_length=2, x_queue_leader_locator="client-local")
     source = one.consume("q")
-    one.port.reader(source.address, source.group).fetch(FeedFetch(1, tiers=ALL_TIERS, waits=True), lambda _: None)
+    one.port.reader(source.address, source.group).fetch(FeedFetch(1, tiers=ALL_TIERS, waits=True, room=5), lambda _: None)
     world.advance(0)
     one.burst([("", "q")] * 10)
     assert len(one.take("q", limit=5)) == 5
-    world.advance(0.2)
+    world.advance(AMQP_ROOM_S + 0.2)  # the consumer does not ask again
     assert one.bodies("q") == [b"8", b"9"]

@@ -1,0 +1,160 @@
+"""The messages that the client of a channel has got and not acknowledged, and what becomes of them."""
+
+from __future__ import annotations
+
+import itertools
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from pamqp.commands import Basic
+
+from broker_node.commands.feeds import FeedFetch
+from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.port import Reader, Result
+from broker_node.protocols.amqp.errors import AmqpError, Code
+from broker_node.protocols.amqp.routing.client import Source
+from mq9.errors import Mq9Error
+from mq9.limits import AMQP_RETRY_S, AMQP_UNACKED_MAX, FETCH_MESSAGES_MAX
+from mq9.protocol.message import Fetched
+
+if TYPE_CHECKING:
+    from broker_node.protocols.amqp.channel import Channel
+
+_CHECK_S: Final = 1.0  # between two looks for a delivery that is late
+
+
+@dataclass(slots=True, eq=False)
+class Consumer:
+    """Also of one basic.get, which has no tag."""
+
+    tag: str
+    queue: str
+    source: Source
+    reader: Reader
+    number: int
+    prefetch: int
+    acknowledges: bool
+    timeout_ms: int  # for an acknowledgement; 0: none
+    held: dict[int, int] = field(default_factory=dict)  # the times of its unacknowledged messages, by their ids
+    done: dict[int, int] = field(default_factory=dict)  # the same of acknowledged ones, until this is durable
+    watch: int = 0  # the number of a fetch without tiers, which only the end of the queue answers
+    is_active: bool = False  # until then, it waits to become the single active consumer
+    is_asking: bool = False
+    is_next: bool = False  # others have taken its room. They wait for its next fetch, or a near queue would always win
+    is_deleted: bool = False  # the next queue with its name has the same ids
+
+    def fetch(self, request: FeedFetch, done: Result[list[Fetched]]) -> None:
+        request.mailbox_id = self.source.opened.mailbox_id
+        self.reader.fetch(request, done)
+
+
+class _Held(NamedTuple):
+    consumer: Consumer
+    msg_id: int
+    attempt: str  # for a task, the key of its `Attempt`
+
+
+class Unacked:
+    """`flush` must follow `settle` in the same turn. The methods for a client raise AmqpError."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel, self._connection = channel, channel.connection
+        self._held: OrderedDict[int, _Held] = OrderedDict()  # by delivery tag
+        self._unanswered: dict[str, _Held] = {}  # the tasks of consumers that do not acknowledge
+        self._settled: dict[tuple[Consumer, Outcome], list[int]] = {}
+        self._deadlines_s: dict[int, float] = {}  # by delivery tag
+        self._will_check = False
+
+    def __len__(self) -> int:
+        return len(self._held)
+
+    def add(self, tag: int, consumer: Consumer, item: Fetched, attempt: str) -> None:
+        """The client gets a message. If its consumer does not acknowledge, it is a task, and its result does that."""
+        consumer.held[item.msg_id] = item.message.create_ms
+        held = _Held(consumer, item.msg_id, attempt)
+        if not consumer.acknowledges:
+            self._unanswered[attempt] = held
+            self._connection.attempts[attempt].on_answered = partial(self._on_answered, attempt)
+            return
+        self._held[tag] = held
+        if consumer.timeout_ms:
+            self._deadlines_s[tag] = self._connection.broker.clock.monotonic_s() + consumer.timeout_ms / 1000
+            self._check_later()
+
+    def _check_later(self) -> None:
+        if self._deadlines_s and not self._will_check:
+            self._will_check = True
+            self._connection.broker.hooks.call_later(_CHECK_S, self._check)
+
+    def _check(self) -> None:
+        self._will_check = False
+        if self._deadlines_s and min(self._deadlines_s.values()) <= self._connection.broker.clock.monotonic_s():
+            text = f"delivery acknowledgement on channel {self._channel.number} timed out; see x-consumer-timeout"
+            self._channel.fail(AmqpError(Code.PRECONDITION_FAILED, text), Basic.Ack)
+        self._check_later()
+
+    def tags(self, tag: int, *, is_multiple: bool) -> list[int]:
+        """Those that an acknowledgement means. With `is_multiple`, also all earlier deliveries; 0 then means all."""
+        if tag not in self._held and (tag or not is_multiple):
+            raise AmqpError(Code.PRECONDITION_FAILED, f"unknown delivery tag {tag}")
+        return list(itertools.takewhile(lambda other: other <= tag or not tag, self._held)) if is_multiple else [tag]
+
+    def settle(self, tag: int, outcome: Outcome, *, is_multiple: bool) -> None:
+        if self._connection.attempts:
+            self._connection.flush()  # their results come first
+        for each in self.tags(tag, is_multiple=is_multiple):
+            self._deadlines_s.pop(each, None)
+            self._settle(self._held.pop(each), outcome)
+        self._channel.deliveries.ask_soon()
+
+    def recover(self) -> None:
+        """Return all messages."""
+        self.settle(0, Outcome.RETRY, is_multiple=True)
+
+    def _settle(self, held: _Held, outcome: Outcome) -> None:
+        consumer, msg_id, key = held
+        create_ms = consumer.held.pop(msg_id, 0)
+        if outcome is Outcome.DONE and not key and len(consumer.done) < AMQP_UNACKED_MAX:
+            consumer.done[msg_id] = create_ms
+        if key and ((attempt := self._connection.attempts.pop(key)).storing or attempt.is_lost):
+            attempt.then.append(partial(self.report, consumer, outcome, [msg_id]))
+        else:
+            self._settled.setdefault((consumer, outcome), []).append(msg_id)
+
+    def _on_answered(self, attempt: str) -> None:
+        if (held := self._unanswered.pop(attempt, None)) is not None:
+            self._settle(held, Outcome.DONE)
+            self._channel.deliveries.ask_soon()
+
+    def flush(self) -> None:
+        settled, self._settled = self._settled, {}
+        for (consumer, outcome), msg_ids in settled.items():
+            for start in range(0, len(msg_ids), FETCH_MESSAGES_MAX):
+                self.report(consumer, outcome, msg_ids[start : start + FETCH_MESSAGES_MAX])
+
+    def report(self, consumer: Consumer, outcome: Outcome, msg_ids: list[int]) -> None:
+        def done(failure: Mq9Error | None) -> None:
+            """After DELIVERY_LOST, the queue delivers the messages again, and deliveries.py acknowledges them."""
+            self._connection.add_progress(-1)
+            if failure is None:
+                for msg_id in msg_ids:
+                    consumer.done.pop(msg_id, None)
+            elif failure.retryable:
+                self._connection.broker.hooks.call_later(AMQP_RETRY_S, partial(self.report, consumer, outcome, msg_ids))
+
+        if self._connection.caller.presence.is_connected and not consumer.is_deleted:
+            self._connection.add_progress(1)
+            is_requeued = outcome is Outcome.RETRY  # as a nack, it has no pause
+            fields = {"nack": is_requeued, "outcome": None if is_requeued else outcome}
+            consumer.reader.report(msg_ids, done, mailbox_id=consumer.source.opened.mailbox_id, **fields)
+
+    def close(self) -> None:
+        """Return the messages. The end of a connection ends its leases anyway."""
+        self._deadlines_s.clear()
+        if not self._connection.has_ended:
+            self.recover()
+            while self._unanswered:
+                self._settle(self._unanswered.popitem()[1], Outcome.RETRY)
+        self.flush()
