@@ -1,0 +1,1 @@
+"""Random sequences of AMQP methods have the same results with RabbitMQ and with mq9."""
