@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -162,10 +163,12 @@ def test_former_leader_does_not_delete_expired_agents(nodes: DiscoveryCluster) -
 def test_pending_registration_fails_when_the_slot_moves(nodes: DiscoveryCluster) -> None:
     first = nodes.leader("a")
     nodes.register("a", description="apples")
+    first.words.hold = model_replies = threading.Event()
     registration = first.send("register", {"name": "a", "description": "pears"})
     report = first.send("report", {"name": "a", "status": "busy"})
     other = next(member for member in nodes.members.values() if member is not first)
     nodes.lead(slot_of(b"a", SLOTS), other.name)
+    model_replies.set()
     assert registration[0] is not None
     assert registration[0].code == "UNAVAILABLE"
     assert registration[0].retryable
