@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from functools import partial
 from pathlib import Path
 
@@ -33,13 +34,16 @@ async def check_copies(js: JetStreamContext) -> None:
     count = (await _repeated(partial(js.stream_info, "ORIGIN"))).state.messages
     last = (await _repeated(partial(js.get_msg, "ORIGIN", count))).subject
 
-    async def is_complete(name: str) -> bool:
-        subjects = (await _repeated(partial(js.stream_info, name, ">"))).state.subjects or {}
-        assert last not in subjects or list(subjects.values()) == [1] * count
-        return last in subjects
+    async def subjects_of(name: str) -> dict[str, int]:
+        return (await _repeated(partial(js.stream_info, name, ">"))).state.subjects or {}
+
+    async def has_last(name: str) -> bool:
+        return last in await subjects_of(name)
 
     for name in ("MIRROR", "SOURCED"):
-        await until(f"all messages in {name}", partial(is_complete, name), 60)
+        await until(f"the last message in {name}", partial(has_last, name), 60)
+        counts = Counter((await subjects_of(name)).values())  # a new list: one that grew while it was read can have gaps
+        assert counts == {1: count}
 
 
 @pytest.mark.slow
