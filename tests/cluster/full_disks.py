@@ -107,11 +107,14 @@ class FullWorld(World):
             self.run(self.now_s + 0.1)
 
     def _stored_keys(self) -> list[bytes]:
-        """Those on the disks of the leaders, and those that a shard without a leader may have."""
+        """Those on the disks of the leaders, and those that a shard may have while nobody serves it."""
+        served = {slot: name for name, broker in self.brokers.items() for slot in broker.partitions}
         keys = set()
         for name, store in self.stores.items():
             for key in store.keys(Table.MESSAGE, b"\0", b"\xff", ALL):
-                if self.view.slots[self.slot_of[key]].primary in {name, ""}:
+                slot = self.slot_of[key]
+                leader = self.view.slots[slot].primary
+                if leader == name or served.get(slot) != leader:  # the named leader can have lost its disk
                     keys.add(key)
         return sorted(keys)
 
