@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from typing import Any
 
@@ -19,23 +20,23 @@ Arrived = dict[int, list[Any]]  # by channel
 OBSERVER = 9  # the channel that counts messages
 
 
-class Peer:
+class Peer(ABC):
     """A subclass has the transport."""
 
     def __init__(self) -> None:
         self.arrived: Arrived = defaultdict(list)
         self._data = bytearray()
 
-    def write(self, data: bytes) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    def write(self, data: bytes) -> None: ...
 
+    @abstractmethod
     def read(self) -> bytes:
         """Waits for some bytes."""
-        raise NotImplementedError
 
+    @abstractmethod
     def rest(self, queues: list[str], channels: list[int]) -> dict[str, Any]:
         """Wait until nothing more happens. Returns the numbers of messages and consumers of these queues, or None."""
-        raise NotImplementedError
 
     def send(self, channel: int, *frames: Any) -> None:
         self.write(encoded(*frames, channel=channel))
