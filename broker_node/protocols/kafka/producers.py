@@ -7,7 +7,7 @@ import json
 import re
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.broker import Broker
@@ -16,6 +16,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.admission import CLIENT
 from broker_node.partition import Partition
 from broker_node.port import Sent
+from broker_node.protocols.kafka import prechecks
 from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, head_of, invalid, parse_batch, records_of
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
@@ -36,6 +37,7 @@ from broker_node.protocols.kafka.screening import Screening
 from broker_node.protocols.kafka.sequences import ID_BYTES_MAX, Gaps, Sequence, new_producer
 from broker_node.protocols.kafka.topics import AUDIT
 from broker_node.pubsub.publisher import Terms
+from mq9.access.principal import Author
 from mq9.errors import Mq9Error, RequestError, UnavailableError, error
 from mq9.limits import HEADERS_BYTES_MAX, KAFKA_BATCH_BYTES_MAX, KAFKA_BATCHES_BYTES_MAX, KAFKA_STEP_RECORDS
 from mq9.nats.frames import Publish
@@ -144,14 +146,14 @@ class _Append:
         stream = self._open()[1].definition.stream
         batch = parse_batch(data, self._producers.batch_bytes_max)
         self._hold(2 * len(batch.content) + batch.length * _RECORD_BYTES)
-        messages = await self._convert(batch, _subjects_of(stream) if stream else None)
-        if batch.length > 1 and self._broker.access.checks is not None:
-            await self._screen(messages)
+        messages = await self._convert(batch, json.loads(stream) if stream else None)
+        if batch.length > 1:
+            await self._check_all(messages)
         for start in range(0, batch.length, KAFKA_STEP_RECORDS):
             await self._take_turn()
             if stream and (barrier := self._broker.publisher.barrier) is not None and not barrier.is_current:
                 await finish(partial(barrier.hold, messages[start]))  # otherwise the step would see no results
-            self._step(batch, start, messages[start : start + KAFKA_STEP_RECORDS])
+            self._step(batch, start, messages)
             while self._pending:
                 self._has_results.clear()
                 await self._has_results.wait()
@@ -159,11 +161,31 @@ class _Append:
                 raise self._failure
         return self._offset
 
-    async def _screen(self, messages: list[Publish]) -> None:
-        policy = Screening(self._broker, self._client.port)
-        for start in range(0, len(messages), KAFKA_STEP_RECORDS):
+    async def _check_all(self, messages: list[Publish]) -> None:
+        """Raise an error if the grants or the content policy refuse one of the records."""
+        policy, has_policy = Screening(self._broker, self._client.port), self._broker.access.checks is not None
+        needs_grants = self._has_options or self._has_conditions(self._open()[1])
+        for start in range(0, len(messages) if needs_grants or has_policy else 0, KAFKA_STEP_RECORDS):
             await self._take_turn()
-            await policy.check(*self._open(), messages[start : start + KAFKA_STEP_RECORDS])
+            some = messages[start : start + KAFKA_STEP_RECORDS]
+            if needs_grants:
+                self._check_grants(some, policy.author)
+            if has_policy:
+                await policy.check(*self._open(), some)
+
+    def _has_conditions(self, mailbox: Mailbox) -> bool:
+        """Whether the grants can permit one record, and refuse another one."""
+        access = self._client.port.access
+        return access is not None and (bool(mailbox.definition.stream) or access.decide("send", mailbox.address).is_conditional)
+
+    def _check_grants(self, messages: list[Publish], author: Author | None) -> None:
+        (partition, mailbox), route = self._open(), self._client.send_route(self._topic)
+        try:
+            prechecks.check_grants(partition, mailbox, messages, author, is_owner=bool(route.owner_hash))
+        except Mq9Error as failure:
+            if failure.code == "FORBIDDEN" and self._broker.audit is not None:
+                self._broker.audit.add_refusal(self._client.port.actor, "MSG.SEND", mailbox.address, failure.code)
+            raise
 
     async def _pass_over(self, batch: Batch) -> None:
         """The later batches of the producer must not wait for this one. Raises Refusal if it must wait itself."""
@@ -204,10 +226,13 @@ class _Append:
         partition.check_open()
         return partition, partition.mailboxes.find(route.argument, route.owner_hash or None)
 
-    async def _convert(self, batch: Batch, subjects: list[bytes] | None) -> list[Publish]:
-        """`subjects`: of a stream."""
+    async def _convert(self, batch: Batch, stream: dict[str, Any] | None) -> list[Publish]:
+        """`stream`: its configuration, if the topic is one."""
         messages, header_bytes, counted_bytes = [], 0, 0
         limit, id_bytes = self._broker.settings.max_payload, ID_BYTES_MAX if batch.producer >= 0 else 0
+        subjects = None if stream is None else [subject.encode() for subject in stream.get("subjects") or ()]
+        if stream is not None and stream.get("max_msg_size", 0) > 0:
+            limit = min(limit, stream["max_msg_size"])
         for sent in records_of(batch):
             subject, record = (b"", sent) if subjects is None else _with_subject(sent, subjects)
             lines = lines_of(record)
@@ -227,11 +252,14 @@ class _Append:
                 await self._take_turn()
         return messages
 
-    def _step(self, batch: Batch, start: int, messages: list[Publish]) -> None:
-        """Stage messages until one is refused: a later one must not overtake it."""
+    def _step(self, batch: Batch, start: int, all_messages: list[Publish]) -> None:
+        """Stage the next messages until one is refused: a later one must not overtake it."""
         (partition, mailbox), port, address = self._open(), self._client.port, self._client.address_of(self._topic)
         last_id, is_stream = mailbox.last_id, address.startswith(STREAM_PREFIX)
         sequence = self._sequence(partition, mailbox, batch) if batch.producer >= 0 else None
+        if not start and batch.length > 1 and not is_stream:
+            self._make_room(partition, mailbox, all_messages, sequence)
+        messages = all_messages[start : start + KAFKA_STEP_RECORDS]
         if sequence is not None:
             lines = (_ID_LINES[is_stream] % sequence.record_id(index) for index in range(start, start + len(messages)))
             messages = [
@@ -252,13 +280,19 @@ class _Append:
             self._pending += 1
             sequence.advance(start if self._failure else start + len(messages), partial(self._on_result, -1))
 
+    def _make_room(self, partition: Partition, mailbox: Mailbox, messages: list[Publish], sequence: Sequence | None) -> None:
+        if self._has_options or (sequence is not None and sequence.is_repeated):
+            return  # a duplicate needs no room, and neither does a message that replaces another one
+        id_line = b"" if sequence is None else with_lines(b"", _ID_LINES[False] % sequence.record_id(len(messages) - 1))
+        prechecks.make_room(partition, mailbox, messages, len(id_line))
+
     def _is_run(self, mailbox: Mailbox, messages: list[Publish]) -> bool:
         """Whether the mailbox takes all of the messages or none."""
-        settings, access = self._broker.settings, self._client.port.access
+        settings = self._broker.settings
         size = sum([len(each.header) + len(each.payload) + _RECORD_BYTES for each in messages])
         return (
             not (self._has_options or mailbox.definition.memory or self._broker.access.checks is not None)
-            and (access is None or not access.decide("send", mailbox.address).is_conditional)
+            and not self._has_conditions(mailbox)
             and mailbox.size_bytes + size <= settings.max_mailbox_bytes
             and mailbox.limited_messages + len(messages) <= settings.max_mailbox_messages
         )
@@ -284,10 +318,6 @@ class _Append:
         self._pending -= 1
         if not self._pending:
             self._has_results.set()
-
-
-def _subjects_of(stream: str) -> list[bytes]:
-    return [subject.encode() for subject in json.loads(stream).get("subjects") or ()]
 
 
 def _with_subject(record: Record, subjects: list[bytes]) -> tuple[bytes, Record]:

@@ -65,6 +65,11 @@ class Sequence:
         gaps.check(self._id, expected, is_early=is_early)
         self._known = 0 if is_early else known
 
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the mailbox has got records of the batch."""
+        return self._known > 0
+
     def _is_new(self) -> bool:
         """Whether the mailbox would know the producer if it had got any record of it."""
         clock, definition = self._partition.clock, self._mailbox.definition

@@ -104,9 +104,9 @@ def test_order_and_duplicates_are_known_after_a_restart(start_server: MakeServer
         assert produce(client, topic, records(b"d"), producer, 3).error == early
         assert produce(client, topic, records(b"c"), producer, 2).offset == 3
         assert produce(client, topic, records(b"a", b"b"), producer, 0).offset == 1
-        assert "is full" in str(produce(client, topic, records(b"d", bytes(99_900), b"f"), producer, 3).text)
+        assert "is full" in str(produce(client, topic, records(b"d", bytes(99_600), b"f"), producer, 3).text)
         assert produce(client, topic, records(b"g"), producer, 6).error == early
-        assert fetched(ask(client, topic)) == records(b"a", b"b", b"c", b"d")
+        assert fetched(ask(client, topic)) == records(b"a", b"b", b"c")
 
 
 def test_key_is_the_subject_in_a_stream(shared_kafka: ServerProcess) -> None:

@@ -1,0 +1,43 @@
+"""Refuses a batch before its first record is stored, if a later record would be refused. Each SEND then checks again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import ALL_USES, Offer, Origin, prepare
+from broker_node.partition import Partition
+from broker_node.protocols.kafka.batches import Refusal
+from broker_node.protocols.kafka.messages import ErrorCode
+from broker_node.storage.records import message_size
+from mq9.access.principal import Author
+from mq9.nats.frames import Publish
+from mq9.protocol.message import StoredMessage
+
+# The records count for the rate limits when they are sent.
+_TO_MAILBOX: Final = Origin(name="a SEND", permits=ALL_USES, grant="send", policy=None, is_counted=True, is_for_source=True)
+_TO_STREAM: Final = Origin(name="a publication", permits=None, grant="publish", policy=None, is_counted=True, is_clean=True)
+_EMPTY_BYTES: Final = message_size(StoredMessage(0, 0, b"", b"", b"", b"", b""))
+
+
+def check_grants(
+    partition: Partition, mailbox: Mailbox, messages: Sequence[Publish], author: Author | None, *, is_owner: bool
+) -> None:
+    """Raise an Mq9Error unless the options and the grants permit each record."""
+    origin = _TO_STREAM if mailbox.definition.stream else _TO_MAILBOX
+    for each in messages:
+        offer = Offer(origin, mailbox, mailbox.address, each.header, b"", each.payload, author)
+        offer.subject, offer.is_owner = each.subject, is_owner
+        prepare(partition.mailboxes, offer)
+
+
+def make_room(partition: Partition, mailbox: Mailbox, messages: Sequence[Publish], id_bytes: int) -> None:
+    """Raise an error unless the limits of the mailbox permit all records. Each of them gets `id_bytes` more."""
+    writer, count = partition.writer, len(messages)
+    size = sum([len(each.header) + len(each.payload) for each in messages]) + count * (_EMPTY_BYTES + id_bytes)
+    if count > writer.max_messages or size > writer.max_bytes:
+        limits = f"{writer.max_messages} messages and {writer.max_bytes} bytes"
+        raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"the mailbox takes only {limits}: send smaller batches")
+    if mailbox.limited_messages + count > writer.max_messages or mailbox.size_bytes + size > writer.max_bytes:
+        writer.retention.make_room(mailbox, count, size)
