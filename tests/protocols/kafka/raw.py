@@ -62,15 +62,21 @@ class RawKafka:
         return data
 
 
-def batch_of(records: list[Record], producer: int = -1, sequence: int = -1, attributes: int = 0, content: bytes = b"") -> bytes:
+def batch_of(
+    records: list[Record], producer: int = -1, sequence: int = -1, attributes: int = 0, content: bytes = b"", *, epoch: int = 0
+) -> bytes:
     """`content` replaces the bytes of the records."""
     plain = encode_batch(records)
-    rest = struct.pack(">h20xqhii", attributes, producer, 0, sequence, len(records)) + (content or plain[61:])
+    head = struct.pack(">hi16xqhii", attributes, len(records) - 1, producer, epoch, sequence, len(records))
+    rest = head + (content or plain[61:])
     return struct.pack(">8xi4xbI", len(rest) + 9, 2, crc32c(rest)) + rest
 
 
 def produce(client: RawKafka, topic: str, records: list[Record], producer: int = -1, sequence: int = -1) -> ProduceResult:
-    batch = ProducedPartition(0, batch_of(records, producer, sequence))
-    client.send(ProduceRequest(None, -1, 1000, [ProducedTopic(topic, [batch])]), 8)
+    return produce_batch(client, topic, batch_of(records, producer, sequence))
+
+
+def produce_batch(client: RawKafka, topic: str, batch: bytes, partition: int = 0) -> ProduceResult:
+    client.send(ProduceRequest(None, -1, 10_000, [ProducedTopic(topic, [ProducedPartition(partition, batch)])]), 8)
     reply: ProduceResponse = decode(ProduceResponse, 8, Input(client.receive()))
     return reply.topics[0].partitions[0]

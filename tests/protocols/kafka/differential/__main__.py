@@ -1,0 +1,54 @@
+"""Compares Kafka with mq9. It needs Java 17 and Maven, which downloads Kafka.
+
+python -m tests.protocols.kafka.differential --runs 1000 [--seed 1]
+python -m tests.protocols.kafka.differential --runs 50 --record       writes recorded.txt, which the test uses
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+from contextlib import ExitStack
+from itertools import zip_longest
+from pathlib import Path
+
+from tests.protocols.amqp.differential.test_recorded import digest_of
+from tests.protocols.kafka.differential import real_kafka
+from tests.protocols.kafka.differential.sequence import BYTES_MAX, Sequence
+from tests.protocols.kafka.differential.test_recorded import RECORDED, TOPIC, own_broker
+from tests.protocols.kafka.raw import RawKafka
+from tests.protocols.kafka.test_producers import records, write
+
+
+def compare(real: RawKafka, own: RawKafka, seed: int) -> str | None:
+    """The digest of the result; None if the brokers differ."""
+    expected, found = Sequence(real, TOPIC, seed).run(), Sequence(own, TOPIC, seed).run()
+    for number, (first, second) in enumerate(zip_longest(expected, found)):
+        if first != second:
+            sys.stdout.write(f"seed {seed}, line {number}\n  Kafka {first}\n  mq9   {second}\n")
+            return None
+    return digest_of(expected)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--runs", type=int, default=50)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--record", action="store_true")
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        address = stack.enter_context(real_kafka.started(directory, BYTES_MAX))
+        # librdkafka waits until Kafka has started, has created the topic, and has ids for producers.
+        assert write(address, TOPIC, records(b"first"), {"enable.idempotence": True, "log_level": 0}) == [0]
+        real, own = stack.enter_context(RawKafka(address)), stack.enter_context(own_broker(directory))
+        digests = [compare(real, own, seed) for seed in range(options.seed, options.seed + options.runs)]
+    sys.stdout.write(f"{digests.count(None)} of {len(digests)} sequences differ\n")
+    if options.record and None not in digests:
+        RECORDED.write_text("".join(f"{digest}\n" for digest in digests))
+    return int(None in digests)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
