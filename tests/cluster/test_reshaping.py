@@ -100,7 +100,7 @@ def test_change_copies_no_message(kind, wiped):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", CHANGES)
 @pytest.mark.parametrize("victims", ["a", "b", "ab", "abc", "bca"])
-@pytest.mark.parametrize("lost_commits", [0, 1, 4])
+@pytest.mark.parametrize("lost_commits", [0, pytest.param(1, marks=pytest.mark.long), 4])
 def test_crash_at_each_step_loses_nothing(kind, victims, lost_commits, wiped):
     """The disk of the first victim loses commits, and the broker does not notice it."""
     for steps in count():

@@ -31,7 +31,7 @@ from tests.fuzz.seeds import seeds
 
 SCHEDULES = 1000
 PARTS = 100
-PARTS_IN_CI = 16
+PARTS_IN_CI = 6
 LONG_SCHEDULES = 5000
 MUTANT_SCHEDULES = 150
 
@@ -59,32 +59,22 @@ def test_no_long_schedule_loses_acknowledged_changes(part: int) -> None:
 @pytest.mark.slow
 def test_schedules_contain_every_kind_of_fault() -> None:
     """Otherwise they prove little: the last schedules contain elections, lost disks, moves and snapshots."""
-    counts: dict[str, int] = {}
-    snapshots: Counter[bool] = Counter()
+    counts: Counter[str] = Counter()
     init: Any = SnapshotTransfer.__init__
+    wanted = Counter(dict.fromkeys(("fenced", "wiped", "moves ended", "split", "merged", "changes", "snapshots"), 6))
+    wanted["acknowledged"] = 1000
 
     def count(self: SnapshotTransfer, *arguments: Any, kind: Kind) -> None:
-        snapshots[kind is Kind.CHANGES] += 1
+        counts["changes" if kind is Kind.CHANGES else "snapshots"] += 1
         init(self, *arguments, kind=kind)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SnapshotTransfer, "__init__", count)
         for seed in range(SCHEDULES - 60, SCHEDULES):
-            for event, number in simulation.run(seed).counts.items():
-                counts[event] = counts.get(event, 0) + number
-    assert (
-        min(
-            counts["fenced"],
-            counts["wiped"],
-            counts["moves ended"],
-            counts["split"],
-            counts["merged"],
-            snapshots[True],
-            snapshots[False],
-        )
-        > 5
-    )
-    assert counts["acknowledged"] > 1000
+            counts.update(simulation.run(seed).counts)
+            if counts >= wanted:
+                break
+    assert not wanted - counts
 
 
 @pytest.mark.parametrize("is_serving", [True, False], ids=["serving", "opening"])

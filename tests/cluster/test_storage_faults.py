@@ -25,7 +25,7 @@ from tests.cluster.simulation import NODES, SESSION_S
 from tests.cluster.storage_faults import FaultyWorld
 from tests.fuzz.seeds import seeds
 
-PARTS_IN_CI, PARTS = 4, 200
+PARTS_IN_CI, PARTS = 2, 200
 PART_SCHEDULES = 25
 MUTANT_SCHEDULES = 100
 LATE_S = 30.0  # longer than the meta service waits for a replica

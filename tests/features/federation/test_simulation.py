@@ -146,7 +146,7 @@ def run(seeds: range, *, numbers_by_clock: bool = False) -> Result:
 
 
 @pytest.mark.parametrize(
-    "count", [pytest.param(60, marks=pytest.mark.slow), pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])]
+    "count", [pytest.param(20, marks=pytest.mark.slow), pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])]
 )
 def test_no_message_is_lost_or_doubled(count: int) -> None:
     assert run(range(count))[1:] == (0, 0, 0)
