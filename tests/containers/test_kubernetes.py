@@ -50,10 +50,10 @@ def _members(status: Any) -> dict[str, int]:
 
 
 def _times_s(release: Release, pod: str) -> tuple[float, float]:
-    """The processor time of the server, and the time since the start of the machine."""
-    status, uptime = release.kubectl("exec", pod, "--", "cat", "/proc/1/stat", "/proc/uptime").splitlines()
-    user, system = status.rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / TICKS_PER_S, float(uptime.split()[0])
+    """The processor time of all processes of the pod, and the time since the start of the machine."""
+    *processes, uptime = release.kubectl("exec", pod, "--", "sh", "-c", "cat /proc/[0-9]*/stat /proc/uptime").splitlines()
+    ticks = [int(number) for status in processes for number in status.rpartition(")")[2].split()[11:13]]  # user and system
+    return sum(ticks) / TICKS_PER_S, float(uptime.split()[0])
 
 
 def test_idle_pods_stay_ready(release: Release, results: Results) -> None:
@@ -68,6 +68,7 @@ def test_idle_pods_stay_ready(release: Release, results: Results) -> None:
     goal = verdict(f"{IDLE_GOAL_PERCENT} %", is_met=sum(percents) < IDLE_GOAL_PERCENT)
     text = f"{sum(percents):.1f} % of a processor, of which the brokers use {sum(percents[: len(BROKERS)]):.1f}"
     results.remark("Kubernetes: six idle pods", text, goal)
+    assert all(percents), "heartbeats need some time, so the server was not measured"
     assert release.is_complete()
     assert not _restarted(release)
 
@@ -128,9 +129,9 @@ def test_rolling_upgrade_keeps_all_slots_writable(release: Release) -> None:
 def test_rollback_replaces_a_pod_that_cannot_start(release: Release) -> None:
     """The chart cannot see that this file is missing."""
     revision, before = release.revision(), release.identities()
-    oauth = {"oauth_issuer": "https://issuer.invalid", "oauth_audience": "mq9", "oauth_keys": "/missing"}
+    missing = [{"name": name, "value": "/missing"} for name in ("MQ9_TLS_CERT", "MQ9_TLS_KEY")]
     with release.clients().load("Kubernetes: wrong file, and rollback", PLANNED_S, meta=release.meta):
-        output_of(release.try_values({"broker": {"settings": oauth}}))
+        output_of(release.try_values({"broker": {"extraEnv": missing}}))
         until("the new pod fails", lambda: BROKERS[2] in _restarted(release))
         release.roll_back(revision)
     assert [name for name, identity in release.identities().items() if identity != before[name]] == [BROKERS[2]]
