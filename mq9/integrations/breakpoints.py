@@ -1,0 +1,35 @@
+"""Finds the breakpoints at which a LangGraph graph stands: `interrupt_before` and `interrupt_after`.
+
+The state of a graph is the same after a breakpoint and after a crash, and LangGraph continues from both. So this module compares
+the state with the definition of the graph.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import Any
+
+from langgraph.constants import START
+from langgraph.pregel import Pregel
+from langgraph.types import StateSnapshot
+
+AnyGraph = Pregel[Any, Any, Any, Any]
+
+
+async def find_breakpoints(root: AnyGraph, state: StateSnapshot, path: str = "") -> AsyncIterator[tuple[str, str]]:
+    """The id of each checkpoint, with a text such as `before pay`. `path` names the subgraph that has this state."""
+    graph: Any = dict(root.get_subgraphs(recurse=True))[path] if path else root
+    places = [f"before {name}" for name in _named(state.next, graph.interrupt_before_nodes)]
+    if graph.interrupt_after_nodes and state.parent_config is not None:
+        previous = await root.aget_state(state.parent_config)
+        places[:0] = [f"after {name}" for name in _named((each.name for each in previous.tasks), graph.interrupt_after_nodes)]
+    if places:
+        yield state.config["configurable"]["checkpoint_id"], " and ".join(places)
+    for task in state.tasks:
+        if isinstance(task.state, dict):  # the configuration of a subgraph
+            async for found in find_breakpoints(root, await root.aget_state(task.state), f"{path}|{task.name}".lstrip("|")):
+                yield found
+
+
+def _named(nodes: Iterable[str], selected: Sequence[str]) -> list[str]:
+    return sorted({name for name in nodes if name != START and (selected == "*" or name in selected)})
