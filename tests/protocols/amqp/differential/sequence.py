@@ -88,7 +88,8 @@ class Sequence:
             channel = self.random.choice(CHANNELS)
             if name in ROUTING and any(state.has_publications for state in self.states.values()):
                 continue  # RabbitMQ routes them before the commit
-            unsure, length = RETURNS * self._is_crowded() + ENDS * self._has_standby(), len(self.lines)
+            unsure = RETURNS * self._is_crowded() + ENDS * self._has_standby() + ("Commit",) * self._has_race(channel)
+            length = len(self.lines)
             self._step(channel, getattr(self, name)(channel))
             if any(word in line for line in self.lines[length:] for word in unsure):
                 del self.lines[length:]
@@ -108,6 +109,11 @@ class Sequence:
     def _has_standby(self) -> bool:
         """RabbitMQ 3.10 gives the next single active consumer nothing until another message arrives."""
         return any(consumers > 1 and (count or self._gets_letters(each)) for each, (count, consumers) in self.counts.items())
+
+    def _has_race(self, channel: int) -> bool:
+        """Whether the order of the publications and the acknowledgements of a commit decides which messages expire."""
+        state = self.states[channel]
+        return state.has_publications and any("x-message-ttl" in self.arguments[each[0]] for each in state.settled)
 
     def _begin(self, channel: int) -> None:
         state = self.states[channel] = State(self.random.choice(("plain", "confirms", "confirms", "transactions")))
