@@ -16,8 +16,8 @@ PYTEST := $(BIN)/python -m pytest
 PARALLEL := --processes auto
 NOT_IN_CHECKS := long or bench or containers
 SLOW := -m "(slow or heavy) and not ($(NOT_IN_CHECKS))" --timeout 600
-# The seed of `make sample` is the commit. A copy without git has a checksum of its Python files instead.
-SEED ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null || find mq9 broker_node meta_service tests -name '*.py' | sort | xargs cat | cksum | cut -d ' ' -f 1)
+# The seed of `make sample` is a checksum of the product. So a commit that only repairs a test runs this test again.
+SEED ?= $(shell find mq9 broker_node meta_service -name '*.py' | LC_ALL=C sort | xargs cat | cksum | cut -d ' ' -f 1)
 # `make check-changed` compares with this branch or commit.
 BASE ?= origin/main
 # Tests start hundreds of processes. Without this, they compile the source each time if the environment sets the variable.
