@@ -43,7 +43,7 @@ _SHOWN: Final = frozenset((
     "mail_address", "mail_id", "mailbox", "agent", "dead_letter", "session", "moved_to", "addresses",
     "agents", "mailboxes", "tasks", "nodes", "parent", "questions", "parts",
 ))  # fmt: skip
-_SHOWN_OF_AGENT: Final = frozenset(("name", "mailbox", "mailbox_uri", "agent_id"))
+_SHOWN_OF_AGENT: Final = frozenset(("name", "mailbox", "mailbox_uri", "agent_id", "report"))
 
 _objects: Final = msgspec.json.Decoder(Fields)
 _lists: Final = msgspec.json.Decoder(list[Raw])

@@ -38,9 +38,15 @@ WITH_TENANTS = {"shared_server", "clocked"}  # the fixtures whose brokers have t
 NOT_IN_TENANTS = {
     **dict.fromkeys(("test_tenant", "test_sealed_copy_in_a_tenant"), "it chooses its own tenants"),
     **dict.fromkeys(
-        ("test_later_runs_get_the_results", "test_rejected_webhooks", "test_only_programs_with_the_key_read_the_mail"),
+        (
+            "test_later_runs_get_the_results",
+            "test_lost_request_of_a_removal",
+            "test_rejected_webhooks",
+            "test_only_programs_with_the_key_read_the_mail",
+        ),
         "in a tenant, grants replace owner tokens",
     ),
+    "test_credentials_files": "it needs a broker without users",
 }
 RESULTS: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))  # by behaviour and SDK
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from mq9.access.tenants import grants_of, inbox_prefix
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import hashed_address
 from mq9.testing.broker import header_block
-from tests.support.later import Scene
+from tests.support.later import Scene, open_scene
 from tests.support.nats_in_process import NatsClient
 
 KEYS = {name: new_api_key(name) for name in ("acme", "acme2")}
@@ -68,6 +69,22 @@ def test_lines_for_anyone_show_no_agent(scene: Scene) -> None:
     connect(scene, "acme")
     access = scene.host.broker.access.access_of_author(Author("acme", frozenset(), "192.0.2.1"))
     assert [may_find(access, name) for name in ("acme.a", "acme2.a", "a")] == [True, False, False]
+
+
+def test_report_of_an_agent_has_short_names() -> None:
+    agent = {"name": "billing", "mailbox": "inbox"}
+    with open_scene("server") as scene:
+        acme = connect(scene, "acme", "acme")
+
+        def ask_registry(command: str, **fields: object) -> Any:
+            acme.publish(f"$mq9.AI.AGENT.{command}", fields, acme.inbox)
+            scene.host.loop.run_until(lambda: acme.wire.flushed)  # the registry has threads
+            return json.loads(acme.take()[-1].payload)
+
+        call(acme, "MAILBOX.CREATE", name="inbox")
+        ask_registry("REGISTER", **agent)
+        ask_registry("REPORT", **agent, status="acme.busy")
+        assert ask_registry("DISCOVER", name="billing")["agents"][0]["report"] == {**agent, "status": "acme.busy"}
 
 
 def test_only_addresses_lose_the_prefix(scene: Scene) -> None:
