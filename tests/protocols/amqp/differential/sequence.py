@@ -40,6 +40,7 @@ class State:
     settled: list[tuple[str, bytes, int]] = field(default_factory=list)  # in the open transaction
     consumers: dict[str, tuple[str, bool]] = field(default_factory=dict)  # by tag: its queue, and whether it acknowledges
     has_publications: bool = False  # in the open transaction
+    has_nacks: bool = False  # the same
     cancelled: set[str] = field(default_factory=set)
 
 
@@ -111,9 +112,10 @@ class Sequence:
         return any(consumers > 1 and (count or self._gets_letters(each)) for each, (count, consumers) in self.counts.items())
 
     def _has_race(self, channel: int) -> bool:
-        """Whether the order of the publications and the acknowledgements of a commit decides which messages expire."""
+        """Whether the result of a commit depends on the order of its publications and its acknowledgements."""
         state = self.states[channel]
-        return state.has_publications and any("x-message-ttl" in self.arguments[each[0]] for each in state.settled)
+        can_expire = any("x-message-ttl" in self.arguments[each[0]] for each in state.settled)
+        return state.has_publications and (state.has_nacks or can_expire)
 
     def _begin(self, channel: int) -> None:
         state = self.states[channel] = State(self.random.choice(("plain", "confirms", "confirms", "transactions")))
@@ -252,6 +254,7 @@ class Sequence:
         settled = list(state.held) if are_all and kind == "ack" else [self.random.choice(state.held)]
         state.held, tag = [each for each in state.held if each not in settled], 0 if len(settled) > 1 else settled[0][2]
         state.settled += settled
+        state.has_nacks |= kind != "ack"
         self.peer.send(channel, Basic.Ack(tag, not tag) if kind == "ack" else Basic.Nack(tag, requeue=kind == "requeue"))
         return f"{kind} {[each[:2] for each in settled]}"
 
@@ -259,7 +262,7 @@ class Sequence:
         state = self.states[channel]
         if state.mode != "transactions":
             return None
-        state.has_publications = False
+        state.has_publications = state.has_nacks = False
         is_commit, settled, state.settled = self.random.random() < 0.8, state.settled, []
         state.held = sorted(state.held + ([] if is_commit else settled), key=lambda each: each[:2])
         return self._call(channel, Tx.Commit() if is_commit else Tx.Rollback())
