@@ -16,7 +16,7 @@ from mq9.client.history import Call, History, Row
 from mq9.client.step_store import StepStore
 from mq9.client.task import TaskFailed
 from mq9.client.task_link import TaskLink
-from mq9.client.waits import SETTLE_S, Wait, Waits
+from mq9.client.waits import Wait, Waits
 
 
 class StepScope(NamedTuple):
@@ -82,8 +82,7 @@ class Run:
         await self.waits.enter()
         row = self.history.take_equal(kind, call)
         if row is None and not self.is_in_function and self.history.at_place(kind, call) is not None:
-            with self.waits.work():
-                await asyncio.sleep(SETTLE_S)
+            await self.waits.let_others_pass(partial(self.history.at_place, kind, call))
         return row or self.history.take(kind, call)
 
     async def value(self, row: Row) -> dict[str, Any]:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from mq9.client.snapshots import Asked
 
 SETTLE_S: Final = 0.02  # enough for a branch to get from one step to the next
+_PAUSES_MAX: Final = 3000  # a minute for other branches. Their steps could wait for the branch that lets them pass
 
 Result = TypeVar("Result")
 
@@ -50,6 +51,8 @@ class Waits:
         self._hand_over = hand_over
         self._is_in_a_hurry = is_in_a_hurry
         self._work_count = 0
+        self._patient_count = 0  # the part of this work that is in `let_others_pass`
+        self._quiet_count = 0  # how often only such work was left
         self._has_no_work = asyncio.Event()
         self._waits: dict[Wait, asyncio.Future[Any]] = {}  # with their outcomes
         self._watcher: asyncio.Task[None] | None = None  # measures the pause
@@ -81,6 +84,24 @@ class Waits:
             yield
         finally:
             self._add_work(-1)
+
+    async def let_others_pass(self, is_needed: Callable[[], object]) -> None:
+        """Wait until the other branches have had no work for a pause. All branches that do this continue together."""
+        quiet_count, was_quiet = self._quiet_count, False
+        self._patient_count += 1
+        try:
+            with self.work():
+                for _ in range(_PAUSES_MAX):
+                    if quiet_count != self._quiet_count or not is_needed():
+                        return
+                    is_quiet = self._work_count == self._patient_count
+                    if is_quiet and was_quiet:
+                        self._quiet_count += 1
+                        return
+                    was_quiet = is_quiet
+                    await asyncio.sleep(SETTLE_S)
+        finally:
+            self._patient_count -= 1
 
     def complete(self, work: Coroutine[Any, Any, Result]) -> Awaitable[Result]:
         """Do this work to its end, also if the branch is cancelled."""

@@ -75,6 +75,27 @@ async def test_branches_change_their_order(client: Any) -> None:
     assert [await one.step("draft"), await two.step("draft")] == [texts["first"], texts["second"]]
 
 
+async def test_answer_waits_for_its_own_branch(client: Any) -> None:
+    """S17: while a branch works, a stored answer waits for its own question, although a new one has its name and position."""
+    box = await new_box(client)
+    task = await client.submit(box, "go")
+    worker = await client.work(box)
+    await (await worker.event("run")).ask("first?", name="approval")
+    await until(task, state="input-required")
+    await task.answer("for the first")
+
+    run = await worker.event("run")
+    busy, new, late = [await run.branch() for _ in range(3)]
+    call, step = await begin_step(busy, "slow")
+    asking = asyncio.ensure_future(new.ask("second?", name="approval"))
+    assert not (await asyncio.wait([asking], timeout=0.2))[0]
+    assert await late.ask("first?", name="approval") == "for the first"
+    await step.finish(1)
+    await asyncio.gather(call, asking)
+    await until(task, state="input-required")
+    assert (await task.tree())[0].question.value == "second?"
+
+
 async def test_step_inside_a_step(client: Any) -> None:
     """S17, S26: an inner step belongs to the outer one, so it shifts no count. A step cannot wait."""
     box, text = await new_box(client), model()

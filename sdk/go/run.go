@@ -64,10 +64,11 @@ func (r *taskRun) stableKey(call callID) string {
 // find is history.take for a call that any branch can make. A branch with the same input as the row goes first.
 func (r *taskRun) find(ctx context.Context, kind string, call callID) (found *row, err error) {
 	err = r.waits.work(func() error {
-		if found = r.history.takeEqual(kind, call); found != nil || !r.history.hasRowAtPlace(kind, call) {
+		isAtPlace := func() bool { return r.history.hasRowAtPlace(kind, call) }
+		if found = r.history.takeEqual(kind, call); found != nil || !isAtPlace() {
 			return nil
 		}
-		if err := pauseFor(ctx, settleTime); err != nil {
+		if err := r.waits.letOthersPass(ctx, isAtPlace); err != nil {
 			return err
 		}
 		found = r.history.take(kind, call)

@@ -17,6 +17,7 @@ import (
 
 const (
 	settleTime = 20 * time.Millisecond // enough for a branch to get from one step to the next
+	pausesMax  = 3000                  // a minute for other branches. Their steps could wait for the branch that lets them pass
 	lingerTime = time.Second           // a worker waits so long for a task, because that is cheaper than a new run
 )
 
@@ -49,13 +50,15 @@ type runWaits struct {
 	isSuspended atomic.Bool
 	isClosed    atomic.Bool // the function has ended
 
-	mu        sync.Mutex
-	workCount int
-	hasNoWork chan struct{} // while finish waits
-	waits     map[*branchWait]struct{}
-	newsCount int
-	timer     *time.Timer   // measures the pause
-	ending    chan struct{} // while the broker is getting the waits
+	mu           sync.Mutex
+	workCount    int
+	patientCount int           // the part of this work that is in letOthersPass
+	quietCount   int           // how often only such work was left
+	hasNoWork    chan struct{} // while finish waits
+	waits        map[*branchWait]struct{}
+	newsCount    int
+	timer        *time.Timer   // measures the pause
+	ending       chan struct{} // while the broker is getting the waits
 }
 
 // canEnd reports whether the run ends unless something happens soon.
@@ -126,6 +129,36 @@ func (w *runWaits) endWork() {
 		w.hasNoWork = nil
 	}
 	w.onNews()
+}
+
+// letOthersPass waits until the other branches have had no work for a pause. All branches that do this continue together.
+// The caller is inside work.
+func (w *runWaits) letOthersPass(ctx context.Context, isNeeded func() bool) error {
+	w.mu.Lock()
+	quietCount, wasQuiet := w.quietCount, false
+	w.patientCount++
+	w.mu.Unlock()
+	defer func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.patientCount--
+	}()
+	mayContinue := func() bool {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		isQuiet := w.workCount == w.patientCount
+		if isQuiet && wasQuiet && quietCount == w.quietCount {
+			w.quietCount++
+		}
+		wasQuiet = isQuiet
+		return quietCount != w.quietCount
+	}
+	for pauses := 0; pauses < pausesMax && isNeeded() && !mayContinue(); pauses++ {
+		if err := pauseFor(ctx, settleTime); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // wait returns the error of outcome if it returns while the run lasts.

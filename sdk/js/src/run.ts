@@ -12,7 +12,7 @@ import type { Source } from "./run-output.js";
 import type { Send } from "./sends.js";
 import type { RowExtras, StepStore } from "./step-store.js";
 import type { TaskLink } from "./task-link.js";
-import { pause, SETTLE_MS, Suspended, type Waits } from "./waits.js";
+import { pause, Suspended, type Waits } from "./waits.js";
 import type { Fields } from "./wire.js";
 
 /** The try of a step in which code runs. */
@@ -99,7 +99,8 @@ export class Run {
   async find(kind: StepKind, call: Call): Promise<Row | undefined> {
     await this.waits.enter();
     const row = this.history.takeEqual(kind, call);
-    if (!row && this.history.atPlace(kind, call)) await this.waits.work(() => pause(SETTLE_MS));
+    const isAtPlace = () => this.history.atPlace(kind, call);
+    if (!row && isAtPlace()) await this.waits.letOthersPass(isAtPlace);
     return row ?? this.history.take(kind, call);
   }
 

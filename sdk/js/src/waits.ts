@@ -9,7 +9,8 @@ import { Event, TIMER_MAX_MS } from "./retry.js";
 import type { Asked } from "./snapshots.js";
 import type { Fields } from "./wire.js";
 
-export const SETTLE_MS = 20; // enough for a branch to get from one step to the next
+const SETTLE_MS = 20; // enough for a branch to get from one step to the next
+const PAUSES_MAX = 3000; // a minute for other branches. Their steps could wait for the branch that lets them pass
 
 /** The run has ended. A function gets this error only if its run is not durable; see `Run.forFunction`. */
 export class Suspended extends Error {
@@ -52,6 +53,8 @@ export class Waits {
   #isClosed = false;
   #stoppedBy?: Error;
   #workCount = 0;
+  #patientCount = 0; // the part of this work that is in `letOthersPass`
+  #quietCount = 0; // how often only such work was left
   readonly #hasNoWork = new Event();
   readonly #waits = new Map<Wait, (failure: unknown) => void>(); // with what ends them
   readonly #kept = new Set<Promise<unknown>>();
@@ -94,6 +97,22 @@ export class Waits {
     const work: Promise<void> = this.work(call).finally(() => this.#kept.delete(work));
     this.#kept.add(work);
     return work;
+  }
+
+  /** Wait until the other branches have had no work for a pause. All branches that do this continue together. */
+  async letOthersPass(isNeeded: () => unknown): Promise<void> {
+    const quietCount = this.#quietCount;
+    let wasQuiet = false;
+    this.#patientCount++;
+    this.addWork(1);
+    for (let pauses = 0; pauses < PAUSES_MAX && quietCount === this.#quietCount && isNeeded(); pauses++) {
+      const isQuiet = this.#workCount === this.#patientCount;
+      if (isQuiet && wasQuiet) this.#quietCount++;
+      else await pause(SETTLE_MS);
+      wasQuiet = isQuiet;
+    }
+    this.#patientCount--;
+    this.addWork(-1);
   }
 
   addWork(count: number): void {

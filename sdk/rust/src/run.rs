@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::time::sleep;
 use tracing::warn;
 
 use crate::errors::{Error, Failure, verdict};
@@ -26,7 +25,7 @@ use crate::steps::Plan;
 use crate::subtasks::Children;
 use crate::task_link::{Link, Stopped};
 use crate::task_signals::Signals;
-use crate::waits::{SETTLE, Wait, Waits, Work, wait_fields};
+use crate::waits::{Wait, Waits, Work, wait_fields};
 
 const FINISH: Duration = Duration::from_secs(60); // after an error in one branch, for the steps of the others
 
@@ -113,7 +112,7 @@ impl Run {
                 return Ok(row);
             }
         }
-        sleep(SETTLE).await;
+        self.waits.let_others_pass(|| self.state().history.at_place(kind, call).is_some()).await;
         Ok(self.state().history.take(kind, call))
     }
 

@@ -19,7 +19,8 @@ use crate::retry::either;
 use crate::snapshots::Asked;
 use crate::step_store::without_empty;
 
-pub(crate) const SETTLE: Duration = Duration::from_millis(20); // enough for a branch to get from one step to the next
+const SETTLE: Duration = Duration::from_millis(20); // enough for a branch to get from one step to the next
+const PAUSES_MAX: usize = 3000; // a minute for other branches. Their steps could wait for the branch that lets them pass
 
 /// What one branch waits for.
 #[derive(Clone, Default)]
@@ -50,6 +51,8 @@ struct State {
     is_durable: bool,
     news: u64, // counts the beginnings and ends of work and waits
     work_count: usize,
+    patient_count: usize,           // the part of this work that is in `let_others_pass`
+    quiet_count: u64,               // how often only such work was left
     waits: BTreeMap<u64, Wait>,     // by the number of the news with which they have begun
     refusals: BTreeMap<u64, Error>, // of the waits that the broker has not accepted
 }
@@ -83,6 +86,15 @@ pub(crate) struct Work(Arc<Waits>);
 impl Drop for Work {
     fn drop(&mut self) {
         self.0.change(&mut self.0.state(), |state| state.work_count -= 1);
+    }
+}
+
+/// Counts a branch that lets others pass, until it continues or the function drops its future.
+struct Patient<'a>(&'a Waits);
+
+impl Drop for Patient<'_> {
+    fn drop(&mut self) {
+        self.0.state().patient_count -= 1;
     }
 }
 
@@ -167,6 +179,29 @@ impl Waits {
     pub fn work(self: &Arc<Self>) -> Work {
         self.change(&mut self.state(), |state| state.work_count += 1);
         Work(self.clone())
+    }
+
+    /// Wait until the other branches have had no work for a pause. All branches that do this continue together.
+    /// The caller has entered.
+    pub async fn let_others_pass(&self, is_needed: impl Fn() -> bool) {
+        self.state().patient_count += 1;
+        let _patient = Patient(self);
+        let (quiet_count, mut was_quiet) = (self.state().quiet_count, false);
+        let mut may_continue = || {
+            let mut state = self.state();
+            let is_quiet = state.work_count == state.patient_count;
+            if is_quiet && was_quiet && state.quiet_count == quiet_count {
+                state.quiet_count += 1;
+            }
+            was_quiet = is_quiet;
+            state.quiet_count != quiet_count
+        };
+        for _ in 0..PAUSES_MAX {
+            if !is_needed() || may_continue() {
+                return;
+            }
+            sleep(SETTLE).await;
+        }
     }
 
     /// Return the outcome if it arrives while the run lasts.

@@ -90,8 +90,7 @@ internal sealed class Run(RunningTask task, StepStore store, History history, IE
         var row = history.TakeEqual(kind, call);
         if (row is null && history.AtPlace(kind, call) is not null)
         {
-            using var work = await Waits.BeginWorkAsync().ConfigureAwait(false);
-            await Task.Delay(Waits.Settle, Waits.Over).ConfigureAwait(false);
+            await Waits.LetOthersPassAsync(() => history.AtPlace(kind, call) is not null).ConfigureAwait(false);
         }
         return row ?? history.Take(kind, call);
     }

@@ -64,12 +64,15 @@ internal sealed class Waits(IEnding ending, TaskLink link)
 {
     public static readonly TimeSpan Settle = TimeSpan.FromMilliseconds(20); // enough to get from one step to the next
     public static readonly TimeSpan Linger = TimeSpan.FromSeconds(1); // a shorter wait costs less than a new run
+    private const int PausesMax = 3000; // a minute for other branches. Their steps could wait for the branch that lets them pass
 
     private readonly CancellationTokenSource _over = CancellationTokenSource.CreateLinkedTokenSource(link.Stopping);
     private readonly Lock _gate = new(); // protects the next fields
     private readonly Dictionary<Wait, CancellationTokenSource> _waits = []; // with the ends of their outcomes
     private readonly Signal _hasNoWork = new();
     private int _workCount;
+    private int _patientCount; // the part of this work that is in LetOthersPassAsync
+    private int _quietCount; // how often only such work was left
     private CancellationTokenSource? _pause; // news cancels it
     private Task? _handOver; // the broker is getting the waits
     private bool _isClosed;
@@ -101,6 +104,43 @@ internal sealed class Waits(IEnding ending, TaskLink link)
 
     /// <summary>The same for storing what is done, which is also possible while the worker finishes a failed run.</summary>
     public ValueTask<Work> BeginStoringAsync() => BeginAsync(ThrowIfSuspended);
+
+    /// <summary>Waits until the other branches have had no work for a pause. All that do this continue together.</summary>
+    public async Task LetOthersPassAsync(Func<bool> isNeeded)
+    {
+        using var work = await BeginWorkAsync().ConfigureAwait(false);
+        var (quietCount, wasQuiet) = (0, false);
+        Change(() =>
+        {
+            _patientCount++;
+            quietCount = _quietCount;
+        });
+        try
+        {
+            for (var pauses = 0; pauses < PausesMax && isNeeded() && !MayContinue(); pauses++)
+            {
+                await Task.Delay(Settle, Over).ConfigureAwait(false);
+            }
+        }
+        finally
+        {
+            Change(() => _patientCount--);
+        }
+
+        bool MayContinue()
+        {
+            lock (_gate)
+            {
+                var isQuiet = _workCount == _patientCount;
+                if (isQuiet && wasQuiet && quietCount == _quietCount)
+                {
+                    _quietCount++;
+                }
+                wasQuiet = isQuiet;
+                return quietCount != _quietCount;
+            }
+        }
+    }
 
     /// <summary>Returns the outcome if it arrives while the run lasts.</summary>
     public async Task<T> WaitAsync<T>(Wait wait, Func<CancellationToken, Task<T>> outcome, CancellationToken cancellation)

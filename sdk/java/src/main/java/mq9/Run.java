@@ -113,7 +113,7 @@ final class Run {
         waits.enter();
         Row row = history.takeEqual(kind, call);
         if (row == null && !isInFunction() && history.atPlace(kind, call) != null) {
-            waits.run(() -> Event.sleep(Waits.SETTLE));
+            waits.letOthersPass(() -> history.atPlace(kind, call) != null);
         }
         return row == null ? history.take(kind, call) : row;
     }

@@ -22,6 +22,8 @@ import java.util.function.Supplier;
 final class Waits {
     static final Duration SETTLE = Duration.ofMillis(20); // enough for a branch to get from one step to the next
     static final Duration LINGER = Duration.ofSeconds(1); // a shorter wait costs less than a new run
+    // A minute for other branches. Their steps could wait for the branch that lets them pass.
+    private static final int PAUSES_MAX = 3000;
 
     /** The task waits in the broker, and this run ends. Not an Exception, so that no framework catches it. */
     static final class Suspended extends Error {
@@ -49,6 +51,8 @@ final class Waits {
     private final Condition changed = lock.newCondition();
     private final Map<Wait, FutureTask<?>> waits = new LinkedHashMap<>(); // with their outcomes
     private int workCount;
+    private int patientCount; // the part of this work that is in letOthersPass
+    private int quietCount; // how often only such work was left
     private long news; // counts the changes
     private boolean hasWatcher;
     private boolean isEnding; // the broker is getting the waits
@@ -125,6 +129,32 @@ final class Waits {
     /** The same for storing what has been done, which is also possible while the worker finishes a failed run. */
     void complete(Runnable work) {
         counted(this::throwIfSuspended, withoutResult(work));
+    }
+
+    /** Waits until the other branches have had no work for a pause. All branches that do this continue together. */
+    void letOthersPass(BooleanSupplier isNeeded) {
+        run(() -> {
+            change(() -> patientCount++);
+            try {
+                pauseUntilQuiet(isNeeded);
+            } finally {
+                change(() -> patientCount--);
+            }
+        });
+    }
+
+    private void pauseUntilQuiet(BooleanSupplier isNeeded) {
+        int known = locked(() -> quietCount);
+        boolean wasQuiet = false;
+        for (int pauses = 0; pauses < PAUSES_MAX && locked(() -> quietCount == known) && isNeeded.getAsBoolean(); pauses++) {
+            boolean isQuiet = locked(() -> workCount == patientCount);
+            if (isQuiet && wasQuiet) {
+                change(() -> quietCount = Math.max(quietCount, known + 1));
+            } else {
+                Event.sleep(SETTLE);
+            }
+            wasQuiet = isQuiet;
+        }
     }
 
     static Supplier<Void> withoutResult(Runnable work) {
