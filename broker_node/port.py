@@ -319,9 +319,9 @@ class Reader:
             self.release([each.msg_id for each in messages])
         done(failure or messages)
 
-    def end_wait(self, feed: int) -> None:
-        """The waiting `fetch` with this `FeedFetch.feed` gets no messages."""
-        self._run(self._request(b"MSG.FETCH", FeedFetch(feed), None), is_permitted=self._has_fetched)
+    def end_wait(self, feed: int, room: int = 0) -> None:
+        """The waiting `fetch` with this `FeedFetch.feed` gets no messages. `room` is that of the next one."""
+        self._run(self._request(b"MSG.FETCH", FeedFetch(feed, room=room), None), is_permitted=self._has_fetched)
 
     def report(self, msg_ids: list[int], done: Done | None = None, **fields: object) -> None:
         """Acknowledge messages. `fields`: more of an MSG.ACK, such as another `outcome`."""

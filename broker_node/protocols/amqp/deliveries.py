@@ -168,9 +168,17 @@ class Deliveries:
             # If one has got messages, other clients have the next turn.
             if consumer.is_active and not (consumer.is_asking or self._will_ask):
                 self._ask(consumer)
+            elif consumer.is_asking and consumer.source.opened.has_limits:
+                self._report_room(consumer)
+
+    def _report_room(self, consumer: Consumer) -> None:
+        """Acknowledgements make room while a fetch waits. The queue must not drop the messages that fit into it."""
+        if consumer.acknowledges and (room := self._room(consumer)) > consumer.known_room:
+            consumer.known_room = room
+            consumer.reader.end_wait(consumer.number, room)
 
     def _ask(self, consumer: Consumer) -> None:
-        room = self._room(consumer)
+        room = consumer.known_room = self._room(consumer)
         consumer.is_asking = room > 0
         if room:
             request = FeedFetch(
@@ -253,6 +261,7 @@ class Deliveries:
         """Returns the origin of a message, its properties, and for a task the key of its new `Attempt`."""
         target, values = delivery_of(item.message.header, item.tier, consumer.queue)
         check_reply(self._connection, values, item.message.reply)
+        consumer.source.opened.has_limits |= b"expiration" in values
         if item.deliveries > 1 and consumer.source.opened.counts_deliveries:
             count = {b"x-delivery-count": b"l" + (item.deliveries - 1).to_bytes(8)}
             values[b"headers"] = write_table(read_table(values.get(b"headers", b"")) | count)

@@ -42,6 +42,7 @@ class Consumer:
     watch: int = 0  # the number of a fetch without tiers, which only the end of the queue answers
     is_active: bool = False  # until then, it waits to become the single active consumer
     is_asking: bool = False
+    known_room: int = 0  # what its queue knows while it asks
     is_next: bool = False  # others have taken its room. They wait for its next fetch, or a near queue would always win
     is_deleted: bool = False  # the next queue with its name has the same ids
 

@@ -58,6 +58,19 @@ def test_limits_apply_beyond_the_prefetch(amqp: Port, limit: str, left: list[int
     assert (numbers(worker.take()), numbers(publisher.consume("jobs"))) == ([0, 1], left)
 
 
+@pytest.mark.parametrize("limit", LIMITS)
+def test_room_from_acknowledgements_comes_before_the_limits(amqp: Port, limit: str) -> None:
+    """The second fetch of the worker begins to wait while it has room for only one message."""
+    publisher, worker = with_queue(amqp, **LIMITS[limit]), amqp()
+    worker.consume("jobs", 10)
+    for count in (9, 10):
+        publisher.send(burst(count, expiration="0" if limit == "message ttl" else None))
+        amqp.advance(0.1)
+        assert numbers(worker.take()) == list(range(count))
+        worker.send(Basic.Ack(0, multiple=True))
+        amqp.advance(0.1)
+
+
 def test_room_of_a_closed_connection_ends(amqp: Port) -> None:
     publisher, worker = with_queue(amqp, **LIMITS["drop"]), amqp()
     worker.consume("jobs")

@@ -138,6 +138,7 @@ class Opened(msgspec.Struct, array_like=True):
     timeout_ms: int = 0  # for an acknowledgement; 0: none
     counts_deliveries: bool = False  # in a header
     is_active: bool = True  # False: another consumer is the single active one
+    has_limits: bool = False  # they depend on the room of the consumers
 
 
 class Copies(msgspec.Struct, array_like=True):

@@ -222,6 +222,7 @@ class Queues(PartitionPart):
         opened = Opened(self._count(mailbox), mailbox.id, declared.get("x-consumer-timeout", 0))
         opened.counts_deliveries = declared.get("x-queue-type") == "quorum" or declared.get("x-delivery-limit") is not None
         opened.is_active = not is_single or declared.turns[0] == turn
+        opened.has_limits = mailbox.keeper is not None
         await self._commit(mailbox)
         return opened if ask.consumer else opened.messages
 
