@@ -24,6 +24,7 @@ HEADERS: tuple[dict[str, Any], ...] = ({}, {"n": 1}, {"n": 1, "t": "x"}, {"n": 3
 MATCHES: tuple[dict[str, Any], ...] = ({}, {"x-match": "any"}, {"x-match": "all"}, {"x-match": "any-with-x"})
 RETURNS = ("requeue", "close", "reopen", "Recover", "Commit")  # in the lines of steps that can return messages
 ENDS = ("Cancel", "close", "reopen")  # the same for consumers
+LIMITS = {"x-max-length", "x-max-length-bytes", "x-message-ttl"}
 ROUTING = ("bind", "bind_exchange", "unbind", "declare", "declare_exchange", "delete", "delete_exchange")
 WEIGHTS = {
     "publish": 16, "settle": 7, "get": 3, "consume": 3, "cancel": 1, "bind": 3, "bind_exchange": 1.5, "unbind": 0.7, "commit": 3,
@@ -114,8 +115,8 @@ class Sequence:
     def _has_race(self, channel: int) -> bool:
         """Whether the result of a commit depends on the order of its publications and its acknowledgements."""
         state = self.states[channel]
-        can_expire = any("x-message-ttl" in self.arguments[each[0]] for each in state.settled)
-        return state.has_publications and (state.has_nacks or can_expire)
+        has_limit = any(LIMITS & self.arguments[each[0]].keys() for each in state.settled)
+        return state.has_publications and (state.has_nacks or has_limit)
 
     def _begin(self, channel: int) -> None:
         state = self.states[channel] = State(self.random.choice(("plain", "confirms", "confirms", "transactions")))
@@ -127,8 +128,9 @@ class Sequence:
             counts = self.peer.rest(self.existing, CHANNELS)
             self.existing, self.counts = list(counts), counts
             closed = [each for each in CHANNELS if any(isinstance(item, Channel.Close) for item in self.peer.arrived[each])]
-            seen = {each: self._seen(each) for each in CHANNELS}
-            if closed:  # the server returns the messages of the channel at any moment
+            # The server returns the messages of a closed channel at any moment. So the next line has what the others get.
+            seen = {each: self._seen(each) if each in (closed or CHANNELS) else [] for each in CHANNELS}
+            if closed:
                 counts = {}
             self.lines.append(f"{channel} {self.states[channel].mode}: {action} -> {seen} {counts}")
             for each in closed:
