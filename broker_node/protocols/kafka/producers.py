@@ -284,7 +284,12 @@ class _Append:
         if self._has_options or (sequence is not None and sequence.is_repeated):
             return  # a duplicate needs no room, and neither does a message that replaces another one
         id_line = b"" if sequence is None else with_lines(b"", _ID_LINES[False] % sequence.record_id(len(messages) - 1))
-        prechecks.make_room(partition, mailbox, messages, len(id_line))
+        try:
+            prechecks.make_room(partition, mailbox, messages, len(id_line))
+        except Mq9Error:
+            if sequence is not None and mailbox.backend.is_writable:
+                sequence.advance(0, lambda _: None)  # a smaller batch must not overtake this one
+            raise
 
     def _is_run(self, mailbox: Mailbox, messages: list[Publish]) -> bool:
         """Whether the mailbox takes all of the messages or none."""
