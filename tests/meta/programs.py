@@ -34,7 +34,8 @@ from mq9.v1 import raft_pb2 as pb
 
 SLOTS = 4
 TUNING = Tuning(log_entries_max=120, log_entries_kept=20)
-FOLLOWER = replace(TUNING, election_min_s=20.0, election_max_s=21.0)
+FOLLOWER = replace(TUNING, election_min_s=100.0, election_max_s=101.0)
+LEADER = replace(TUNING, step_down_s=100.0)  # of such a follower: also on a busy machine, the roles must stay
 
 
 class _Quiet:
@@ -84,10 +85,11 @@ def run_engines(directory: Path, nodes: int, *options: str, follower: str = "") 
     for each in sockets:
         each.close()
     for name, (_, port) in addresses.items():
+        tuning = FOLLOWER if name == follower else LEADER if follower else TUNING
         engine_options = EngineOptions(
             identity=Identity(name, "storm", b"secret"),
             peers={other: address for other, address in addresses.items() if other != name},
-            directory=directory / name, port=port, tuning=FOLLOWER if name == follower else TUNING, barrier_s=0.05,
+            directory=directory / name, port=port, tuning=tuning, barrier_s=0.05,
             sync="nosync" not in options, defaults=ClusterDefaults(SLOTS, 1, 1),
         )  # fmt: skip
         engines.append(Engine(engine_options, QUIET))

@@ -17,6 +17,7 @@ from tests.meta.programs import commit, run_engines
 
 TIMEOUT_S: Final = 30.0
 BURST: Final = 22
+REQUESTS_MAX: Final = 20_000  # 40 MB
 
 
 def failures_of(requests: list[Future[Any]]) -> list[BaseException]:
@@ -41,16 +42,19 @@ def burst(engine: Engine, number: int) -> list[Future[Any]]:
 @pytest.mark.slow
 def test_every_request_gets_a_result_if_the_disk_fails(tmp_path: Path, small_disk: Path) -> None:
     _, leader = engines = run_engines(tmp_path, 2, follower="n0")
-    assert leader.options.directory == small_disk
-    while not leader.state.view.is_bootstrapped:
-        commit([leader], pb.MetaCommand(barrier=pb.Barrier()))
-    requests: list[Future[Any]] = []
-    while leader.failure is None:
-        requests += burst(leader, len(requests))
-        wait(requests[: -4 * BURST], TIMEOUT_S)  # some requests are always in progress, also when the disk fails
-    assert 0 < len(failures_of(requests)) < len(requests)
-    for engine in engines:
-        engine.stop()
+    try:
+        assert leader.options.directory == small_disk
+        while not leader.state.view.is_bootstrapped:
+            commit([leader], pb.MetaCommand(barrier=pb.Barrier()))
+        requests: list[Future[Any]] = []
+        while leader.failure is None:
+            assert len(requests) < REQUESTS_MAX, "the disk does not fill"
+            requests += burst(leader, len(requests))
+            wait(requests[: -4 * BURST], TIMEOUT_S)  # some requests are always in progress, also when the disk fails
+        assert 0 < len(failures_of(requests)) < len(requests)
+    finally:  # the threads of Raft would disturb later tests
+        for engine in engines:
+            engine.stop()
 
 
 @pytest.mark.slow
