@@ -107,7 +107,7 @@ class FullWorld(World):
             self.run(self.now_s + 0.1)
 
     def _stored_keys(self) -> list[bytes]:
-        """Those on the disks of the leaders, and those that a shard may have while nobody serves it."""
+        """The keys on the disk of each leader. If no broker serves a shard, the keys on all disks count."""
         served = {slot: name for name, broker in self.brokers.items() for slot in broker.partitions}
         keys = set()
         for name, store in self.stores.items():

@@ -47,7 +47,7 @@ WEIGHTS = {
 
 @dataclass
 class Producer:
-    """An idempotent one."""
+    """The state of an idempotent producer."""
 
     id: int
     epoch: int = 0
@@ -57,7 +57,7 @@ class Producer:
 
 class Sequence:
     def __init__(self, client: RawKafka, topic: str, seed: int) -> None:
-        """Nobody else writes to the topic. It can have earlier records."""
+        """This client must be the only producer of the topic. The topic can have earlier records."""
         self.client, self.topic, self.random = client, topic, random.Random(seed)
         self.producers = [Producer(self._new_id()) for _ in range(2)]
         self.start = produce_batch(client, topic, batch_of(self._records(1))).offset
