@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         TaskEnded,
         UnavailableError,
     )
+    from mq9.protocol.usage import Usage
 
 __version__: Final = "0.6.0"  # `make docs` copies it to all packages
 
@@ -101,6 +102,7 @@ __all__ = [
     "TaskPage",
     "TaskStatus",
     "UnavailableError",
+    "Usage",
     "Webhook",
     "__version__",
     "connect",

@@ -125,6 +125,12 @@ def is_local(host: str) -> bool:
         return host == "localhost"
 
 
+def is_listed_origin(origin: str, allowed: str) -> bool:
+    """Whether a setting such as --ws-allowed-origins permits the origin of a web page."""
+    listed = [item.rstrip("/") for item in split_list(allowed.lower())]
+    return "*" in listed or origin.rstrip("/").lower() in listed
+
+
 def is_own_host(host: str, names: Collection[str]) -> bool:
     """Whether `host`, from the URL of a request, is an IP address, localhost or one of `names`.
 
@@ -225,6 +231,7 @@ class Settings:
     http_host: str = setting("127.0.0.1", "Address for HTTP clients.")
     http_port: int = setting(-1, "Port for HTTP clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     http_allowed_hosts: str = setting("", "Host names in the URLs of HTTP clients without credentials and TLS, comma-separated.")
+    http_allowed_origins: str = setting("", "Origins of web pages that may use the token of a task, comma-separated; *: all.")
     naming: str = setting(
         "strict",
         "Mailbox names: strict is [a-z0-9.] up to 128; extended adds - and _, up to 256.",

@@ -116,7 +116,7 @@ def parent_of(headers: Mapping[str, str]) -> context.Context:
 def request_span(command: str, address: str, payload: bytes, headers: dict[str, str]) -> Iterator[Span]:
     """The span of a request of this client. Adds its context to `headers`."""
     span = start_span(command, address, payload, OPERATIONS[command][2])
-    with trace.use_span(span, end_on_exit=True), _named_errors(span):
+    with trace.use_span(span, end_on_exit=True), named_errors(span):
         propagate.inject(headers)
         yield span
 
@@ -141,7 +141,7 @@ def process_span(
     running = _tracer().start_as_current_span(
         name, parent, SpanKind.CONSUMER, attributes, record_exception=has_texts, set_status_on_exception=has_texts
     )
-    with running as span, _named_errors(span):
+    with running as span, named_errors(span):
         try:
             yield span
         except waits as raised:  # the span must end without it
@@ -152,7 +152,7 @@ def process_span(
 
 
 @contextmanager
-def _named_errors(span: Span) -> Iterator[None]:
+def named_errors(span: Span) -> Iterator[None]:
     """An exception that leaves the block gives the span its type of error: a code of mq9, or the name of the class."""
     try:
         yield

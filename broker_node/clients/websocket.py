@@ -29,7 +29,7 @@ from websockets.typing import Subprotocol
 from broker_node.clients.connection import Connection
 from broker_node.clients.manager import ConnectionManager
 from mq9.limits import TURN_S, WEBSOCKET_FRAME_BYTES_MAX
-from mq9.settings import Settings, is_own_host, split_list, url_host
+from mq9.settings import Settings, is_listed_origin, is_own_host, split_list, url_host
 from mq9.shares import network_of
 
 log = logging.getLogger("mq9.websocket")
@@ -43,10 +43,7 @@ _FRAME_LOG.setLevel(logging.WARNING)  # at lower levels, the library logs every 
 
 def origin_allowed(origin: str, host: str, settings: Settings, own_host: str | None = None) -> bool:
     """Whether a client that has sent these headers may connect. `own_host`: of the listener, if it is not --ws-host."""
-    if not origin:
-        return True
-    listed = [item.rstrip("/") for item in split_list(settings.ws_allowed_origins.lower())]
-    if "*" in listed or origin.rstrip("/").lower() in listed:
+    if not origin or is_listed_origin(origin, settings.ws_allowed_origins):
         return True
     page_host = url_host(origin)
     names = split_list((settings.ws_host if own_host is None else own_host).lower())

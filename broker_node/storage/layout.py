@@ -124,6 +124,7 @@ class StepRow(IntEnum):
     SIGNAL_ID = 2
     CONTINUED = 3  # see mailbox/reading/continued.py
     SUBTASK = 4  # see mailbox/tasks/subtasks.py
+    TOKEN_KEY = 5  # the key with which a mailbox encrypts the tokens of its tasks
 
 
 class Direction(IntEnum):

@@ -13,7 +13,7 @@ import click
 from mq9.cli import output
 from mq9.cli.command import Session, command, own_mailbox
 from mq9.cli.parameters import option
-from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields, span_text
+from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields, span_text, usage_text
 from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line
 from mq9.errors import Mq9Error
 
@@ -103,6 +103,7 @@ def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
         "due": status.due_ms and output.time_text(status.due_ms / 1000), "waiting": status.waiting,
         "input": details["input"] is not None and as_text(details["input"]), "agent": details.get("agent"),
         "fair key": details.get("key"), "parent": parent and f"{parent['mail_address']}/{parent['task']}",
+        "models": status.usage and usage_text(status.usage),
         "dead letter": details.get("dead_letter", {}).get("mail_address"),
         "clean-up": "cleanup" in details and f"{address}/{details['cleanup']}",
         "clean-up of": "cleanup_of" in details and f"{address}/{details['cleanup_of']}",

@@ -11,7 +11,7 @@ from mq9.cli.task_values import one_line
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
-    from mq9 import Client, Step, Task, TaskEvent
+    from mq9 import Client, Step, Task, TaskEvent, Usage
 
 RESULT_CHARS: Final = 200  # of a result, unless the person asks for all
 ARRIVAL: Final = "arrival"  # the kind for a signal that the broker has stored. The function may take it later, or never
@@ -47,6 +47,7 @@ class StepReader:
             raise
         self._last_step = steps[-1].number if steps else self._last_step
         self._last_signal = signals[-1].number if signals else self._last_signal
+        steps = [each for each in steps if each.kind != "checkpoint"]  # the state of a framework, which people cannot read
         found = list(merge(signals, steps, key=place_of_step))
         return [replace(each, name="", error="", result=None) for each in found] if self._is_sealed else found
 
@@ -97,7 +98,8 @@ class StepLines:
         """Always one line, so that a name or a result cannot look like another step."""
         title = f"{_WORDS.get(step.kind, step.kind)} {one_line(step.name) or '(sealed)'}"
         result = "" if step.result is None else f"= {self._result_text(step.result)}"
-        text = "  ".join(filter(None, (output.time_text(step.time_ms / 1000), title, self._outcome(step), result)))
+        usage = f"{one_line(step.model)} ({usage_text(step.usage)})".strip() if step.usage else ""
+        text = "  ".join(filter(None, (output.time_text(step.time_ms / 1000), title, self._outcome(step), usage, result)))
         return output.Problem(text) if step.kind == "failure" else text
 
     def _outcome(self, step: Step) -> str:
@@ -125,3 +127,9 @@ def span_text(milliseconds: float) -> str:
     """A duration that is precise enough for short work."""
     seconds = max(0, milliseconds) / 1000
     return f"{seconds:.2f}s" if seconds < 60 else output.duration_text(seconds)
+
+
+def usage_text(usage: Usage) -> str:
+    """For one step, or for a whole task."""
+    calls = f"{usage.model_calls} model call{'' if usage.model_calls == 1 else 's'}"
+    return f"{calls}, {usage.input_tokens} tokens in, {usage.output_tokens} out"

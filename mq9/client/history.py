@@ -27,6 +27,8 @@ SUBTASK: Final = "subtask"
 RESULT: Final = "result"
 SEND: Final = "send"
 CLEANUP: Final = "cleanup"
+CHECKPOINT: Final = "checkpoint"
+_PLACE_DIGITS: Final = 12  # hexadecimal; JSON keeps such a number exactly in every language
 
 
 class Row(msgspec.Struct, eq=False, gc=False):
@@ -86,6 +88,11 @@ class History:
         place = self._count(kind, name) if has_place else 0
         return Call(name, f"{digest}.{self._count(kind, name, digest)}", place)
 
+    def keyed_call(self, name: str, key: str, position: str = "") -> Call:
+        """A call that has the same `key` in each run, so it needs no count. If the key can change, `position` stays the same."""
+        place = int(_digest(self.secret, position.encode())[:_PLACE_DIGITS], 16) + 1 if position else 0
+        return Call(stored_name(self.secret, name), _digest(self.secret, key.encode(errors="replace")), place)
+
     def _count(self, *names: str) -> int:
         count = self._counts[names] = self._counts.get(names, 0) + 1
         return count
@@ -96,9 +103,13 @@ class History:
 
     def take_equal(self, kind: str, call: Call) -> Row | None:
         """The same, but only for an equal input."""
+        return self._use(self.equal(kind, call))
+
+    def equal(self, kind: str, call: Call) -> Row | None:
+        """The row that `take_equal` would take."""
         for row in self._by_key.get((kind, call.name, call.key), ()):
             if self._is_free(row):
-                return self._use(row)
+                return row
         return None
 
     def take_all(self, kind: str, call: Call, outcome: Row | None) -> list[Row]:

@@ -17,6 +17,8 @@ from mq9.client.step_store import StepStore
 from mq9.client.task import TaskFailed
 from mq9.client.task_link import TaskLink
 from mq9.client.waits import Wait, Waits
+from mq9.limits import KEY_BYTES_MAX
+from mq9.protocol.usage import Usage
 
 
 class StepScope(NamedTuple):
@@ -26,6 +28,15 @@ class StepScope(NamedTuple):
     key: str
     sends: list[Any]  # see sends.py
     subtasks: set[tuple[str, str]]  # the addresses and keys that it has used
+    model_calls: list[tuple[str, Usage]]  # with the names of their models
+
+    def usage_fields(self) -> dict[str, Any]:
+        """For the row of this try. The broker gets no name of a sealed task."""
+        if not self.model_calls:
+            return {}
+        names = "" if self.link.head is not None else ", ".join({name: None for name, _ in self.model_calls if name})
+        model = {"model": names.encode(errors="replace")[:KEY_BYTES_MAX].decode(errors="ignore")} if names else {}
+        return {"usage": sum((usage for _, usage in self.model_calls), Usage()), **model}
 
 
 current_step: ContextVar[StepScope | None] = ContextVar("current_step", default=None)
@@ -79,11 +90,15 @@ class Run:
 
     async def find(self, kind: str, call: Call) -> Row | None:
         """`History.take` for a call that any branch can make. A branch with the same input as the row goes first."""
+        await self.wait_for_turn(kind, call)
+        return self.history.take(kind, call)
+
+    async def wait_for_turn(self, kind: str, call: Call) -> None:
+        """Return when the call may take a row."""
         await self.waits.enter()
-        row = self.history.take_equal(kind, call)
-        if row is None and not self.is_in_function and self.history.at_place(kind, call) is not None:
-            await self.waits.let_others_pass(partial(self.history.at_place, kind, call))
-        return row or self.history.take(kind, call)
+        at_place = partial(self.history.at_place, kind, call)
+        if self.history.equal(kind, call) is None and not self.is_in_function and at_place() is not None:
+            await self.waits.let_others_pass(at_place)
 
     async def value(self, row: Row) -> dict[str, Any]:
         """The value of a row."""

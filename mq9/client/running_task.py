@@ -52,6 +52,7 @@ from mq9.client.wire import Payload, SendOptions
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, TaskEnded, error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import describe, short_reason
+from mq9.protocol.usage import checked_usage
 
 if TYPE_CHECKING:
     from mq9.client.reading import Reading
@@ -141,6 +142,16 @@ class RunningTask:
             with self._link.own_call():
                 raise error("INVALID_REQUEST", reason="only the function of a step of a task has a `step_key`")
         return scope.key
+
+    def count_model_call(self, model: str, *, input_tokens: int = 0, output_tokens: int = 0) -> None:
+        """Inside a step: store with it that it has called a language model. The task shows the sum, with that of its subtasks."""
+        scope = current_step.get()
+        with self._link.own_call():
+            usage = checked_usage(input_tokens, output_tokens)
+            if scope is not None and scope.link is self._link:
+                scope.model_calls.append((str(model), usage))
+            elif self.id:
+                raise error("INVALID_REQUEST", reason="call `count_model_call` inside the step that calls the model")
 
     async def sleep(self, name: str, duration: Duration | None = None, *, at: Moment | None = None) -> None:
         """Wait for a duration or until a time, up to a year: `await task.sleep("follow-up", timedelta(days=1))`

@@ -22,8 +22,10 @@ INLINE_BYTES_MAX: Final = 128 * 1024  # each later run loads all rows, and a lar
 class StepStore:
     """The rows of the task `name`, which is in the mailbox of `link`."""
 
-    def __init__(self, link: TaskLink, name: str) -> None:
+    def __init__(self, link: TaskLink, name: str, *, is_earlier_task: bool = False) -> None:
+        """`is_earlier_task`: its sealed rows belong to another first message of the same caller."""
         self.name = name
+        self._is_earlier_task = is_earlier_task
         self.round = 0  # how often a retry has dropped rows
         self.retried_at = 0  # the number of the last row before the latest retry
         self._link = link
@@ -58,13 +60,14 @@ class StepStore:
         if head is None or row.is_own:
             return value or {}
         sealer = self._link.client.sealer
-        content, sealed = sealer.open_value(value, "step", TaskSeal(head.to, first.sealed_id, sealer.own_name))
+        sealed_id = "" if self._is_earlier_task else first.sealed_id
+        content, sealed = sealer.open_value(value, "step", TaskSeal(head.to, sealed_id, sealer.own_name))
         if sealed.caller != first.sender or content["row"] != _signed_fields(row):
             raise error("NOT_SEALED", reason="the value belongs to another step")
         return dict(content)
 
     async def add(self, row: Row, sends: list[dict[str, Any]] | None = None, **more: Any) -> None:
-        """Store a row, in one commit with `sends`. `more` has its times. Sets `number` and `due_ms`."""
+        """Store a row, in one commit with `sends`. `more` has its times and its usage. Sets `number` and `due_ms`."""
         item, reference = self.item(row) | more, None
         json = bytes(item.get("value", b""))
         if len(json) > min(INLINE_BYTES_MAX, self._link.client.objects.payload_max // 2):

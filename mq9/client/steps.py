@@ -68,6 +68,7 @@ class StepPlan:
     attempts: int | None = None
     delays_s: Iterable[float] = RETRY_DELAYS_S
     timeout_s: float | None = None
+    repeats_output: bool = True  # a later run emits the stored parts again
 
     def delay_s(self, failures: int) -> float:
         """The pause after so many failed tries."""
@@ -122,7 +123,7 @@ class Step:
             since_retry = [each for each in failures if each.number > run.store.retried_at]
             return self._converted(await self._try_until_stored(call, since_retry))
         value = await run.value(row)
-        if not run.is_collecting:
+        if self._plan.repeats_output and not run.is_collecting:
             for part in value.get("parts", ()):
                 self._output().add(msgspec.json.encode(part))
         return self._converted(value)
@@ -145,7 +146,7 @@ class Step:
     async def _try(self, call: Call, number: int) -> Row:
         """Call the function once, and store its row. Raises the failure unless there is a further try."""
         run, source, started_s = self._run, Source(), time.monotonic()
-        scope = StepScope(run.link, run.stable_key(call), sends=[], subtasks=set())
+        scope = StepScope(run.link, run.stable_key(call), sends=[], subtasks=set(), model_calls=[])
         token = current_step.set(scope)
         try:
             with source.collecting():
@@ -155,26 +156,26 @@ class Step:
                 self._output().withdraw(source)
             if not isinstance(failure, Exception) or isinstance(failure, RetryLater) or run.link.stopped_by is not None:
                 raise
-            return await self._on_failure(call, number, failure, milliseconds(time.monotonic() - started_s))
+            return await self._on_failure(call, number, failure, _measured(scope, started_s))
         finally:
             current_step.reset(token)
         row = call.row(STEP, value | {"parts": parts} if (parts := source.parts()) else value)
-        duration_ms = milliseconds(time.monotonic() - started_s)
-        await run.record(row, await send_items(run.link, scope.sends), duration_ms=duration_ms)
+        measured = _measured(scope, started_s)
+        await run.record(row, await send_items(run.link, scope.sends), **measured)
         return row
 
-    async def _on_failure(self, call: Call, number: int, failure: Exception, duration_ms: int) -> Row:
+    async def _on_failure(self, call: Call, number: int, failure: Exception, measured: dict[str, Any]) -> Row:
         run, plan = self._run, self._plan
         row = call.row(FAILURE)
         row.error = type(failure).__name__ if run.link.head is not None else short_reason(describe(failure))
         final = self._final_failure(failure, number)
         if final is None and plan.attempts is not None:
             log.warning("try %d of the step %s has failed: %s", number, call.name, row.error)
-            await run.record(row, duration_ms=duration_ms, delay_ms=milliseconds(plan.delay_s(number)))
+            await run.record(row, delay_ms=milliseconds(plan.delay_s(number)), **measured)
             return row
         if final is not None:
             row.ref, row.value = _LAST_TRY, {"reason": short_reason(final.reason), "state": final.state}
-        await run.record(row, duration_ms=duration_ms)
+        await run.record(row, **measured)
         raise final or failure
 
     def _final_failure(self, failure: Exception, number: int) -> TaskFailed | None:
@@ -236,6 +237,11 @@ class Step:
             return self._plan.convert(msgspec.json.encode(value.get("result")))
         except ValueError as failure:
             raise TaskFailed(f"the result of the step {self._plan.name} does not have its declared type: {failure}") from None
+
+
+def _measured(scope: StepScope, started_s: float) -> dict[str, Any]:
+    """The fields of a row that say what its try has cost."""
+    return {"duration_ms": milliseconds(time.monotonic() - started_s), **scope.usage_fields()}
 
 
 def _outcome_of(function: Callable[[], Any]) -> tuple[Any, BaseException | None]:

@@ -77,6 +77,10 @@ class SyncRunningTask:
         """Names the running step for other systems; see `RunningTask.step_key`."""
         return self._task.step_key
 
+    def count_model_call(self, model: str, *, input_tokens: int = 0, output_tokens: int = 0) -> None:
+        """Inside a step: it has called a language model; see `RunningTask.count_model_call`."""
+        self._task.count_model_call(model, input_tokens=input_tokens, output_tokens=output_tokens)
+
     def step(self, name: str, function: Callable[..., Result], /, *args: Any, **keywords: Any) -> Result:
         """Call a function once, and store its result; see `RunningTask.step`. Without `timeout_s`, it runs in this thread."""
         if self._is_on_loop:

@@ -12,6 +12,7 @@ from mq9.client.task import Task, TaskEvent, TaskStatus
 from mq9.client.task_records import Attempt, Question, Step, TaskNode
 from mq9.client.times import Duration, Moment
 from mq9.client.wire import Payload
+from mq9.limits import TOKEN_TTL_S
 
 if TYPE_CHECKING:
     from mq9.client.sync import SyncClient
@@ -90,6 +91,10 @@ class SyncTask:
     def retry(self, *, from_step: str | None = None) -> None:
         """Run a failed task again; see `Task.retry`."""
         self._wait(self._task.retry(from_step=from_step))
+
+    def token(self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False) -> str:
+        """A text with which a web page can read this task; see `Task.token`."""
+        return self._wait(self._task.token(ttl_s=ttl_s, may_answer=may_answer))
 
     def cancel(self, reason: str = "") -> None:
         """Cancel the task; see `Task.cancel`."""

@@ -26,13 +26,15 @@ from mq9.client.reference import BYTES, OBJECT, read_reference
 from mq9.client.retry import Closed
 from mq9.client.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id, stored_name
 from mq9.client.task_records import Attempt, Question, Step, TaskNode, step_from
-from mq9.client.times import Duration, Moment, due_fields, moment_s
+from mq9.client.times import Duration, Moment, due_fields, moment_s, seconds
 from mq9.client.values import TEXT, decode_payload, encode_json
 from mq9.client.wire import Payload, SendOptions, message_from, message_payload
 from mq9.errors import Mq9Error, NotFound, RequestError, RequestTimeout, TaskChanged, TaskEnded, UnavailableError, error
-from mq9.limits import DELAY_S_MAX
+from mq9.limits import DELAY_S_MAX, TOKEN_TTL_S
 from mq9.protocol.address import public_address
+from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason
+from mq9.protocol.usage import Usage
 
 log = logging.getLogger("mq9.client")
 
@@ -101,7 +103,8 @@ class TaskEvent(msgspec.Struct, frozen=True):
 class TaskStatus(msgspec.Struct, frozen=True):
     """The state of a task, and its result if it is completed. Times are in milliseconds since 1970.
     `due_ms` is when a delayed task becomes due. With `result_object`, `result` is only a reference: see `Task.result`.
-    `waiting` says why the task waits, and `waiting_code` is the same for programs, for example `no_worker`."""
+    `waiting` says why the task waits, and `waiting_code` is the same for programs, for example `no_worker`.
+    `usage` counts the calls of language models, also those of its subtasks."""
 
     id: str
     state: str
@@ -117,6 +120,7 @@ class TaskStatus(msgspec.Struct, frozen=True):
     result_object: bool = False
     waiting: str = ""
     waiting_code: str = ""
+    usage: Usage = Usage()
 
     @property
     def has_ended(self) -> bool:
@@ -475,6 +479,17 @@ class Task:
 
     def _stored_name(self, name: str) -> str:
         return stored_name(self._seal.id if self._seal is not None else "", name)
+
+    async def token(self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False) -> str:
+        """A text with which a web page can read this task on the HTTP port, and with `may_answer` also answer its questions.
+
+        Unlike the id, it permits nothing else, and it expires.
+        """
+        if self._seal is not None:
+            raise error("INVALID_REQUEST", reason="a sealed task has no token, because a page could not decrypt it")
+        await self._get(limit=0)  # finds the current address
+        fields = {"ttl_ms": milliseconds(seconds("ttl_s", ttl_s)), "may_answer": may_answer}
+        return str((await self._client.command("TASK.TOKEN", self._address, self._task, fields=fields))["token"])
 
     async def cancel(self, reason: str = "") -> None:
         """Cancel the task and its subtasks. Its worker stops within a second. Raises TaskEnded if it has ended otherwise."""

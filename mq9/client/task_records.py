@@ -8,6 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9.protocol.usage import Usage
+
 _VALUE_FIELDS: Final = frozenset({"result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"})  # see decision 0094
 
 
@@ -40,6 +42,7 @@ class TaskNode(msgspec.Struct, frozen=True):
     created_ms: int = 0
     updated_ms: int = 0
     question: Question | None = None
+    usage: Usage = Usage()  # of its own steps
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -58,7 +61,7 @@ class Step(msgspec.Struct, frozen=True):
     """What a function has stored. Only who may receive from the mailbox gets `result`; a large one is a reference.
 
     `kind` is `step`, `failure` (of one try), `sleep`, `wait` (for a signal), `signal`, `answer`, `subtask`, `result` (of a
-    subtask), `send` or `cleanup`. Of a sealed task, `name` is a hash, and there is no result.
+    subtask), `send`, `cleanup` or `checkpoint` (of a framework). Of a sealed task, `name` is a hash, and there is no result.
     """
 
     number: int
@@ -70,6 +73,8 @@ class Step(msgspec.Struct, frozen=True):
     due_ms: int = 0
     error: str = ""
     result: Any = None
+    model: str = ""
+    usage: Usage = Usage()
 
 
 def step_from(fields: dict[str, Any]) -> Step:

@@ -16,6 +16,7 @@ from msgspec import UNSET, UnsetType
 from mq9 import limits
 from mq9.errors import error
 from mq9.json_depth import shallow
+from mq9.protocol.usage import StepUsage
 
 _FENCE: Final = re.compile(r"[0-9a-f]{1,16}")
 
@@ -180,6 +181,8 @@ class StepItem(msgspec.Struct, gc=False):
     duration_ms: Count | None = None
     delay_ms: int | None = None
     at_ms: int | None = None
+    model: str | None = None
+    usage: StepUsage | None = None
 
 
 class WaitRequest(msgspec.Struct):

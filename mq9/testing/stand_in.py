@@ -189,6 +189,7 @@ class StandIn:
             return None
         times = {"created_ms": self.tasks.start_ms, "updated_ms": self.tasks.now_ms}
         status = {"state": task.state, "reason": task.reason, "generation": 0, "attempt": task.attempt, **times}
+        status["usage"] = task.usage
         return {**status, **task.result, **task.snapshot, "steps": len(task.rows), "backlog": True}
 
     def steps(self, task: StoredTask, request: Fields) -> Fields:

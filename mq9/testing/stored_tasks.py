@@ -16,6 +16,7 @@ from mq9.client.cleanup import CLEANUP_OF
 from mq9.client.history import CLEANUP
 from mq9.client.snapshots import CONTINUED
 from mq9.client.task import ENDED
+from mq9.protocol.usage import Usage
 
 Fields = dict[str, Any]
 
@@ -55,6 +56,12 @@ class StoredTask:
     @property
     def has_ended(self) -> bool:
         return self.state in ENDED
+
+    @property
+    def usage(self) -> Usage:
+        """That of its steps and its subtasks."""
+        own = (Usage(**row["usage"]) for row in self.rows if "usage" in row)
+        return sum((*own, *(child.usage for child in self.children.values())), Usage())
 
     def withdraw_parts(self, first: float) -> None:
         """Make the parts before this number void."""

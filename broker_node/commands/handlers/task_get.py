@@ -218,6 +218,8 @@ def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
         fields["due_ms"] = shown_ms(clock, head.delayed_ms)
     if head.moved_to:
         fields["moved_to"] = head.moved_to.decode("utf-8", "replace")
+    if usage := head.usage:
+        fields["usage"] = usage
     if head.object_bytes is not None:
         fields["result_object"] = True
     if head.has_result_files:

@@ -87,6 +87,8 @@ def _describe(request: Request, head: TaskHead, node: Node) -> dict[str, object]
         fields["task"] = node.task.decode()
     if node.reason:
         fields["reason"] = node.reason
+    if node.usage:
+        fields["usage"] = node.usage
     if node.wait:
         fields["waiting"] = node.wait
     if node.question and not head.has_ended:

@@ -22,6 +22,7 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, step_key, unpack_u64
 from broker_node.storage.object_rows import step_link_key
 from mq9.limits import RECLAIM_PER_TICK, STEP_PAGE_BYTES
+from mq9.protocol.usage import Usage
 
 NUMBER_MAX: Final = (1 << 63) - 1  # of a row
 _DELETED_TOGETHER: Final = 500  # rows; this takes about 2 ms
@@ -39,6 +40,7 @@ class StepLog(msgspec.Struct, array_like=True):
     overdraft_bytes: int = 0  # of the steps that it has stored since its mailbox is full
     signals: int = 0  # their number
     continuation: tuple[int, int] | None = None  # tier and id of the message from waits.py, until it is processed
+    usage: Usage | None = None  # of all its steps, also of those that a retry has dropped
 
     @property
     def count(self) -> int:

@@ -24,9 +24,10 @@ from mq9.errors import Mq9Error, error
 from mq9.limits import STEP_KEY_BYTES_MAX, STEP_OVERDRAFT_BYTES, STEP_PAGE_BYTES, TASK_STEPS_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import StepItem, check_utf8
+from mq9.protocol.usage import Usage
 
 _CLEANUP: Final = "cleanup"
-_KINDS: Final = ("step", "failure", "sleep", "wait", "signal", "answer", "subtask", "result", "send", _CLEANUP)
+_KINDS: Final = ("step", "failure", "sleep", "wait", "signal", "answer", "subtask", "result", "send", "checkpoint", _CLEANUP)
 _NO_VALUE: Final = msgspec.Raw()
 _ROW_BYTES: Final = 128  # a row without its name, its value and its error, about
 
@@ -43,6 +44,8 @@ class Step(msgspec.Struct, omit_defaults=True, gc=False):
     due_ms: int = 0
     duration_ms: int = 0
     error: str = ""
+    model: str = ""
+    usage: Usage | None = None
     key: str = ""  # only receivers get this field and the following ones
     place: int | None = None
     ref: int | None = None
@@ -61,12 +64,16 @@ def parse_step(item: StepItem, clock: Clock) -> Step:
     if item.key and len(item.key.encode()) > STEP_KEY_BYTES_MAX:
         raise error("INVALID_REQUEST", reason=f"the key of a step may have {STEP_KEY_BYTES_MAX} bytes")
     check_utf8(bytes(item.value), "the value of a step")
+    if item.model:
+        check_name(item.model, "the model of a step")
     return Step(
         kind=item.kind,
         name=item.name,
         due_ms=_due_ms(item, clock),
         duration_ms=item.duration_ms or 0,
         error=short_reason(item.error) if item.error else "",
+        model=item.model or "",
+        usage=item.usage.counted() if item.usage is not None else None,
         key=item.key or "",
         place=item.place,
         ref=item.ref,
@@ -127,6 +134,8 @@ class Steps:
             row = seal(key, _encode(step))
             batch.put(Table.STEP, key, row)
             mailbox.resize(len(row))
+            if step.usage:
+                log.usage = step.usage + (log.usage or Usage())
             if step.kind == _CLEANUP and not log.cleanup:
                 log.cleanup = step.number
                 if head.deadline_ms:  # the clean-up needs the input, which expires at the deadline

@@ -5,7 +5,7 @@
     a task with children has ended            Cancel to each child, in steps
     a subtask would expire, or is open        the same, every SUBTASK_CHECK_S
     the parent is gone or has completed       Dismiss, as the reply to a report; only then can the child expire
-    a subtask begins to wait                  Report
+    a subtask waits, or has called a model    Report
     a parent has waited for children          Probe to some of them; Lost is the reply if one does not exist
 
 A subtask that waits for a worker has an empty row: STEP, with the mailbox, SUBTASK and its node.
@@ -37,6 +37,7 @@ from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import STEPS
 from mq9.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
 from mq9.policy.checks import Action
+from mq9.protocol.usage import Usage
 
 _STEP_NODES: Final = 16  # each canceled child can change all its ancestors in the same turn
 _STEP_RETRY_MS: Final = 1000  # then the reclaimer continues, if this process has ended
@@ -91,6 +92,9 @@ class Subtasks:
         family = task.head.family = task.head.family or Family()
         family.descendants += old is None
         node.position = node.position or family.descendants
+        if node.usage:
+            counted = old.usage if old is not None else None
+            family.usage = (family.usage or Usage()) + node.usage - (counted or Usage())
         if node.parent == task.head.opening.node:
             family.open_children += (node.state not in ENDED) - (old is not None and old.state not in ENDED)
         if old is None or (old.generation, old.question) != (node.generation, node.question):
@@ -111,7 +115,8 @@ class Subtasks:
         elif (old := latest_node(mailbox, task.id, node.id)) is None and task.head.family.descendants >= SUBTASKS_MAX:
             reply = None if node.state in ENDED else Dismiss(node.task, f"more than {_TOO_MANY}", is_released=False)
         else:
-            node = node if old is None else replace(node, times=old.times, position=old.position, run=old.run)
+            if old is not None:
+                node = replace(node, times=old.times, position=old.position, run=old.run, usage=node.usage or old.usage)
             if node != old:
                 self._put(mailbox, task, old, node)
             if report.is_child and node.state in ENDED and task.head.state is TaskState.COMPLETED:
@@ -186,9 +191,9 @@ class Subtasks:
         else:
             batch.delete(Table.STEP, key)
 
-    def on_wait(self, mailbox: Mailbox, task: Task) -> None:
-        """A staged task has begun to wait."""
-        if task.head.opening.ancestors and task.head.is_waiting:
+    def report_work(self, mailbox: Mailbox, task: Task) -> None:
+        """A staged task has begun to wait, or has called a model."""
+        if task.head.opening.ancestors and task.head.state is TaskState.WORKING:
             self._report(mailbox, task, node_of(mailbox, task.id, task.head, b""))
 
     def on_probe(self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, note: Probe) -> None:

@@ -47,6 +47,7 @@ from broker_node.storage.object_rows import Link, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error, error
 from mq9.limits import SUBTASK_CHECK_S, SUBTASKS_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
+from mq9.protocol.usage import Usage
 
 OWN_NODE: Final = 0  # names a task in its own tree
 _ROWS_BYTES: Final = 256  # the head, its EXPIRY row and its TASK_ORDER row, about
@@ -127,6 +128,7 @@ class Family(msgspec.Struct, array_like=True):
     questions: int = 1  # the number of the latest one in its tree; 1 is for a question from an earlier release
     asked: dict[int, int] = {}  # the numbers of the open ones by node, the oldest first
     listed: dict[int, int] = {}  # by node: the numbers that the open questions of descendants have in its task group
+    usage: Usage | None = None  # the sum of all descendants
 
     def set_question(self, node: int, *, is_open: bool) -> None:
         """The earlier question of a node is closed, and it may have a new one."""
@@ -199,6 +201,13 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     def is_waiting(self) -> bool:
         """Whether it waits without a worker, and has no question."""
         return self.wait is not None and self.state is _WORKING
+
+    @property
+    def usage(self) -> Usage | None:
+        """That of the task and all its descendants."""
+        own = self.log.usage if self.log is not None else None
+        below = self.family.usage if self.family is not None else None
+        return own + below if own and below else own or below
 
     @property
     def has_result_files(self) -> bool:

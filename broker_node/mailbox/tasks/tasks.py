@@ -433,6 +433,8 @@ class Tasks:
         self.store.stage(mailbox, task, event, update.result, update.snapshot)
         if update.wait is not None:
             self._waits.begin(mailbox, task, update.wait, update.signals_after)
+        elif update.steps and any(step.usage for step in update.steps):
+            self.subtasks.report_work(mailbox, task)
         mailbox.backend.commit.then(done)
 
     def _check_update(self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool) -> int:

@@ -15,6 +15,7 @@ from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import unseal
 from mq9.clock import Clock
 from mq9.limits import TREE_PAGE_BYTES, TREE_TIMES_KEPT
+from mq9.protocol.usage import Usage
 
 
 class Node(msgspec.Struct, array_like=True):
@@ -38,6 +39,7 @@ class Node(msgspec.Struct, array_like=True):
     position: int = 0  # how many nodes it had when this one was added
     run: int = 0  # `TaskHead.run` of the parent, when this has last submitted it
     wait: str = ""  # the code of its wait; empty: it has none
+    usage: Usage | None = None  # of its own steps
 
     def add_time(self, state: TaskState, time_ms: int) -> None:
         """Keep the time of an event that changes the state."""
@@ -65,6 +67,7 @@ def node_of(mailbox: Mailbox, task: bytes, head: TaskHead, event: bytes) -> Node
         opening.node, opening.parent_node, opening.key, mailbox.address, task, head.created_ms, head.updated_ms, head.state,
         head.generation, head.attempt, mailbox.definition.agent, head.reason, question, head.ask,
         wait=head.wait.code if head.wait is not None and head.is_waiting else "",
+        usage=head.log.usage if head.log is not None else None,
     )  # fmt: skip
 
 

@@ -77,7 +77,7 @@ class Waits:
             self._continue(mailbox, task)
         else:
             self._store.stage(mailbox, task, None)
-            self._subtasks.on_wait(mailbox, task)
+            self._subtasks.report_work(mailbox, task)
 
     # --- Causes ---------------------------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 // The steps and signals of a task on one time axis. The page knows all, but draws and reads the results of only the latest ones.
 import { client, unless } from "./session.js";
-import { button, count, elapsed, h, json, section, set } from "./ui.js";
+import { button, count, elapsed, h, json, section, set, usageText } from "./ui.js";
 import { isSealed } from "./values.js";
 
 const PAGE = 100; // steps that the page draws at first, and then in addition
@@ -28,6 +28,7 @@ export class Steps {
   #signals = []; // in the form of rows
   #path;
   #round;
+  #last; // the number of the last row that the page has read
   #shown = PAGE;
   #failures = new Map(); // by name: the failed attempts of a step that has no result yet
   #opened = new Set(); // the kinds and numbers of the rows whose whole result is visible
@@ -46,10 +47,10 @@ export class Steps {
 
   async #readRows() {
     for (let hasMore = true; hasMore; ) {
-      const reply = await client.request(`TASK.STEPS.${this.#path}`, { after: this.rows.at(-1)?.number });
-      const isOutdated = this.rows.length > 0 && reply.round !== this.#round; // a retry has dropped rows
+      const reply = await client.request(`TASK.STEPS.${this.#path}`, { after: this.#last });
+      const isOutdated = this.#last > 0 && reply.round !== this.#round; // a retry has dropped rows
       this.#round = reply.round;
-      if (isOutdated) [this.rows, this.#failures] = [[], new Map()];
+      if (isOutdated) [this.rows, this.#failures, this.#last] = [[], new Map(), undefined];
       else for (const row of reply.steps ?? []) this.#add(row);
       hasMore = isOutdated || Boolean(reply.next);
     }
@@ -63,6 +64,8 @@ export class Steps {
   }
 
   #add(row) {
+    this.#last = row.number;
+    if (row.kind === "checkpoint") return; // the state of a framework, which people cannot read
     const failures = this.#failures.get(row.name) ?? 0;
     if (row.kind === "failure") this.#failures.set(row.name, failures + 1);
     if (row.kind === "step") this.#failures.delete(row.name);
@@ -72,7 +75,7 @@ export class Steps {
   async #readValues() {
     const missing = this.rows.slice(-this.#shown).filter(each => !each.isRead);
     while (missing.length) {
-      const request = { after: missing[0].number - 1, limit: Math.min(missing.length, PAGE), values: true };
+      const request = { after: missing[0].number - 1, limit: Math.min(missing.at(-1).number - missing[0].number + 1, PAGE), values: true };
       const { steps = [] } = await client.request(`TASK.STEPS.${this.#path}`, request);
       const found = new Map(steps.map(each => [each.number, each]));
       if (!found.has(missing[0].number)) return; // a retry has dropped it
@@ -105,7 +108,8 @@ export class Steps {
       Object.assign(bar.style, { left: `${left}%`, width: `${Math.max(0, right - left)}%` });
       const badge = h(row.kind === "failure" ? "span.badge.failed" : "span.badge", word);
       const label = h("div", badge, " ", !isSealedTask && h("b", row.name));
-      const times = set(h("span.hint", timesOf(row)), { title: new Date(row.time_ms).toLocaleString() });
+      const cost = [timesOf(row), row.model, row.usage && usageText(row.usage, { isOfStep: true })].filter(Boolean).join(", ");
+      const times = set(h("span.hint", cost), { title: new Date(row.time_ms).toLocaleString() });
       const outcome = !isSealedTask && [row.error && h("p.problem", row.error), this.#resultView(row)];
       return h("li", label, h("div.track", bar), times, outcome);
     };

@@ -4,7 +4,7 @@ import { askButton, client, notify, unless } from "./session.js";
 import { Steps } from "./steps.js";
 import { ACTIONS, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
 import { treeView } from "./tree.js";
-import { badge, elapsed, facts, h, link, plural, section, set } from "./ui.js";
+import { badge, elapsed, facts, h, link, plural, section, set, usageText } from "./ui.js";
 import { isSealed, isSealedMessage, messageValueView, SEALED, valueView } from "./values.js";
 
 const POLL_MS = 3000; // steps, subtasks and the reason to wait change without an event of the task
@@ -161,6 +161,7 @@ function headView(address, found, steps, refresh) {
       ["Clean-up", cleanup && link(`${cleanup.slice(0, 8)}…`, ["task", address, cleanup])],
       ["Clean-up of", cleanupOf && link(`${cleanupOf.slice(0, 8)}…`, ["task", address, cleanupOf])],
       ["Fair key", key && link(key, ["tasks", address, "all", new URLSearchParams({ key })])],
+      ["Models, with subtasks", found.usage && usageText(found.usage)],
       ["Submitted", timeOf(found.created_ms)],
       ["Deadline", timeOf(found.deadline_ms)],
       ["Dead letter", letter && link(letter.mail_address, ["mailbox", [letter.mail_address, ...token].join("~")])],

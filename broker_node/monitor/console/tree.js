@@ -1,5 +1,5 @@
 // A task and its subtasks on one time axis: when each has waited, and when it has worked.
-import { badge, elapsed, h, link, set } from "./ui.js";
+import { badge, elapsed, h, link, set, usageText } from "./ui.js";
 
 // The states in which time passes, with their class and their name in the legend.
 const ASKS = ["asks", "waits for an answer"];
@@ -33,7 +33,8 @@ export function treeView(nodes, nowMs) {
     const label = h("div", depth > 0 && "↳ ", target, " ", badge(node.waiting ? "waiting" : node.state));
     label.style.paddingLeft = `${12 * depth}px`;
     const cause = depth > 0 && (node.why?.text ?? node.reason);
-    const times = h("span.hint", `waited ${total(false)}, worked ${total(true)}`);
+    const usage = node.usage ? `, ${usageText(node.usage)}` : "";
+    const times = h("span.hint", `waited ${total(false)}, worked ${total(true)}${usage}`);
     const row = h("li", label, h("div.track", bars), times, cause && h(node.state === "failed" ? "p.problem" : "p.hint", cause));
     return [row, ...(children.get(node.node) ?? []).flatMap(each => rows(each, depth + 1))];
   };

@@ -172,3 +172,9 @@ export function payload(bytes) {
 
 /** Any JSON value. */
 export const json = value => payload(new TextEncoder().encode(typeof value === "string" ? value : JSON.stringify(value)));
+
+/** What calls of language models have used. Most steps have one call, so they show only their tokens. */
+export function usageText({ model_calls: calls, input_tokens: input, output_tokens: output }, { isOfStep = false } = {}) {
+  const tokens = `${count(input)} tokens in, ${count(output)} out`;
+  return isOfStep && calls === 1 ? tokens : `${plural(calls, "model call")}, ${tokens}`;
+}

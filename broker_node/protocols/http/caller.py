@@ -35,10 +35,11 @@ class HttpCaller:
         self.request, self.identity = request, identity
         self.connection = cast(HttpConnection, request.protocol)
         self.address = request.match_info.get("address", "")  # or the name of an agent, until a command has succeeded
+        self.task = request.match_info.get("task", "")
         self.body = b""
         self.broker, self._memory = server.broker, memory
         self._rights = Port(self.broker, "http")
-        self._rights.log_in(identity, request.remote or "")
+        self._log_in()
         self.port = ClientPort(self.broker, "http", self._rights, server.clients.new_id())
         access = self.port.access
         names = self.broker.access.names_of(access.tenant if access is not None else "")
@@ -47,11 +48,22 @@ class HttpCaller:
         self._waits: dict[asyncio.Queue[bytes | Mq9Error], bytes] = {}  # with their commands
         self._refusal: Mq9Error | None = None
 
+    def _log_in(self) -> None:
+        self._rights.log_in(self.identity, self.request.remote or "")
+
+    def shown(self, json: bytes) -> bytes:
+        """What the client may see of a task, of an event, or of an item of the output."""
+        return json
+
+    def shown_error(self, failure: Mq9Error) -> Mq9Error:
+        """The same for an error."""
+        return failure
+
     async def on_mailbox(self, command: str, payload: bytes, header: bytes = b"") -> bytes:
         """`run` for the mailbox and the task in the path. Names of agents work as in decision 0085."""
         if not (self._is_address or _looks_like_address(self.address)):
             await self._resolve()
-        task = self.request.match_info.get("task", "").encode(errors="replace")
+        task = self.task.encode(errors="replace") if command.startswith("TASK.") else b""
         argument = self.address.encode(errors="replace") + (task and b"." + task)
         if task and not is_task_id(task):
             raise error("TASK_NOT_FOUND", task=task.decode())
@@ -116,7 +128,7 @@ class HttpCaller:
 
     def update_access(self) -> None:
         """End the waits for which the client has lost its right, so that they lease no messages."""
-        self._rights.log_in(self.identity, self.request.remote or "")
+        self._log_in()
         try:
             self._check_identity()
             for subject in self._waits.values():

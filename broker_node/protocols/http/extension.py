@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
+from broker_node.commands.request import Route
+from broker_node.protocols.http import task_tokens
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
 from mq9.limits import HTTP_CONNECTIONS_MAX
 from mq9.settings import Settings
@@ -14,9 +16,13 @@ if TYPE_CHECKING:
 
 
 class HttpExtension(ServerExtension):
-    """Only a broker with --http-port loads the other modules of this folder."""
+    """Only a broker with --http-port loads the server. Each broker can lead the mailbox of a token."""
 
+    commands: ClassVar = {(b"TASK", b"TOKEN"): task_tokens.ISSUE}
     _server: HttpServer | None = None
+
+    def resolve(self, subject: bytes) -> Route | None:
+        return task_tokens.resolve(subject)
 
     def reserved_descriptors(self) -> int:
         return HTTP_CONNECTIONS_MAX if self.broker.settings.http_port >= 0 else 0

@@ -34,7 +34,7 @@ async def identify(server: ServerHost, request: web.Request) -> Identity:
     headers, settings = request.headers, server.settings
     # A browser adds certificates and remembered passwords by itself. It names the page in each request that is no GET.
     if "Origin" in headers or headers.get("Sec-Fetch-Site", "none") != "none":
-        raise error("FORBIDDEN", reason="web pages cannot use this port; they connect to --ws-port")
+        raise error("FORBIDDEN", reason="web pages cannot use this path; they use the token of a task, or connect to --ws-port")
     identity = await _authenticate(server, request)
     if identity == ANONYMOUS and not settings.tls_cert:  # DNS rebinding gives a page neither credentials nor the certificate
         names = split_list(f"{settings.http_host},{settings.http_allowed_hosts}".lower())

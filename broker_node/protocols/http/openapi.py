@@ -16,6 +16,7 @@ _IN_PATH: Final = {
     "task": "The id of the task.",
     "id": "The `id` of the reference. Its `mailbox` is the address.",
     "name": "The name of the signal.",
+    "token": "The token of the task. The request needs no other credentials.",
 }
 _OF_MESSAGES: Final = {
     "mq9-priority": "critical, urgent, normal or low. All other mq9-* headers of MSG.SEND work too.",
@@ -24,7 +25,7 @@ _OF_MESSAGES: Final = {
     "mq9-tags": "Tags, separated by commas.",
 }
 _FILE: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
-_WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer", "signal", "retry")
+_WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer", "page_answer", "signal", "retry")
 
 
 @cache

@@ -9,11 +9,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from aiohttp import web
 
-from broker_node.protocols.http import shapes, steps
+from broker_node.protocols.http import pages, shapes, steps
 from broker_node.protocols.http.caller import HttpCaller
 from broker_node.protocols.http.files import download
 from broker_node.protocols.http.headers import command_header, message_header
-from broker_node.protocols.http.tasks import follow, read_task, with_address
+from broker_node.protocols.http.tasks import find_task, follow, read_task, with_address
 from mq9.errors import error
 from mq9.protocol.requests import decode
 
@@ -83,6 +83,16 @@ async def _relay(command: str, caller: HttpCaller, _: object) -> bytes:
     return await caller.on_mailbox(command, caller.body, command_header(caller))
 
 
+async def _token(caller: HttpCaller, _: object) -> bytes:
+    await find_task(caller)
+    return await caller.on_mailbox("TASK.TOKEN", caller.body)
+
+
+async def _file(caller: HttpCaller, query: shapes.Parts) -> web.StreamResponse:
+    await find_task(caller)
+    return await download(caller, query)
+
+
 _BOX: Final = "/v1/mailboxes/{address}"
 _TASK: Final = _BOX + "/tasks/{task}"
 OPERATIONS: Final = (
@@ -104,4 +114,9 @@ OPERATIONS: Final = (
     Operation("update", f"{_TASK}/update", "End a fetched task, store steps, wait, report, or ask", steps.update, shapes.Update),
     Operation("subtask", f"{_TASK}/subtasks", "Start or find a subtask", steps.start_subtask, shapes.Subtask, shapes.Started),
     Operation("emit", f"{_TASK}/output", "Add live output to a fetched task", partial(_relay, "TASK.EMIT"), shapes.Output),
+    Operation("token", f"{_TASK}/token", "Get a token for a web page", _token, shapes.NewToken, shapes.Token),
+    Operation("page_read", pages.PATH, "Read the task of a token", read_task, None, shapes.PageTask, shapes.Wait),
+    Operation("page_follow", f"{pages.PATH}/events", "Follow it with server-sent events", follow, None, None),
+    Operation("page_answer", f"{pages.PATH}/answer", "Answer one of its questions", pages.answer, shapes.Answer),
+    Operation("page_download", pages.PATH + "/objects/{id}", "Download a file of its result", _file, None, bytes, shapes.Parts),
 )

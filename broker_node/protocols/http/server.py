@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextlib import suppress
 from functools import partial
 from typing import Final, cast
 
@@ -16,6 +17,7 @@ from broker_node.base.holdings import holds
 from broker_node.base.memory import available_bytes
 from broker_node.clients.farewell import end_requests
 from broker_node.clients.tls_first import TlsFirst
+from broker_node.protocols.http import pages
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.connections import HttpConnection, HttpConnections
 from broker_node.protocols.http.login import identify
@@ -50,6 +52,8 @@ class HttpServer:
         app = web.Application(middlewares=[self._middleware])
         app.router.add_get("/openapi.json", self._describe)
         app.add_routes(web.route(each.method, each.path, partial(self._serve, each)) for each in OPERATIONS)
+        app.router.add_options(pages.PATH + "{rest:(/.*)?}", pages.preflight)
+        app.on_response_prepare.append(self._add_origin)
         runner = web.AppRunner(app, handler_cancellation=True)  # a client that has gone must not get a lease
         await runner.setup()
         assert runner.server is not None
@@ -65,6 +69,8 @@ class HttpServer:
         cast(HttpConnection, request.protocol).on_request(request.content)
         await asyncio.sleep(0)  # other clients get a turn between two requests that have arrived together
         try:
+            if pages.is_of_page(request):
+                pages.origin_headers(request, self._server.settings)
             return await handler(request)
         except Mq9Error as failure:
             return self._error(failure.with_traceback(None))  # its frames are a cycle with the body
@@ -83,8 +89,30 @@ class HttpServer:
     async def _describe(self, _: web.Request) -> web.Response:
         return self._json(description())
 
+    async def _add_origin(self, request: web.Request, response: web.StreamResponse) -> None:
+        if pages.is_of_page(request):
+            with suppress(Mq9Error):  # the reply is this error
+                response.headers.update(pages.origin_headers(request, self._server.settings))
+
     async def _serve(self, operation: Operation, request: web.Request) -> web.StreamResponse:
-        caller = HttpCaller(self._server, request, await identify(self._server, request), self._memory)
+        if pages.is_of_page(request):
+            return await self._serve_page(operation, request)
+        return await self._serve_caller(
+            operation, HttpCaller(self._server, request, await identify(self._server, request), self._memory)
+        )
+
+    async def _serve_page(self, operation: Operation, request: web.Request) -> web.StreamResponse:
+        caller = None
+        try:
+            caller = await pages.log_in(self._server, request, self._memory)
+            return await self._serve_caller(operation, caller)
+        except Mq9Error as failure:
+            if failure.retryable and operation.reply is None:
+                return self._last_if_stopping(pages.try_again())
+            return self._error(failure if caller is None else caller.shown_error(failure))
+
+    async def _serve_caller(self, operation: Operation, caller: HttpCaller) -> web.StreamResponse:
+        request = caller.request
         self._admit(caller, operation)
         self._places.add(caller.port.account.name)
         self.callers[caller] = asyncio.get_running_loop().create_future()
@@ -146,7 +174,11 @@ class HttpServer:
 
     def _json(self, body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
         headers = HEADERS | (headers or {})
-        response = web.Response(body=body + b"\n", status=status, headers=headers, content_type="application/json")
+        return self._last_if_stopping(
+            web.Response(body=body + b"\n", status=status, headers=headers, content_type="application/json")
+        )
+
+    def _last_if_stopping(self, response: web.Response) -> web.Response:
         if self._server.is_draining or self._server.clients.is_rejecting_new:
             response.force_close()  # the next request reaches another broker
         return response

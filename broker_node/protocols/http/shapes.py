@@ -11,6 +11,7 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 from mq9.errors import Mq9Error
 from mq9.limits import OBJECT_PARTS_MAX
 from mq9.protocol.requests import AskRequest, CreateRequest, SendItem
+from mq9.protocol.usage import StepUsage, Usage
 
 Text = Annotated[str, Meta(min_length=1)]
 Count = Annotated[int, Meta(ge=0, le=1 << 53)]
@@ -66,6 +67,8 @@ class NewStep(Strict):
     delay_ms: Count | UnsetType = UNSET
     at_ms: Count | UnsetType = UNSET
     ref: Count | UnsetType = UNSET
+    model: Text | UnsetType = UNSET
+    usage: StepUsage | UnsetType = UNSET
 
 
 class WaitFor(Strict):
@@ -128,6 +131,13 @@ class Answer(Strict):
 
     answer: Any
     id: str | None = None
+
+
+class NewToken(Strict):
+    """By default, the token only reads, and expires after an hour."""
+
+    ttl_ms: int | None = None
+    may_answer: bool = False
 
 
 class Cancel(Strict):
@@ -217,6 +227,8 @@ class Step(Reply):
     duration_ms: int = 0
     due_ms: int = 0
     error: str = ""
+    model: str = ""
+    usage: Usage | None = None
     value: Any = UNSET
 
 
@@ -263,18 +275,29 @@ class Waiting(Reply):
     text: str
 
 
-class Task(Reply):
-    """`mail_address` changes if another agent gets the task. `questions` also has those of its subtasks."""
+class PageTask(Reply, kw_only=True):
+    """`questions` and `usage` also have those of its subtasks."""
 
-    mail_address: str
-    task: str
     state: str
     generation: int
     events: list[Event]
     questions: list[Question] = []
-    waiting: Waiting | None = None
     reason: str = ""
+    usage: Usage | None = None
     result: Any = UNSET
+
+
+class Task(PageTask, kw_only=True):
+    """`mail_address` changes if another agent gets the task. `questions` and `usage` also have those of its subtasks."""
+
+    mail_address: str
+    task: str
+    waiting: Waiting | None = None
+
+
+class Token(Reply):
+    token: str
+    expires_ms: int
 
 
 def error_body(failure: Mq9Error) -> bytes:

@@ -88,7 +88,7 @@ async def read_task(caller: HttpCaller, query: Wait) -> bytes:
             first = after or max(0, task.generation - _EVENTS_SHOWN)
             task, reply = await _get(caller, _EVENTS_SHOWN, after=first, questions_mark="", why=True)
             if not task.moved_to:
-                return with_address(caller, reply)
+                return caller.shown(with_address(caller, reply))
         else:
             task, _ = await _get(caller, after=task.generation, max_wait_ms=left_ms, questions_mark=mark)
 
@@ -130,7 +130,7 @@ class _Stream:
         except* Mq9Error as failures:
             first = failures.exceptions[0]
             assert isinstance(first, Mq9Error), "the task groups are not nested"
-            await self._write([b"event: error\ndata: %b\n\n" % error_body(first)])
+            await self._write([b"event: error\ndata: %b\n\n" % error_body(self._caller.shown_error(first))])
         except* OSError:
             self._caller.connection.abort()
         return self._response
@@ -160,7 +160,8 @@ class _Stream:
 
     def _event(self, kind: str, data: bytes) -> bytes:
         position = _END if kind == _END else f"{self._moves}-{self._generation}-{self._cursor}"
-        return b"id: %b\nevent: %b\ndata: %b\n\n" % (position.encode(), kind.encode(), data.translate(None, _LINE_ENDS))
+        line = self._caller.shown(data).translate(None, _LINE_ENDS)
+        return b"id: %b\nevent: %b\ndata: %b\n\n" % (position.encode(), kind.encode(), line)
 
     async def _write(self, events: list[bytes]) -> None:
         data = b"".join(events)

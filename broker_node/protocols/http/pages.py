@@ -1,0 +1,134 @@
+"""Requests of web pages, which have the token of one task in their path. A page must never get the id of a task."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Raw
+
+from broker_node.port import Port, failure_in
+from broker_node.protocols.http.caller import HEADERS, HttpCaller
+from broker_node.protocols.http.headers import command_header
+from broker_node.protocols.http.login import unauthorized
+from broker_node.protocols.http.task_tokens import Opened, Permit, opening_request
+from broker_node.protocols.http.tasks import find_task
+from broker_node.server_extension import ServerHost
+from mq9.access.policy import ANONYMOUS
+from mq9.access.principal import Identity, Principal
+from mq9.errors import Mq9Error, error, from_reply
+from mq9.protocol.address import HIDDEN
+from mq9.settings import Settings, is_listed_origin
+from mq9.shares import Shares
+
+PATH: Final = "/v1/pages/{token}"
+_METHOD: Final = "task token"  # in the audit log
+_PREFLIGHT: Final = {
+    "Access-Control-Allow-Headers": "Content-Type, Idempotency-Key, Last-Event-ID",
+    "Access-Control-Max-Age": "600",
+}
+# Of a task, an event, an item of the output, or a question. The others can name tasks and sessions, or contain the input.
+_SHOWN: Final = frozenset((
+    "error", "state", "generation", "attempt", "reason", "created_ms", "updated_ms", "deadline_ms", "usage",
+    "result", "result_object", "result_files", "events", "questions",
+    "time_ms", "event", "ask",
+    "kind", "value", "cursor", "omitted",
+    "id", "agent", "question", "choices", "type", "default",
+))  # fmt: skip
+_objects: Final = msgspec.json.Decoder(dict[str, Raw])
+_lists: Final = msgspec.json.Decoder(list[Raw])
+
+
+def is_of_page(request: web.Request) -> bool:
+    return request.path.startswith(PATH.partition("{")[0])
+
+
+def origin_headers(request: web.Request, settings: Settings) -> dict[str, str]:
+    """The headers with which a browser shows the reply to the page. Raises FORBIDDEN."""
+    origin = request.headers.get("Origin")
+    if origin is not None and not is_listed_origin(origin, settings.http_allowed_origins):
+        raise error("FORBIDDEN", reason="the origin of this page is not in --http-allowed-origins")
+    return {"Vary": "Origin"} | ({"Access-Control-Allow-Origin": origin} if origin else {})
+
+
+async def preflight(_: web.Request) -> web.Response:
+    """A browser asks this before a request with JSON."""
+    return web.Response(status=204, headers=_PREFLIGHT)
+
+
+def try_again() -> web.Response:
+    """An EventSource connects again only after the status 200."""
+    return web.Response(body=b"retry: 1000\n\n", headers=HEADERS | {"Content-Type": "text/event-stream"})
+
+
+async def log_in(server: ServerHost, request: web.Request, memory: Shares) -> PageCaller:
+    """Raises FORBIDDEN, or an error of the broker that has the mailbox."""
+    replies: asyncio.Queue[bytes] = asyncio.Queue()
+    try:
+        address, message = opening_request(request.match_info["token"])
+        Port(server.broker, "http").submit(message, lambda _, reply: replies.put_nowait(reply))
+        reply = await replies.get()
+        if (failure := failure_in(reply)) is not None:
+            raise failure
+    except Mq9Error as refusal:
+        if refusal.code == "FORBIDDEN":
+            server.clients.traffic.auth_failures += 1
+            raise unauthorized("the token of the task is not valid") from None
+        raise
+    permit = msgspec.json.decode(reply, type=Opened).permit
+    if permit.expires_ms <= server.broker.clock.real_ms():
+        raise unauthorized("the token of the task has expired")
+    return PageCaller(server, request, memory, address, permit)
+
+
+class PageCaller(HttpCaller):
+    """It has the present rights of the user that has made the token, but its operations reach only one task."""
+
+    def __init__(self, server: ServerHost, request: web.Request, memory: Shares, address: str, permit: Permit) -> None:
+        self.permit = permit
+        author = permit.author
+        principal = ANONYMOUS.principal if author is None else Principal(author.name, author.groups)
+        super().__init__(server, request, Identity(principal, _METHOD, "", permit.expires_ms), memory)
+        self.address = address if self._tenant is None else self._tenant.names.short(address)
+        self.task, self._is_address = permit.task, True
+
+    def _log_in(self) -> None:
+        author = self.permit.author
+        self._rights.log_in(ANONYMOUS if author is None else self.identity, self.request.remote or "")
+        if author is not None:
+            self._rights.access = self.broker.access.access_of_author(author)
+
+    def is_current(self) -> bool:
+        access = self.broker.access
+        has_login = self.permit.author is not None or access.is_current(ANONYMOUS)
+        return has_login and self.broker.clock.real_ms() < self.permit.expires_ms
+
+    def shown(self, json: bytes) -> bytes:
+        return bytes(_shown(Raw(json)))
+
+    def shown_error(self, failure: Mq9Error) -> Mq9Error:
+        is_refused = failure.code == "FORBIDDEN" and failure.status != web.HTTPUnauthorized.status_code
+        if is_refused:  # its text names the user
+            return error("FORBIDDEN", reason="the token does not permit this")
+        shown = from_reply(failure.code, failure.text.replace(self.task, HIDDEN))
+        shown.status = failure.status
+        return shown
+
+
+def _shown(value: Raw) -> Raw:
+    fields = {name: each for name, each in _objects.decode(value).items() if name in _SHOWN}
+    for name in fields.keys() & {"events", "questions"}:
+        fields[name] = Raw(msgspec.json.encode([_shown(each) for each in _lists.decode(fields[name])]))
+    if bytes(fields.get("kind", b"")) == b'"question"':
+        fields["value"] = _shown(fields["value"])
+    return Raw(msgspec.json.encode(fields))
+
+
+async def answer(caller: HttpCaller, _: object) -> bytes:
+    """The URL of a page cannot change, so the answer follows the task to its next agent."""
+    if not (isinstance(caller, PageCaller) and caller.permit.may_answer):
+        raise error("FORBIDDEN", reason="the token only reads")
+    await find_task(caller)
+    return await caller.on_mailbox("TASK.ANSWER", caller.body, command_header(caller))

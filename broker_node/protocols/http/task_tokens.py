@@ -1,0 +1,139 @@
+"""Tokens with which a web page reads one task. Decision 0127 has the reasons.
+
+    TASK.TOKEN.{address}.{task}    a caller gets a token
+    $HTTP.TOKEN.{address}          the broker of a page gets its content; no client can send this
+
+A token is the address of the mailbox, a dot, and the encrypted `Permit`. Each mailbox has its own key, in one row.
+"""
+
+from __future__ import annotations
+
+import base64
+import secrets
+from functools import partial
+from typing import Final
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from broker_node.access.control import Need
+from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope, id_in
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import StepRow, step_key
+from broker_node.storage.records import seal, unseal
+from mq9.access.principal import Author
+from mq9.errors import Mq9Error, NotFound, error
+from mq9.features import TASK_TOKENS
+from mq9.limits import TOKEN_TTL_S, TOKEN_TTL_S_MAX
+from mq9.nats.frames import Publish
+from mq9.nats.subjects import is_valid_publication
+from mq9.protocol.replies import success
+from mq9.protocol.requests import bounded, decode
+
+_OPEN: Final = b"$HTTP.TOKEN."
+_NONCE_BYTES: Final = 12
+_KEY_BYTES: Final = 32
+
+
+class Permit(msgspec.Struct, array_like=True):
+    """What a token permits. The page has the grants that its `author` has at each moment."""
+
+    task: str
+    may_answer: bool
+    expires_ms: int
+    author: Author | None
+
+
+class _TokenRequest(msgspec.Struct):
+    ttl_ms: int | None = None
+    may_answer: bool | None = None
+
+
+class Opened(msgspec.Struct):
+    """The reply to the request from `opening_request`."""
+
+    permit: Permit
+
+
+_decoder: Final = msgspec.json.Decoder(_TokenRequest)
+
+
+def invalid_token() -> Mq9Error:
+    """The same error for each cause, so that a stranger learns nothing about mailboxes."""
+    return error("FORBIDDEN", reason="the token of the task is not valid")
+
+
+def _issue(request: Request) -> None:
+    """Reply: `{error, token, expires_ms}`."""
+    body, partition = decode(_decoder, request.payload), request.partition
+    mailbox, task = request.mailbox(), id_in(request.argument)
+    partition.check_level(TASK_TOKENS, "tokens of tasks")
+    ttl_ms = bounded("ttl_ms", body.ttl_ms, TOKEN_TTL_S * 1000, 1, TOKEN_TTL_S_MAX * 1000)
+    partition.tasks.get(mailbox, task)
+    if (refusal := request.broker.access.refusal(request.author, [Need("send", mailbox.address)])) is not None:
+        raise error("FORBIDDEN", reason=f"{refusal.reason}; a page does not get the owner token")
+    permit = Permit(task.decode(), bool(body.may_answer), partition.clock.real_ms() + ttl_ms, request.author)
+    if _cipher_of(mailbox) is None:
+        key = _row_key(mailbox)
+        stage_rows(mailbox, {(Table.STEP, key): seal(key, secrets.token_bytes(_KEY_BYTES))})
+    partition.run_after_commit(mailbox, partial(_respond_with_token, request, mailbox, permit), request.fail)
+
+
+def _respond_with_token(request: Request, mailbox: Mailbox, permit: Permit) -> None:
+    cipher, nonce = _cipher_of(mailbox), secrets.token_bytes(_NONCE_BYTES)
+    if cipher is None:
+        raise error("UNAVAILABLE", reason="the key for the token is not stored")
+    encrypted = nonce + cipher.encrypt(nonce, msgspec.msgpack.encode(permit), mailbox.address)
+    request.respond(success(token=f"{_text_of(mailbox.address)}.{_text_of(encrypted)}", expires_ms=permit.expires_ms))
+
+
+def opening_request(token: str) -> tuple[str, Publish]:
+    """The address in a token, and the request for `Port.submit`. Raises FORBIDDEN."""
+    try:
+        address, encrypted = map(_bytes_in, token.split("."))
+        if is_valid_publication(address):
+            return address.decode(), Publish(_OPEN + address, b"_INBOX.http", b"", encrypted)
+    except ValueError:
+        pass
+    raise invalid_token()
+
+
+def _open(request: Request) -> None:
+    try:
+        mailbox = request.mailbox()
+        if (cipher := _cipher_of(mailbox)) is None:
+            raise invalid_token()
+        content = cipher.decrypt(request.payload[:_NONCE_BYTES], request.payload[_NONCE_BYTES:], mailbox.address)
+    except (NotFound, InvalidTag, ValueError):
+        raise invalid_token() from None
+    request.respond(success(permit=msgspec.msgpack.decode(content, type=Permit)))
+
+
+def _row_key(mailbox: Mailbox) -> bytes:
+    return step_key(mailbox.id, StepRow.TOKEN_KEY, 0, 0)
+
+
+def _cipher_of(mailbox: Mailbox) -> AESGCM | None:
+    key = _row_key(mailbox)
+    row = read_row(mailbox, Table.STEP, key)
+    return None if row is None else AESGCM(unseal(key, row))
+
+
+def _text_of(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+def _bytes_in(text: str) -> bytes:
+    return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+
+
+ISSUE: Final = Command(_issue, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS)
+_OPEN_COMMAND: Final = Command(_open, Scope.ADDRESS, None, repeat=Repeat.ALWAYS, name="HTTP.TOKEN")
+
+
+def resolve(subject: bytes) -> Route | None:
+    """See `Extension.resolve`."""
+    return Route(subject, _OPEN_COMMAND, subject.removeprefix(_OPEN)) if subject.startswith(_OPEN) else None

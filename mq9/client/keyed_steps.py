@@ -1,0 +1,103 @@
+"""The rows of a running task for the adapters of agent frameworks. docs/decisions/0126 has the reasons.
+
+`RunningTask.step` counts equal calls. A framework repeats calls that have failed, and can skip finished work, so the counts
+would differ between runs. Here, the caller names each call with a key.
+"""
+
+# ruff: noqa: SLF001  # this class is a second interface of RunningTask
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+
+from mq9.client.history import ANSWER, CHECKPOINT, STEP, Call
+from mq9.client.running_task import RunningTask
+from mq9.client.sealing import stored_name
+from mq9.client.step_store import StepStore
+from mq9.client.steps import Step, StepPlan
+from mq9.errors import NotFound
+from mq9.protocol.usage import Usage
+
+GRAPH: Final = 0  # `ref` of a checkpoint with the state of a graph
+HISTORY: Final = 1  # of one with a whole conversation
+FAILED_NODE: Final = 2  # of one with a node of a graph whose model calls are void
+
+
+class KeyedSteps:
+    """Without `repeats_output`, a stored step does not emit its parts again: see `repeat_output`."""
+
+    def __init__(self, task: RunningTask, *, repeats_output: bool = True) -> None:
+        self.loop: asyncio.AbstractEventLoop = task._link.loop
+        self.is_sealed = task._link.head is not None
+        self._task, self._link, self._run = task, task._link, task._open_run()
+        self._repeats_output = repeats_output
+
+    @property
+    def can_store(self) -> bool:
+        """False inside another step, and for a message that is no task."""
+        return bool(self._task.id) and self._run.step is None
+
+    async def step(self, name: str, function: Callable[[], Awaitable[Any]], *, key: str, position: str = "") -> Any:
+        """The stored JSON for this key, or else that for this `position`, or else the result of the function."""
+        self._link.check_running("step")
+        call = None
+        if self.can_store:
+            self._run.become_durable()
+            call = self._run.history.keyed_call(name, key, position)
+            await self._run.wait_for_turn(STEP, call)
+        plan = StepPlan(name, function, input=b"", is_async=True, convert=None, repeats_output=self._repeats_output)
+        return await Step(self._run, plan, call, self._task._live_output, self._task._in_thread).result()
+
+    async def repeat_output(self) -> None:
+        """Emit the parts of all stored steps that this run has not used."""
+        for row in () if self._run.is_collecting else self._run.history.unused(STEP):
+            for part in (await self._run.value(row)).get("parts", ()):
+                self._task.emit(part)
+
+    def has_answer(self, name: str) -> bool:
+        """Whether the caller has answered the question with this name, and this run has not used the answer."""
+        history = self._run.history
+        return history.at_place(ANSWER, Call(stored_name(history.secret, name), "", place=1)) is not None
+
+    # --- Checkpoints: rows that are read as a list ------------------------------------------------------------
+
+    async def add_checkpoint(self, ref: int, value: Any) -> None:
+        """Store a JSON value, also inside a step."""
+        if self._task.id:
+            self._run.become_durable()
+            await self._run.begin_new_work()
+            call = self._run.history.keyed_call(CHECKPOINT, "")
+            await self._run.record(call.row(CHECKPOINT, {"result": value}, ref=ref))
+
+    async def checkpoints(self, ref: int) -> list[Any]:
+        """The values that earlier runs have added. The caller continues behind them, so its progress is new."""
+        history = self._run.history
+        history.on_new_work()
+        return [(await self._run.value(row))["result"] for row in history.unused(CHECKPOINT) if row.ref == ref]
+
+    async def checkpoints_of(self, earlier_task: str, ref: int) -> list[Any]:
+        """Those of another task of this mailbox. Empty if it has expired. Raises NOT_SEALED if it had another caller."""
+        store = StepStore(self._link, earlier_task, is_earlier_task=True)
+        try:
+            return [(await store.value(row))["result"] for row in await store.load() if (row.kind, row.ref) == (CHECKPOINT, ref)]
+        except NotFound:
+            return []
+
+    # --- Requests ---------------------------------------------------------------------------------------------
+
+    async def details(self) -> dict[str, Any]:
+        """The reply to TASK.GET, with the input."""
+        return await self._link.read("TASK.GET", self._link.name, {"limit": 0, "details": True})
+
+    async def usage(self) -> Usage:
+        """What the task and its subtasks have stored so far."""
+        reply = await self._link.read("TASK.GET", self._link.name, {"limit": 0}) if self._task.id else {}
+        return msgspec.convert(reply.get("usage", {}), Usage)
+
+    async def list_tasks(self, **filters: Any) -> dict[str, Any]:
+        """The reply to TASK.LIST for this mailbox."""
+        return await self._link.repeat(lambda lease: self._link.client.command("TASK.LIST", lease.mail_address, fields=filters))
