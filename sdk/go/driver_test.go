@@ -217,6 +217,9 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		if len(each.Args) == 1 {
 			each.Args = append(each.Args, true)
 		}
+	case "token":
+		ttl := time.Duration(each.Options["ttl_s"].(float64) * float64(time.Second))
+		return target.(*Task).Token(ctx, ttl, each.Options["may_answer"] == true)
 	case "retry":
 		if step, hasStep := each.Options["from_step"].(string); hasStep {
 			return nil, target.(*Task).RetryFrom(ctx, step)

@@ -535,6 +535,19 @@ func (t *Task) retry(ctx context.Context, body fields) error {
 	return err
 }
 
+// Token returns a text with which a web page can read this task on the HTTP port, and with mayAnswer also answer its questions.
+// Unlike the id, it permits nothing else, and it expires after ttl.
+func (t *Task) Token(ctx context.Context, ttl time.Duration, mayAnswer bool) (string, error) {
+	if t.seal != nil {
+		return "", invalidRequest("a sealed task has no token, because a page could not decrypt it")
+	}
+	var reply struct {
+		Token string `json:"token"`
+	}
+	err := t.command(ctx, "", fields{"ttl_ms": ttl.Milliseconds(), "may_answer": mayAnswer}, &reply, "TASK.TOKEN")
+	return reply.Token, err
+}
+
 // command finds the current address of the task, and sends a command there.
 func (t *Task) command(ctx context.Context, msgID string, body fields, into any, name string) error {
 	if _, err := t.get(ctx, 0, fields{"limit": 0}); err != nil {

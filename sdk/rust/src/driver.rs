@@ -427,6 +427,10 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
             let value = Sent(request.args.get(1).cloned().unwrap_or(true.into()));
             with_options!(request, task.signal(&request.text(0), &value)).await.map(Value::from)
         }
+        "token" => {
+            let ttl = Duration::from_secs(request.options.get("ttl_s").and_then(Value::as_u64).unwrap_or_default());
+            task.token(ttl, request.options.get("may_answer") == Some(&Value::Bool(true))).await.map(Value::from)
+        }
         "retry" => match request.options.get("from_step").and_then(Value::as_str) {
             Some(step) => task.retry_from(step).await.map(Value::from),
             None => task.retry().await.map(Value::from),

@@ -532,6 +532,17 @@ impl Task {
         Ok(())
     }
 
+    /// A text with which a web page can read this task on the HTTP port, and with `may_answer` also answer its questions. Unlike
+    /// the id, it permits nothing else, and it expires after `ttl`.
+    pub async fn token(&self, ttl: Duration, may_answer: bool) -> Result<String, Error> {
+        if self.is_sealed() {
+            return Err(Error::invalid_request("a sealed task has no token, because a page could not decrypt it"));
+        }
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let reply = self.change("TASK.TOKEN", &json!({"ttl_ms": ttl_ms, "may_answer": may_answer}), None).await?;
+        Ok(reply["token"].as_str().unwrap_or_default().into())
+    }
+
     /// Send a command that must take effect only once.
     pub(crate) async fn change(&self, command: &str, fields: &Value, msg_id: Option<String>) -> Result<Value, Error> {
         let subject = self.client.target(command, &self.current_address().await?, &[self.parts().1])?;

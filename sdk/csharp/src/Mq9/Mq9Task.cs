@@ -308,6 +308,21 @@ public sealed partial class Mq9Task
         _lastEvent = null;
     }
 
+    /// <summary>A text with which a web page can read this task on the HTTP port. Unlike the id, it expires.</summary>
+    /// <param name="ttl">How long it is valid.</param>
+    /// <param name="mayAnswer">The page can also answer the questions of the task.</param>
+    /// <param name="cancellationToken">Ends the call.</param>
+    public async Task<string> TokenAsync(TimeSpan ttl, bool mayAnswer = false, CancellationToken cancellationToken = default)
+    {
+        if (_seal is not null)
+        {
+            throw Errors.InvalidRequest("a sealed task has no token, because a page could not decrypt it");
+        }
+        await CurrentAsync(cancellationToken).ConfigureAwait(false);
+        JsonObject body = new() { ["ttl_ms"] = (long)ttl.TotalMilliseconds, ["may_answer"] = mayAnswer };
+        return (await ChangeAsync("TASK.TOKEN", body, cancellationToken).ConfigureAwait(false)).Token ?? "";
+    }
+
     /// <summary>Makes a delayed task due after a delay from now, or at a time. Pass exactly one of them.</summary>
     /// <returns>When the task is due.</returns>
     /// <exception cref="TaskChangedException">The task is not delayed any more.</exception>

@@ -58,6 +58,9 @@ internal record Reply
 
     public string? ErrorCode { get; set; }
 
+    /// <summary>Only the reply to TASK.TOKEN has it.</summary>
+    public string? Token { get; set; }
+
     /// <summary>That of its JSON, in bytes.</summary>
     internal int Size { get; private set; }
 

@@ -108,6 +108,9 @@ internal static class Driver
                 return await ReadAsync(message.Open(), cancellation);
             case (Mq9Task task, "signal") when call.Args.Count == 1:
                 return await task.SignalAsync($"{call.Args[0]}", true, (string?)call.Options["msg_id"], cancellation);
+            case (Mq9Task task, "token"):
+                var ttl = Mapping.To<TimeSpan>(call.Options["ttl_s"]);
+                return await task.TokenAsync(ttl, (bool?)call.Options["may_answer"] == true, cancellation);
             case (Mq9Task task, "read_result"):
                 var timeout = Mapping.To<TimeSpan?>(call.Options["timeout_s"]);
                 return await ReadAsync(await task.OpenResultAsync(timeout, cancellation), cancellation);

@@ -194,6 +194,18 @@ public sealed class Task permits Subtask {
         lastEvent = null;
     }
 
+    /**
+     * A text with which a web page can read this task on the HTTP port, and with {@code mayAnswer} also answer its questions.
+     * Unlike the id, it permits nothing else, and it expires after {@code ttl}.
+     */
+    public String token(Duration ttl, boolean mayAnswer) {
+        if (seal != null) {
+            throw Mq9Exception.invalidRequest("a sealed task has no token, because a page could not decrypt it");
+        }
+        current(); // finds the current address
+        return client.call("TASK.TOKEN", Map.of("ttl_ms", ttl.toMillis(), "may_answer", mayAnswer), address, task).text("token");
+    }
+
     private String storedName(String name) {
         return History.storedName(seal == null ? "" : seal.id(), name);
     }

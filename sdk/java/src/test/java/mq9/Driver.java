@@ -173,6 +173,9 @@ final class Driver {
             case "signal":
                 Object value = args.size() > 1 ? args.get(1) : true;
                 return ((Task) target).signal((String) args.get(0), value, (String) options.get("msg_id"));
+            case "token":
+                Duration ttl = Duration.ofSeconds(new Fields(options).number("ttl_s"));
+                return ((Task) target).token(ttl, Boolean.TRUE.equals(options.get("may_answer")));
             case "retry":
                 if (options.get("from_step") instanceof String name) {
                     ((Task) target).retry(name);
