@@ -13,7 +13,8 @@ import { base64, type Fields, fromBase64 } from "./wire.js";
 
 const encoder = new TextEncoder();
 
-export type StepKind = "step" | "failure" | "sleep" | "wait" | "signal" | "answer" | "subtask" | "result" | "send" | "cleanup";
+export type StepKind =
+  "step" | "failure" | "sleep" | "wait" | "signal" | "answer" | "subtask" | "result" | "send" | "cleanup" | "checkpoint";
 
 /** Names one call of a function in all its runs. */
 export interface Call {
@@ -87,6 +88,11 @@ export class History {
   callWithPlace(kind: StepKind, name: string, input: string | Uint8Array): Call {
     const call = this.call(kind, name, input);
     return { ...call, place: this.#count(indexKey(kind, "", call.name)) };
+  }
+
+  /** A call that has the same `key` in each run, so it needs no count. */
+  keyedCall(name: string, key: string): Call {
+    return { name: storedName(this.secret, name), key: hash(this.secret, key).slice(0, 16), place: 0 };
   }
 
   #count(key: string): number {

@@ -46,6 +46,7 @@ export type { Attempt, Part, StoredStep, Task, TaskEvent, TaskNode, TaskPage, Ta
 export type { GroupTask, TaskGroup, TaskGroupStatus } from "./task-group.js";
 export type { WaitForOptions } from "./task-signals.js";
 export type { DueOptions, Moment } from "./times.js";
+export type { Tokens, Usage } from "./usage.js";
 export type { Webhook } from "./webhooks.js";
 export type { AttemptOptions, SendItem, SendOptions, StartOptions } from "./wire.js";
 export type { WorkFunction } from "./workers.js";

@@ -12,6 +12,7 @@ import type { Source } from "./run-output.js";
 import type { Send } from "./sends.js";
 import type { RowExtras, StepStore } from "./step-store.js";
 import type { TaskLink } from "./task-link.js";
+import type { ModelCall } from "./usage.js";
 import { pause, Suspended, type Waits } from "./waits.js";
 import type { Fields } from "./wire.js";
 
@@ -22,6 +23,7 @@ export interface StepScope {
   /** The addresses and keys of the subtasks that it has used. */
   subtasks: Set<string>;
   source: Source;
+  modelCalls: ModelCall[];
   /** After `returned`, the code that the try has left running belongs to the function. After `failed`, it has no output. */
   state: "running" | "returned" | "failed";
 }

@@ -38,6 +38,7 @@ import { GENERATION_MAX, type Task, WAIT_MS } from "./task.js";
 import { TaskLink } from "./task-link.js";
 import { storeResult } from "./task-results.js";
 import { Signals, type WaitForOptions } from "./task-signals.js";
+import { modelCall, type Tokens } from "./usage.js";
 import { encodeJson, jsonCopy } from "./values.js";
 import { Suspended, type Wait, Waits, waitFields } from "./waits.js";
 import { checkMailbox, type Fields, header, type SendOptions } from "./wire.js";
@@ -116,6 +117,15 @@ export class RunningTask {
   /** The `key` of the step in which the caller runs, for example for a tool. Undefined outside a step. */
   get stepKey(): string | undefined {
     return this.#run?.step?.key;
+  }
+
+  /** Inside a step: store with it that it has called a language model. The task shows the sum, with that of its subtasks. */
+  countModelCall(model: string, tokens: Tokens = {}): void {
+    this.#checked("countModelCall", () => {
+      const step = this.#callersRun()?.step;
+      if (this.id && !step) throw invalidRequest("call `countModelCall` inside the step that calls the model");
+      step?.modelCalls.push(modelCall(model, tokens));
+    });
   }
 
   /** Wait for so many milliseconds or until a Date, up to a year, without a worker: `await task.sleep("follow-up", 86_400_000)` */
@@ -316,6 +326,19 @@ export class RunningTask {
     } catch (failure) {
       throw this.#link.noted(failure);
     }
+  }
+
+  // --- For keyed-steps.ts ---------------------------------------------------------------------------------------
+
+  /** @internal */
+  get run(): Run {
+    return this.#openRun();
+  }
+
+  /** @internal */
+  keyedStep(name: string, key: string, work: StepFunction<unknown>): Promise<unknown> {
+    const result = async () => this.#step(this.run, { ...this.#checked("step", () => planStep("step", name, work, {})), key });
+    return this.run.forFunction(result());
   }
 
   // --- For the worker -------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ import type { Row } from "./history.js";
 import { newHead, newId } from "./sealing.js";
 import type { SendItems } from "./sends.js";
 import type { TaskLink } from "./task-link.js";
+import { type ModelCall, usageFields } from "./usage.js";
 import { encodeJson, isEqual, Json } from "./values.js";
 import type { Fields } from "./wire.js";
 
@@ -14,6 +15,7 @@ const INLINE_BYTES_MAX = 128 * 1024; // each later run loads all rows, and a lar
 export interface RowExtras {
   sends?: SendItems;
   durationMs?: number;
+  modelCalls?: ModelCall[];
   delayMs?: number;
   atMs?: number;
 }
@@ -26,9 +28,11 @@ export class StepStore {
   retriedAt = 0;
   #offsetMs = Date.now() - performance.now();
 
+  /** `isEarlierTask`: its sealed rows belong to another first message of the same caller. */
   constructor(
     private readonly link: TaskLink,
     readonly name: string,
+    private readonly isEarlierTask = false,
   ) {}
 
   /** The time of the broker. */
@@ -60,7 +64,8 @@ export class StepStore {
     const { seal, client } = this.link;
     const stored = row.isObject ? await this.link.downloadJson(row.value) : row.value;
     if (!seal || row.isOwn) return stored ?? {};
-    const { value, head } = await client.sealer.openValue(stored, "step", { ...seal, agent: client.sealer.ownName });
+    const owner = { ...seal, id: this.isEarlierTask ? "" : seal.id, agent: client.sealer.ownName };
+    const { value, head } = await client.sealer.openValue(stored, "step", owner);
     const content = value as Fields;
     const isForRow = head.caller === seal.agent && isEqual(content.row, signedFields(row));
     if (!isForRow) throw notSealed("the value belongs to another step");
@@ -68,9 +73,10 @@ export class StepStore {
   }
 
   /** Store a row, in one commit with `sends`. Sets its `number` and `dueMs`. */
-  async add(row: Row, { sends, durationMs, delayMs, atMs }: RowExtras = {}): Promise<void> {
+  async add(row: Row, { sends, durationMs, modelCalls, delayMs, atMs }: RowExtras = {}): Promise<void> {
     const { link } = this;
     const item: Fields = { ...(await this.item(row)), duration_ms: durationMs, delay_ms: delayMs, at_ms: atMs };
+    if (modelCalls?.length) Object.assign(item, usageFields(modelCalls, { isSealed: Boolean(link.seal) }));
     const json = new TextEncoder().encode(item.value?.text);
     let headers: Record<string, string> | undefined;
     if (json.length > Math.min(INLINE_BYTES_MAX, link.client.objects.payloadMax() / 2)) {

@@ -21,6 +21,7 @@ import { type RunOutput, Source } from "./run-output.js";
 import type { RunningTask } from "./running-task.js";
 import { newId } from "./sealing.js";
 import { sendItems } from "./sends.js";
+import type { RowExtras } from "./step-store.js";
 import { wholeMs } from "./times.js";
 import { encodeJson } from "./values.js";
 import { pause, Suspended } from "./waits.js";
@@ -78,6 +79,8 @@ export interface StepPlan {
   work: StepFunction<unknown>;
   input: string;
   attempts?: number;
+  /** Replaces the input and the count of equal calls: see keyed-steps.ts. */
+  key?: string;
   delaysMs: number[];
   timeoutMs?: number;
 }
@@ -115,7 +118,7 @@ export class Step {
     const { run, plan } = this;
     if (!run.link.current.task || run.step) return resultIn(this.#valueOf(await this.#tryWithoutRows()));
     run.becomeDurable();
-    const call = run.history.call("step", plan.name, plan.input);
+    const call = plan.key ? run.history.keyedCall(plan.name, plan.key) : run.history.call("step", plan.name, plan.input);
     await run.waits.enter();
     const row = run.history.take("step", call);
     const failures = run.history.takeAll("failure", call, row).filter((each) => each.number > run.store.retriedAt);
@@ -148,10 +151,11 @@ export class Step {
       sends: [],
       subtasks: new Set(),
       source: new Source(),
+      modelCalls: [],
       state: "running",
     };
     const startedMs = performance.now();
-    const elapsedMs = () => Math.round(performance.now() - startedMs);
+    const measured = () => ({ durationMs: Math.round(performance.now() - startedMs), modelCalls: step.modelCalls });
     let value: Fields;
     try {
       value = this.#valueOf(await this.#callFunction(step.key, step));
@@ -159,31 +163,31 @@ export class Step {
       step.state = "failed";
       if (step.source.parts().length) this.output().withdraw(step.source);
       if (hasCode(failure, "RETRY_LATER") || run.link.stoppedBy) throw failure;
-      return this.#onFailure(newRow("failure", call), { failure, number, durationMs: elapsedMs() });
+      return this.#onFailure(newRow("failure", call), { failure, number, measured: measured() });
     }
     step.state = "returned";
     const parts = step.source.parts();
     const row = newRow("step", call, { value: parts.length ? { ...value, parts } : value });
-    await run.record(row, { sends: sendItems(step.sends), durationMs: elapsedMs() });
+    await run.record(row, { sends: sendItems(step.sends), ...measured() });
     return row;
   }
 
-  async #onFailure(row: Row, tried: { failure: unknown; number: number; durationMs: number }): Promise<Row> {
+  async #onFailure(row: Row, tried: { failure: unknown; number: number; measured: RowExtras }): Promise<Row> {
     const { run } = this;
-    const { failure, number, durationMs } = tried;
+    const { failure, number, measured } = tried;
     if (run.link.hasEnded) throw new Suspended();
     row.error = run.link.seal ? className(failure) : shortReason(describe(failure));
     const final = this.#finalFailure(failure, number);
     if (!final && this.plan.attempts) {
       run.link.client.logger.warn(`try ${number} of the step ${row.name} has failed: ${row.error}`);
-      await run.record(row, { durationMs, delayMs: this.#delayMs(number) });
+      await run.record(row, { ...measured, delayMs: this.#delayMs(number) });
       return row;
     }
     if (final) {
       row.ref = LAST_TRY;
       row.value = { reason: shortReason(final.reason), state: final.state };
     }
-    await run.record(row, { durationMs });
+    await run.record(row, measured);
     throw final ?? failure;
   }
 

@@ -21,7 +21,8 @@ import { type Question, questionFrom } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
-import { type DueOptions, dueFields } from "./times.js";
+import { type DueOptions, dueFields, wholeMs } from "./times.js";
+import { type Usage, usageIn } from "./usage.js";
 import { decodePayload, encodeJson, jsonCopy, kindOf } from "./values.js";
 import { type Fields, header, messageFrom, messagePayload, OBJECT, SEALED } from "./wire.js";
 
@@ -70,6 +71,8 @@ export interface TaskStatus {
   /** Why the task waits: a sentence, and a code such as `no_worker`. Both are empty if it runs or has ended. */
   waiting: string;
   waitingCode: string;
+  /** Present if the task or its subtasks have called language models. */
+  usage?: Usage;
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   result: any;
   /** Present if the result is large or a file. Then `result` only says where it is: use `Task.result` or `Task.openResult`. */
@@ -77,7 +80,7 @@ export interface TaskStatus {
 }
 
 /** One item of `Task.tree`. */
-export interface TaskNode extends Pick<TaskStatus, "state" | "reason" | "attempt" | "createdMs" | "updatedMs"> {
+export interface TaskNode extends Pick<TaskStatus, "state" | "reason" | "attempt" | "createdMs" | "updatedMs" | "usage"> {
   /** Its name in the tree, and that of its parent. */
   node: string;
   parent: string | null;
@@ -111,6 +114,9 @@ export interface StoredStep {
   durationMs: number;
   dueMs: number;
   error: string;
+  /** Both are present if the step has called a language model. */
+  model?: string;
+  usage?: Usage;
   /** Only clients that may receive from the mailbox get it. A large one is a reference. */
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   result: any;
@@ -226,7 +232,20 @@ export class Task {
         const { node, parent = null, mail_address: mailAddress, agent = "", task } = item;
         const { id, state, reason, attempt, createdMs, updatedMs } = taskStatus(task ? `${mailAddress}/${task}` : "", item);
         const question = item.question ? await this.#openQuestion(item.question) : null;
-        nodes.push({ node, parent, mailAddress, agent, id, state, reason, attempt, createdMs, updatedMs, question });
+        nodes.push({
+          node,
+          parent,
+          mailAddress,
+          agent,
+          id,
+          state,
+          reason,
+          attempt,
+          createdMs,
+          updatedMs,
+          question,
+          ...usageIn(item),
+        });
       }
       after = reply.next;
     } while (after);
@@ -505,6 +524,16 @@ export class Task {
     this.#lastEvent = 0;
   }
 
+  /**
+   * A text with which a web page can read this task on the HTTP port, and with `mayAnswer` also answer its questions. Unlike the
+   * id, it permits nothing else, and it expires: by default after an hour.
+   */
+  async token({ ttlMs, mayAnswer, ...options }: CallOptions & { ttlMs?: number; mayAnswer?: boolean } = {}): Promise<string> {
+    if (this.#seal) throw invalidRequest("a sealed task has no token, because a page could not decrypt it");
+    await this.#get({ limit: 0 }, options); // finds the current address
+    return (await this.#change("TASK.TOKEN", { ttl_ms: wholeMs(ttlMs), may_answer: mayAnswer }, options)).token;
+  }
+
   #storedName(name: string): string {
     return storedName(this.#seal?.id ?? "", name);
   }
@@ -631,7 +660,7 @@ function storedStep(item: Fields): StoredStep {
   // A worker without an mq9 client can store a value of any form.
   const hasOwnForm = kindOf(value) === "Object" && Object.keys(value).every((key) => VALUE_FIELDS.includes(key));
   const isReadable = hasOwnForm && (!value.bytes || BASE64.test(value.result));
-  return { number, kind, name, attempt, error, ...times, result: isReadable ? resultIn(value) : value };
+  return { number, kind, name, attempt, error, ...times, ...usageIn(item), result: isReadable ? resultIn(value) : value };
 }
 
 function isAsking(state: TaskState): boolean {
@@ -659,6 +688,7 @@ export function taskStatus(id: string, fields: Fields): TaskStatus {
     waiting: fields.waiting?.text ?? "",
     waitingCode: fields.waiting?.code ?? "",
     result: fields.result ?? null,
+    ...usageIn(fields),
     ...(fields.result_object ? { resultObject: true } : {}),
   };
 }

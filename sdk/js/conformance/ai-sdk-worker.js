@@ -1,0 +1,53 @@
+// The agent of tests/integrations/frameworks for the AI SDK. Its argument is JSON; agents.py explains it, and the tools.
+
+import { createOpenAICompatible } from "@ai-sdk/openai-compatible";
+import { ToolLoopAgent, tool } from "ai";
+import { connect, currentTask, RetryLater, TaskFailed } from "mq9";
+import { agentTool, agentWorker } from "mq9/ai-sdk";
+import { z } from "zod";
+
+const order = JSON.parse(process.argv[2]);
+
+async function effect(name, text) {
+  const reply = await (await fetch(`${order.models}/effect`, { method: "POST", body: JSON.stringify({ name, text }) })).text();
+  if (reply === "later") throw new RetryLater(0, "later");
+  if (reply === "failed") throw new TaskFailed("the tool gives up");
+  if (reply === "error") throw new Error("the tool is broken");
+  return reply;
+}
+
+const inputSchema = z.object({ text: z.string() });
+const provider = createOpenAICompatible({ name: "openai", baseURL: order.models, includeUsage: true });
+const agent = new ToolLoopAgent({
+  id: "tester",
+  model: provider(order.model ?? "small"),
+  instructions: order.is_changed ? "Be brief." : "Be friendly.",
+  maxRetries: 0,
+  maxOutputTokens: order.max_tokens,
+  tools: order.has_no_tools
+    ? {}
+    : {
+        search: tool({ inputSchema, execute: ({ text }) => effect("search", text) }),
+        send: tool({ inputSchema, execute: ({ text }) => effect("send", text) }),
+        confirm: tool({ inputSchema, execute: ({ text }) => currentTask().ask(text, { name: "confirm" }) }),
+        ask_helper: agentTool(order.helper, "Helps"),
+        transfer_to_helper: agentTool(order.helper, "Takes over", { handOff: true }),
+      },
+  toolApproval: order.is_changed ? {} : { send: "user-approval" },
+});
+
+const spans = {
+  startActiveSpan(name, { attributes }, work) {
+    const end = () => fetch(`${order.models}/span`, { method: "POST", body: JSON.stringify({ name, attributes }) });
+    return work({ setAttributes: (more) => Object.assign(attributes, more), setStatus() {}, end });
+  },
+};
+const work = agentWorker(agent, {
+  budget: { modelCalls: order.model_calls },
+  toolsWithSteps: order.tools_with_steps,
+  stream: order.stream,
+  tracer: order.has_spans ? spans : undefined,
+});
+const { key_file: keyFile, public_keys: publicKeys, token } = order.connect ?? {};
+const client = await connect(order.url, { keyFile, publicKeys, token });
+await client.work(order.address, work);

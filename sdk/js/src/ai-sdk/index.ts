@@ -1,0 +1,6 @@
+/** Runs agents of the AI SDK as tasks: `me.work(agentWorker(agent))`. docs/connect/ai-sdk.md is the manual. */
+
+export type { Budget } from "./budget.js";
+export { type AgentOptions, type AgentResult, agentWorker, runAgent } from "./runner.js";
+export type { Tracer } from "./spans.js";
+export { agentTool } from "./tools.js";

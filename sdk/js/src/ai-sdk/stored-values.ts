@@ -1,0 +1,27 @@
+/** Responses, results of tools and messages as JSON. They can contain bytes, dates and URLs, which must keep their types. */
+
+import { base64, fromBase64 } from "../wire.js";
+
+const TYPE = "$mq9";
+
+/** @internal */
+export function toStored(value: unknown): unknown {
+  function replace(this: Record<string, unknown>, name: string, json: unknown): unknown {
+    const original = this[name];
+    if (original instanceof Uint8Array) return { [TYPE]: "bytes", text: base64(original) };
+    if (original instanceof Date) return { [TYPE]: "date", text: json };
+    if (original instanceof URL) return { [TYPE]: "url", text: json };
+    return json;
+  }
+  return JSON.parse(JSON.stringify(value, replace) ?? "null");
+}
+
+/** The inverse of `toStored`. @internal */
+export function fromStored<T>(stored: unknown): T {
+  return JSON.parse(JSON.stringify(stored), (_, value) => {
+    if (value?.[TYPE] === "bytes") return fromBase64(value.text);
+    if (value?.[TYPE] === "date") return new Date(value.text ?? Number.NaN);
+    if (value?.[TYPE] === "url") return new URL(value.text);
+    return value;
+  });
+}

@@ -1,0 +1,88 @@
+/**
+ * The rows of a running task for the adapters of agent frameworks. docs/decisions/0126 has the reasons.
+ *
+ * `RunningTask.step` counts equal calls. A framework repeats calls that have failed, so the counts would differ between runs.
+ * Here, the caller names each call with a key.
+ */
+
+import { NotFound } from "./errors.js";
+import { newRow, storedName } from "./history.js";
+import type { Run } from "./run.js";
+import type { RunningTask } from "./running-task.js";
+import { StepStore } from "./step-store.js";
+import type { StepFunction } from "./steps.js";
+import { type Usage, usageIn } from "./usage.js";
+import type { Fields } from "./wire.js";
+
+const HISTORY = 1; // `ref` of a checkpoint with a whole conversation
+
+/** @internal */
+export class KeyedSteps {
+  readonly #run: Run;
+
+  constructor(private readonly task: RunningTask) {
+    this.#run = task.run;
+  }
+
+  get isSealed(): boolean {
+    return Boolean(this.#run.link.seal);
+  }
+
+  /** Whether the caller runs inside a step. */
+  get isInStep(): boolean {
+    return Boolean(this.#run.step);
+  }
+
+  /** The stored JSON for this key, or else the result of the function. */
+  step(name: string, key: string, work: StepFunction<unknown>): Promise<unknown> {
+    return this.task.keyedStep(name, key, work);
+  }
+
+  /** Whether the caller has answered the question with this name, and this run has not used the answer. */
+  hasAnswer(name: string): boolean {
+    const { history } = this.#run;
+    return Boolean(history.atPlace("answer", { name: storedName(history.secret, name), key: "", place: 1 }));
+  }
+
+  /** Store a JSON value for later tasks. */
+  addHistory(value: unknown): Promise<void> {
+    const run = this.#run;
+    const add = async () => {
+      await run.beginNewWork();
+      await run.record(
+        newRow("checkpoint", run.history.keyedCall("checkpoint", ""), { ref: HISTORY, value: { result: value } }),
+      );
+    };
+    return run.forFunction(add());
+  }
+
+  /** What another task of this mailbox has added. Empty if it has expired. Throws NOT_SEALED if it had another caller. */
+  async historiesOf(earlierTask: string): Promise<Fields[]> {
+    const store = new StepStore(this.#run.link, earlierTask, true);
+    try {
+      const rows = (await store.load()).filter((row) => row.kind === "checkpoint" && row.ref === HISTORY);
+      return await Promise.all(rows.map(async (row) => (await store.value(row)).result));
+    } catch (failure) {
+      if (failure instanceof NotFound) return [];
+      throw failure;
+    }
+  }
+
+  /** The reply to TASK.GET, with the input. */
+  details(): Promise<Fields> {
+    const { link } = this.#run;
+    return link.read("TASK.GET", link.name, { limit: 0, details: true });
+  }
+
+  /** What the task and its subtasks have stored so far. */
+  async usage(): Promise<Usage | undefined> {
+    const { link } = this.#run;
+    return this.task.id ? usageIn(await link.read("TASK.GET", link.name, { limit: 0 })).usage : undefined;
+  }
+
+  /** The reply to TASK.LIST for this mailbox. */
+  listTasks(filters: Fields): Promise<Fields> {
+    const { link } = this.#run;
+    return link.repeat((lease) => link.client.command("TASK.LIST", [lease.mailAddress], filters));
+  }
+}
