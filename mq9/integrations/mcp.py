@@ -13,7 +13,7 @@ from socket import create_server, socket
 from typing import Any, Final
 
 import uvicorn
-from mcp import types
+from mcp import MCPError, types
 from mcp.server.lowlevel import Server
 from mcp.server.runner import serve_loop
 from mcp.server.session import ServerSession
@@ -22,6 +22,7 @@ from mcp.server.stdio import stdio_server
 from mq9 import __version__
 from mq9.errors import error
 from mq9.integrations.mcp_channel import CAPABILITY, EVENTS, announce_messages
+from mq9.integrations.mcp_tasks import McpTasks
 from mq9.integrations.tools import AgentTools, ToolFailed
 
 HOST: Final = "127.0.0.1"  # of the HTTP server: it has no login, so other machines must not reach it
@@ -39,6 +40,7 @@ def mcp_server(tools: AgentTools, *, has_channel: bool = False, progress_s: floa
     progress.
     """
     channels: list[asyncio.Task[None]] = []
+    tasks = McpTasks(tools)
     listed = [types.Tool(name=tool.name, description=tool.description, input_schema=tool.parameters) for tool in tools.tools]
 
     @asynccontextmanager
@@ -55,8 +57,12 @@ def mcp_server(tools: AgentTools, *, has_channel: bool = False, progress_s: floa
             channels.append(asyncio.create_task(announce_messages(tools, context.session)))
         return types.ListToolsResult(tools=listed)
 
-    async def call_tool(context: Any, params: types.CallToolRequestParams) -> types.CallToolResult:
+    async def call_tool(context: Any, params: types.CallToolRequestParams) -> Any:
+        if not any(tool.name == params.name for tool in tools.tools):
+            raise MCPError(types.INVALID_PARAMS, tools.unknown_tool(params.name))
         try:
+            if (created := await tasks.create(context, params)) is not None:
+                return created
             async with _progress(context.session, progress_s):
                 text, is_error = await tools.call(params.name, params.arguments or {}), False
         except ToolFailed as failure:
@@ -64,10 +70,12 @@ def mcp_server(tools: AgentTools, *, has_channel: bool = False, progress_s: floa
         return types.CallToolResult(content=[types.TextContent(text=text)], is_error=is_error)
 
     instructions = INSTRUCTIONS.format(address=tools.address) + (f" {EVENTS}" if has_channel else "")
-    return Server(
+    server = Server(
         "mq9", version=__version__, instructions=instructions, lifespan=lifespan,
         on_list_tools=list_tools, on_call_tool=call_tool,
     )  # fmt: skip
+    tasks.attach(server)
+    return server
 
 
 @asynccontextmanager

@@ -16,8 +16,8 @@ import inspect
 import json
 import logging
 import re
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from math import inf
 from typing import Annotated, Any, Final, NamedTuple, Self
 
@@ -143,22 +143,40 @@ class AgentTools:
 
     async def call(self, name: str, arguments: Mapping[str, Any]) -> str:
         """Run a tool, and return its result as JSON. Raises ToolFailed."""
+        tool, values = self._parse(name, arguments)
+        async with self.connected():
+            return json.dumps(await tool.function(**values), ensure_ascii=False)
+
+    async def submit(self, arguments: Mapping[str, Any]) -> Task | None:
+        """Open the task of a call of `ask_agent`, and do not wait. None: the call is an answer. Raises ToolFailed."""
+        _, values = self._parse(self.ask_agent.__name__, arguments)
+        if "/" in values["to"]:
+            return None
+        async with self.connected():
+            return await self._submit(values["to"], values["text"])
+
+    def unknown_tool(self, name: str) -> str:
+        """The text of this error."""
+        return f"there is no tool {shown(name, 100)!r}; the tools are {', '.join(each.name for each in self.tools)}"
+
+    def _parse(self, name: str, arguments: Mapping[str, Any]) -> tuple[Tool, dict[str, Any]]:
         tool = next((tool for tool in self.tools if tool.name == name), None)
         if tool is None:
-            raise ToolFailed(
-                f"there is no tool {shown(name, 100)!r}; the tools are {', '.join(each.name for each in self.tools)}"
-            )
+            raise ToolFailed(self.unknown_tool(name))
         try:
-            values = msgspec.convert(dict(arguments), tool.arguments, strict=False)
+            return tool, msgspec.structs.asdict(msgspec.convert(dict(arguments), tool.arguments, strict=False))
         except msgspec.ValidationError as failure:
             raise ToolFailed(f"{failure}; the parameters of {name} are {', '.join(tool.parameters['properties'])}") from None
+
+    @asynccontextmanager
+    async def connected(self) -> AsyncIterator[Client]:
+        """The client of the registered agent. An error of mq9 in the block becomes ToolFailed."""
         try:
             await self._open()
-            result = await tool.function(**msgspec.structs.asdict(values))
+            yield self._client
         except Mq9Error as failure:
             hint = HINTS.get(failure.code)
             raise ToolFailed(shown(f"{failure.text}; {hint}" if hint else failure.text)) from failure
-        return json.dumps(result, ensure_ascii=False)
 
     async def arrivals(self, remind_s: Sequence[float] = REMIND_S) -> AsyncGenerator[int, None]:
         """How many messages the model has not read: now, and each time when more have arrived.
@@ -250,7 +268,7 @@ class AgentTools:
         answer with ask_agent too: `to` is then the `task`. Example: {"to": "reviewer", "text": "Review branch fix-7."}
         """
         if "/" not in to:
-            return await self._follow(await self._client.submit(_target(to), text, headers={SENDER: self.address}), wait_s)
+            return await self._follow(await self._submit(to, text), wait_s)
         task = self._client.task(to)
         question = self._shown.get(task.id) or await _open_question(task)  # other subtasks may have asked meanwhile
         if not await task.answer(answer_in(text, question), question=question):
@@ -292,6 +310,9 @@ class AgentTools:
         return {"canceled": task}
 
     # ----------------------------------------------------------------------------------------------------------
+
+    async def _submit(self, to: str, text: str) -> Task:
+        return await self._client.submit(_target(to), text, headers={SENDER: self.address})
 
     async def _follow(self, task: Task, wait_s: float, answered: str = "") -> dict[str, Any]:
         """The state of a task for the model. A parent on another broker shows an `answered` question for a moment longer."""

@@ -23,7 +23,8 @@ LAYERS: Final = {
     "mq9.meta": "google grpc",
     "mq9.cards": "jwt yaml",
     "mq9.client mq9.__init__": "anyio cryptography opentelemetry pydantic pydantic_core websockets",
-    "mq9.integrations": "a2a amqp celery google kombu langchain_core langgraph mcp pydantic_core starlette uvicorn",
+    "mq9.integrations": "a2a agents amqp celery google kombu langchain_core langgraph mcp openai opentelemetry pydantic "
+    "pydantic_ai pydantic_core starlette uvicorn",
     "meta_service": "aiohttp anyio google grpc lmdb prometheus_client pysyncobj",
     # The core of a broker.
     "broker_node.base broker_node.__init__": "cronsim opentelemetry",
@@ -40,7 +41,7 @@ LAYERS: Final = {
     "broker_node.monitor broker_node.server_extension": "aiohttp prometheus_client",
     # Extensions. JetStream is below the other protocols, because they use streams.
     "broker_node.protocols.jetstream": "crc32c sortedcontainers",
-    "broker_node.protocols.* broker_node.features.*": "aiohttp anyio cramjam crc32c pamqp",
+    "broker_node.protocols.* broker_node.features.*": "aiohttp anyio cramjam crc32c cryptography pamqp",
     # Programs.
     "broker_node.installed broker_node.restoration": "lmdb",
     "broker_node.server broker_node.growing_server broker_node.ready broker_node.__main__": "anyio",

@@ -1,0 +1,76 @@
+"""The most that a task and its subtasks may use of language models. The worker and the caller can each set a budget."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from mq9.client.sealing import header
+from mq9.client.task import TaskFailed
+from mq9.errors import error
+from mq9.protocol.usage import Usage
+
+CALLS_HEADER: Final = "budget-model-calls"
+TOKENS_HEADER: Final = "budget-tokens"
+_DIGITS_MAX: Final = 15
+
+
+@dataclass(frozen=True, kw_only=True)
+class Budget:
+    """None is no limit. The adapter checks it before each call, so the last call can exceed `tokens`."""
+
+    model_calls: int | None = None
+    tokens: int | None = None
+
+    def __post_init__(self) -> None:
+        for limit in (self.model_calls, self.tokens):
+            if limit is not None and (type(limit) is not int or limit < 0):
+                raise error("INVALID_REQUEST", reason=f"a budget must be a whole number from 0; it is {limit!r:.60}")
+
+    def __bool__(self) -> bool:
+        return self.model_calls is not None or self.tokens is not None
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """For the option `headers` of `submit`."""
+        limits = {CALLS_HEADER: self.model_calls, TOKENS_HEADER: self.tokens}
+        return {name: str(limit) for name, limit in limits.items() if limit is not None}
+
+    def within(self, headers: Mapping[str, str]) -> Budget:
+        """The lower limits of this budget and of that in the headers of a task. Raises TaskFailed."""
+        return Budget(
+            model_calls=_lower(self.model_calls, _limit_in(headers, CALLS_HEADER)),
+            tokens=_lower(self.tokens, _limit_in(headers, TOKENS_HEADER)),
+        )
+
+    def rest(self, used: Usage) -> Budget:
+        """What is left for a subtask."""
+        return Budget(
+            model_calls=None if self.model_calls is None else max(0, self.model_calls - used.model_calls),
+            tokens=None if self.tokens is None else max(0, self.tokens - used.tokens),
+        )
+
+    def check(self, used: Usage, running_calls: int) -> None:
+        """Raise TaskFailed unless the task may call a model once more."""
+        if self.model_calls is not None and used.model_calls + running_calls >= self.model_calls:
+            raise TaskFailed(f"the task has used its budget of {self.model_calls} model calls")
+        if self.tokens is None:
+            return
+        if used.tokens >= self.tokens:
+            raise TaskFailed(f"the task has used {used.tokens} tokens, and its budget is {self.tokens}")
+        if used.model_calls and not used.tokens:
+            raise TaskFailed("the task has a budget of tokens, but its model reports none: turn on its usage for streams")
+
+
+def _limit_in(headers: Mapping[str, str], name: str) -> int | None:
+    text = header(headers, name)
+    if text is None:
+        return None
+    if not text.strip().isdecimal() or len(text) > _DIGITS_MAX:
+        raise TaskFailed(f"the header {name} must be a whole number, such as 5000; it is {text!r:.60}")
+    return int(text)
+
+
+def _lower(one: int | None, other: int | None) -> int | None:
+    return min((limit for limit in (one, other) if limit is not None), default=None)

@@ -1,0 +1,8 @@
+"""Runs LangGraph graphs as tasks: `await me.work(graph_worker(graph))`. docs/connect/langgraph.md is the manual."""
+
+from mq9.integrations.durable.budget import Budget
+from mq9.integrations.langgraph.checkpoints import TaskSaver
+from mq9.integrations.langgraph.tools import agent_tool
+from mq9.integrations.langgraph.worker import INTERRUPT, MESSAGES, Graph, graph_worker
+
+__all__ = ["INTERRUPT", "MESSAGES", "Budget", "Graph", "TaskSaver", "agent_tool", "graph_worker"]

@@ -1,0 +1,226 @@
+"""Makes the calls of chat models in a node steps. LangChain has no interface that wraps a call, but two that see its parts:
+
+callback `on_chat_model_start`    a call begins
+cache `lookup`                    the step begins. If it is stored, its response replaces the request
+callback `on_llm_new_token`       live output
+callback `on_llm_end`             the step has its response, and is stored
+
+A model does not use the cache for `stream`, or if it has a cache of its own. Such a call is only counted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter
+from collections.abc import Coroutine, Sequence
+from concurrent.futures import Future
+from contextvars import ContextVar, copy_context
+from typing import Any, Final, TypeVar
+from uuid import UUID
+
+from langchain_core.caches import BaseCache
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.globals import get_llm_cache, set_llm_cache
+from langchain_core.messages import message_to_dict, messages_from_dict
+from langchain_core.outputs import ChatGeneration, Generation, LLMResult
+from langgraph.constants import TAG_NOSTREAM
+from langgraph.errors import GraphBubbleUp
+from pydantic_core import to_jsonable_python
+
+from mq9.client.background import running_loop
+from mq9.client.keyed_steps import FAILED_NODE
+from mq9.client.task import RetryLater
+from mq9.errors import Mq9Error
+from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply
+
+Result = TypeVar("Result")
+
+_NODE: Final = "langgraph_checkpoint_ns"  # in the metadata; it names one run of one node
+_NODE_TAG: Final = "graph:step:"  # begins a tag of the node itself, and of no chain inside it
+
+_starting: Final[ContextVar[_Call | None]] = ContextVar("starting", default=None)
+
+
+class _Call:
+    """One call of a chat model. Its step runs on the event loop of the worker, and waits for `finish`."""
+
+    def __init__(self, run: AgentRun, model: ModelName, scope: str, *, is_shown: bool) -> None:
+        self.is_open = True
+        self.has_step = False
+        self.began_on_loop = running_loop() is run.steps.loop
+        self.run, self._model, self._scope, self._is_shown = run, model, scope, is_shown
+        self._context = copy_context()  # of the step, as soon as it runs
+        self._needs_request: Future[None] = Future()
+        self._reply: Future[ModelReply] = Future()
+        self._step: Future[Any]
+
+    def begin(self, prompt: str) -> None:
+        """Without a prompt, no later run gets this response."""
+        self.has_step = True
+        scope = self._scope if prompt else secrets.token_hex(8)
+        self._step = _on_loop(self.run, self.run.call_model(self._model, self._wait_for_reply, scope=scope, prompt=prompt))
+
+    async def _wait_for_reply(self) -> ModelReply:
+        self._context = copy_context()
+        self._needs_request.set_result(None)
+        return await asyncio.wrap_future(self._reply)
+
+    async def stored(self) -> list[Generation] | None:
+        """The response of an earlier run. None: the step waits for a new one."""
+        step = asyncio.wrap_future(self._step)
+        await asyncio.wait([step, asyncio.wrap_future(self._needs_request)], return_when=asyncio.FIRST_COMPLETED)
+        if self._needs_request.done():
+            step.add_done_callback(lambda _: step.cancelled() or step.exception())  # `finish` or the model raises it
+            return None
+        self.is_open = False
+        return [ChatGeneration(message=messages_from_dict([each])[0], generation_info=each["info"]) for each in await step]
+
+    def on_token(self, text: str) -> None:
+        if not self.has_step:
+            self.begin("")
+        if self._is_shown:
+            self._context.copy().run(self.run.emit_text, text)
+
+    async def finish(self, generations: Sequence[Generation]) -> None:
+        """Returns when the step is stored."""
+        self.is_open = False
+        if not self.has_step:
+            self.begin("")
+        if self._reply.set_running_or_notify_cancel():
+            self._reply.set_result(_reply_with(generations))
+        if self._can_wait:
+            await asyncio.wrap_future(self._step)
+
+    async def fail(self, failure: BaseException) -> None:
+        """Returns when the step has ended."""
+        self.is_open = False
+        if not (self.has_step and isinstance(failure, Exception) and self._reply.set_running_or_notify_cancel()):
+            self.cancel()
+            return
+        self._reply.set_exception(failure)
+        if self._can_wait:
+            await asyncio.gather(asyncio.wrap_future(self._step), return_exceptions=True)
+
+    def cancel(self) -> None:
+        if self.has_step:
+            self._step.cancel()
+
+    @property
+    def _can_wait(self) -> bool:
+        """Not if a node with `async` has called `invoke`: it blocks the loop of the step, and its callbacks get another one."""
+        return not self.began_on_loop or running_loop() is self.run.steps.loop
+
+
+def _reply_with(generations: Sequence[Any]) -> ModelReply:
+    message = generations[0].message
+    usage, items = (
+        message.usage_metadata or {},
+        [message_to_dict(each.message) | {"info": each.generation_info} for each in generations],
+    )
+    model = str(message.response_metadata.get("model_name") or "")
+    return ModelReply(to_jsonable_python(items, fallback=str), model, usage.get("input_tokens", 0), usage.get("output_tokens", 0))
+
+
+class _StepCache(BaseCache):
+    """LangChain has one cache for the whole process. Outside a task, this one only calls the cache that it has replaced."""
+
+    def __init__(self, replaced: BaseCache | None) -> None:
+        self._replaced = replaced
+
+    def lookup(self, prompt: str, llm_string: str) -> Sequence[Generation] | None:
+        call = _open_call()
+        if call is not None and not call.began_on_loop:
+            return _on_loop(call.run, self.alookup(prompt, llm_string)).result()
+        return self._replaced.lookup(prompt, llm_string) if self._replaced is not None else None
+
+    async def alookup(self, prompt: str, llm_string: str) -> Sequence[Generation] | None:
+        call = _open_call()
+        if call is not None:
+            call.begin(prompt)
+            if (stored := await call.stored()) is not None:
+                return stored
+        return await self._replaced.alookup(prompt, llm_string) if self._replaced is not None else None
+
+    def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
+        if self._replaced is not None:
+            self._replaced.update(prompt, llm_string, return_val)
+
+    async def aupdate(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
+        if self._replaced is not None:
+            await self._replaced.aupdate(prompt, llm_string, return_val)
+
+    def clear(self, **options: Any) -> None:
+        if self._replaced is not None:
+            self._replaced.clear(**options)
+
+
+def _open_call() -> _Call | None:
+    call = _starting.get()
+    return call if call is not None and call.is_open and not call.has_step else None
+
+
+class ModelSteps(BaseCallbackHandler):
+    """The callbacks for one run of a graph."""
+
+    run_inline = True  # the cache must see the variable that `on_chat_model_start` sets
+    raise_error = True
+
+    def __init__(self, run: AgentRun, failures: Counter[str]) -> None:
+        self._run = run
+        self._failures = failures  # by node
+        self._calls: dict[UUID, _Call] = {}
+        self._nodes: dict[UUID, str] = {}  # those that run
+        self._with_calls: set[str] = set()
+
+    @classmethod
+    async def open(cls, run: AgentRun) -> ModelSteps:
+        if not isinstance(cache := get_llm_cache(), _StepCache):
+            set_llm_cache(_StepCache(cache))
+        return cls(run, Counter(await run.steps.checkpoints(FAILED_NODE)))
+
+    def on_chat_model_start(self, serialized: Any, messages: Any, *, run_id: UUID, **fields: Any) -> None:
+        metadata = fields.get("metadata") or {}
+        node = metadata.get(_NODE, "")
+        model = ModelName(metadata.get("ls_model_name") or "", metadata.get("ls_provider") or "")
+        is_shown = TAG_NOSTREAM not in (fields.get("tags") or ())
+        self._with_calls.add(node)
+        self._calls[run_id] = call = _Call(self._run, model, f"{node} {self._failures[node]}", is_shown=is_shown)
+        _starting.set(call)
+
+    def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
+        if (call := self._calls.get(run_id)) is not None:
+            call.on_token(str(chunk.text) if chunk is not None else token)
+
+    async def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
+        if (call := self._calls.pop(run_id, None)) is not None and call.is_open:
+            await call.finish(response.generations[0])
+
+    async def on_llm_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        if (call := self._calls.pop(run_id, None)) is not None and call.is_open:
+            await call.fail(error)
+
+    def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **fields: Any) -> None:
+        if any(tag.startswith(_NODE_TAG) for tag in fields.get("tags") or ()):
+            self._nodes[run_id] = (fields.get("metadata") or {}).get(_NODE, "")
+
+    def on_chain_end(self, outputs: Any, *, run_id: UUID, **_: Any) -> None:
+        self._with_calls.discard(self._nodes.pop(run_id, ""))
+
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        """A node can fail because of a response, for example one that it cannot parse. So its next try gets new ones."""
+        node = self._nodes.pop(run_id, None)
+        is_failure = isinstance(error, Exception) and not isinstance(error, GraphBubbleUp | RetryLater | Mq9Error)
+        if node in self._with_calls and is_failure and not self._run.failures.is_of_call(error):
+            self._with_calls.remove(node)
+            self._failures[node] += 1
+            _on_loop(self._run, self._run.steps.add_checkpoint(FAILED_NODE, node))
+
+    def close(self) -> None:
+        """The graph has ended. A node may have left a stream before its end."""
+        for call in self._calls.values():
+            call.cancel()
+
+
+def _on_loop(run: AgentRun, work: Coroutine[Any, Any, Result]) -> Future[Result]:
+    return asyncio.run_coroutine_threadsafe(work, run.steps.loop)

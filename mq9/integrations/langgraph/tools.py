@@ -1,0 +1,87 @@
+"""Makes the calls of each ToolNode steps.
+
+Each call is also a task of LangGraph. All interrupts of a node share one list of answers. So without this task, a tool could
+get the answer for another tool that has finished, and that a later run skips.
+"""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from typing import Any, Final
+
+from langchain_core.messages import ToolMessage, message_to_dict, messages_from_dict
+from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import BaseTool, StructuredTool
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.config import get_config
+from langgraph.errors import GraphBubbleUp
+from langgraph.func import task
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
+from pydantic import ValidationError
+
+from mq9.integrations.durable.agent_run import ToolCall, ask_agent, current_run, tool_name_for
+from mq9.integrations.langgraph.checkpoints import decode, encode
+
+TASK_PREFIX: Final = "mq9 "  # of the names of these tasks
+_SUBTASK: Final = "mq9_subtask"  # in the metadata of a tool
+_serde: Final = JsonPlusSerializer()
+
+
+def agent_tool(agent: str, description: str, *, name: str = "", hand_off: bool = False) -> BaseTool:
+    """A tool that gives a subtask to the agent of mq9 with this name or address. With `hand_off`, its result ends the agent."""
+
+    async def ask(text: str) -> str:
+        return await ask_agent(agent, text, is_hand_off=hand_off)
+
+    name = name or tool_name_for(agent, "transfer_to" if hand_off else "ask")
+    return StructuredTool.from_function(
+        coroutine=ask, name=name, description=description, return_direct=hand_off, metadata={_SUBTASK: True}
+    )
+
+
+def make_tools_steps(graph: Pregel[Any, Any, Any, Any]) -> None:
+    """Replace the tools in the nodes of the graph and of its subgraphs. Outside a task, they work as before."""
+    graphs = [graph, *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel))]
+    for node in (node.bound for each in graphs for node in each.nodes.values()):
+        tools = node.tools_by_name if isinstance(node, ToolNode) else {}
+        for name, tool in tools.items():
+            if "ainvoke" not in vars(tool):
+                tools[name] = tool.model_copy()
+                vars(tools[name])["ainvoke"] = partial(_invoke, tool)
+
+
+async def _invoke(tool: BaseTool, call: Any, config: RunnableConfig | None = None, **options: Any) -> Any:
+    run = current_run()
+    if run is None or not isinstance(call, dict) or call.get("type") != "tool_call":
+        return await tool.ainvoke(call, config, **options)
+    node, call_id = get_config()["metadata"]["langgraph_checkpoint_ns"], call["id"] or ""
+
+    @task(name=f"{TASK_PREFIX}{tool.name} {call_id.encode(errors='replace').hex()}")
+    async def own_task() -> Any:
+        is_step = not (run.has_steps(tool.name) or _SUBTASK in (tool.metadata or {}))
+        outcome, named = partial(_outcome_of, tool, call), ToolCall(tool.name, call_id, _arguments_in(tool, call))
+        return await run.call_tool(named, outcome, is_step=is_step, scope=node, passing=(GraphBubbleUp, ValidationError))
+
+    return _result_in(await own_task())
+
+
+async def _outcome_of(tool: BaseTool, call: dict[str, Any]) -> dict[str, Any]:
+    return _stored_form(await tool.ainvoke(call, get_config()))
+
+
+def _arguments_in(tool: BaseTool, call: dict[str, Any]) -> str:
+    """Those of the model, without the state and other values that the node has added."""
+    return json.dumps({name: value for name, value in call["args"].items() if name in tool.args}, default=lambda _: None)
+
+
+def _stored_form(result: Any) -> dict[str, Any]:
+    """People and the content policy can read an ordinary message. A `Command` needs the format of LangGraph."""
+    if isinstance(result, ToolMessage) and result.artifact is None:
+        return message_to_dict(result)
+    return {"encoded": encode(_serde, result)}
+
+
+def _result_in(stored: dict[str, Any]) -> Any:
+    return decode(_serde, stored["encoded"]) if "encoded" in stored else messages_from_dict([stored])[0]

@@ -1,0 +1,116 @@
+"""Models for the SDK: one whose calls are steps, and one that is another agent of mq9."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, cast
+
+from agents import Agent, Model, ModelBehaviorError, ModelProvider, ModelResponse, Usage
+from openai.types.responses import Response, ResponseOutputMessage, ResponseOutputText
+from pydantic_core import to_jsonable_python
+
+from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, ask_agent
+
+
+def step_model(model: Model, run: AgentRun, name: str | None = None) -> Model:
+    """The same model, but each response is a step."""
+    return model if isinstance(model, _AgentModel) else cast(Model, _StepModel(model, run, name))
+
+
+class StepProvider(ModelProvider):
+    """For agents that name their model with a text."""
+
+    def __init__(self, provider: ModelProvider, run: AgentRun) -> None:
+        self._provider, self._run = provider, run
+
+    def get_model(self, model_name: str | None) -> Model:
+        return step_model(self._provider.get_model(model_name), self._run, model_name)
+
+
+@Model.register
+class _StepModel:
+    """It does not inherit from `Model`, so that the real model answers all other calls."""
+
+    def __init__(self, model: Model, run: AgentRun, name: str | None) -> None:
+        self._model, self._run = model, run
+        provider = "openai" if type(model).__name__.startswith("OpenAI") else ""
+        self._name = ModelName(str(getattr(model, "model", name or type(model).__name__)), provider)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._model, name)
+
+    async def get_response(self, *args: Any, **keywords: Any) -> ModelResponse:
+        stored = await self._run.call_model(self._name, partial(self._reply, *args, **keywords))
+        # Other providers return items that the types of OpenAI do not permit, so nothing validates them.
+        response = ModelResponse(output=[], usage=Usage(**stored["usage"]), response_id=stored["id"])
+        response.output = Response.construct(output=stored["output"]).output
+        return response
+
+    async def _reply(self, *args: Any, **keywords: Any) -> ModelReply:
+        if self._run.streams:
+            with suppress(NotImplementedError):  # the model has no streams
+                response = await self._read_stream(self._model.stream_response(*args, **keywords))
+                return _reply_with(response.output, response.usage, response.id, response.model)
+        whole = await self._model.get_response(*args, **keywords)
+        return _reply_with(whole.output, whole.usage, whole.response_id)
+
+    async def _read_stream(self, events: AsyncIterator[Any]) -> Response:
+        items, response = [], None
+        async for event in events:
+            if event.type == "response.output_text.delta":
+                self._run.emit_text(event.delta)
+            elif event.type == "response.output_item.done":
+                items.append(event.item)
+            elif event.type == "response.completed":
+                response = event.response
+            elif event.type in ("response.incomplete", "response.failed", "error"):
+                raise ModelBehaviorError(f"the stream of the model has ended with {event.type}")
+        if response is None:
+            raise ModelBehaviorError("the stream of the model has ended without a response")
+        response.output = response.output or items  # some servers do not repeat them
+        return cast(Response, response)
+
+
+def _reply_with(output: list[Any], usage: Any, response_id: str | None, model: str = "") -> ModelReply:
+    """`usage` is that of the API or that of the SDK, which have the same fields."""
+    names = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details", "output_tokens_details")
+    fields = {name: value for name in names if (value := getattr(usage, name, None)) is not None}
+    items = [
+        each.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False) | {"type": each.type} for each in output
+    ]
+    value = {"output": items, "usage": {"requests": 1, **to_jsonable_python(fields)}, "id": response_id}
+    return ModelReply(value, model, fields.get("input_tokens", 0), fields.get("output_tokens", 0))
+
+
+def agent_hand_off(agent: str, description: str) -> Agent[Any]:
+    """An element of `handoffs`. The agent of mq9 gets the conversation as a subtask, and its result is the final output."""
+    return Agent(name=agent, handoff_description=description, model=_AgentModel(agent))
+
+
+class _AgentModel(Model):
+    def __init__(self, agent: str) -> None:
+        self._agent = agent
+
+    async def get_response(self, system_instructions: str | None, input: Any, *_: Any, **__: Any) -> ModelResponse:  # noqa: A002
+        text = await ask_agent(self._agent, _transcript(input), is_hand_off=True)
+        content = ResponseOutputText(type="output_text", text=text, annotations=[])
+        # The id is the one that the SDK removes before it sends the item to OpenAI.
+        message = ResponseOutputMessage(id="__fake_id__", type="message", role="assistant", status="completed", content=[content])
+        return ModelResponse(output=[message], usage=Usage(), response_id=None)
+
+    def stream_response(self, *_: Any, **__: Any) -> AsyncIterator[Any]:
+        raise NotImplementedError("a hand-off to an agent of mq9 needs `agent_worker` or `run_agent`")
+
+
+def _transcript(items: str | list[dict[str, Any]]) -> str:
+    """The texts of a conversation. A single message has no role."""
+    if isinstance(items, str):
+        return items
+    turns = [(item["role"], text) for item in items if "role" in item and (text := _text_of(item.get("content")))]
+    return turns[0][1] if len(turns) == 1 else "\n\n".join(f"{role}: {text}" for role, text in turns)
+
+
+def _text_of(content: str | list[dict[str, Any]] | None) -> str:
+    return content if isinstance(content, str) else "".join(part.get("text", "") for part in content or ())

@@ -1,0 +1,171 @@
+"""Copies of the tools that run in the worker: each call is a step. Tools that OpenAI runs are a part of the model call."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from agents import (
+    ApplyPatchResult,
+    ApplyPatchTool,
+    ComputerTool,
+    CustomTool,
+    FunctionTool,
+    ItemHelpers,
+    LocalShellTool,
+    RunContextWrapper,
+    ShellResult,
+    ShellTool,
+    Tool,
+    function_tool,
+)
+from agents.tool import (
+    invoke_function_tool,
+    resolve_function_tool_failure_error_function,
+    set_function_tool_failure_error_function,
+)
+from agents.tool_context import ToolContext
+from openai.types.responses import ResponseFunctionToolCall
+from pydantic import TypeAdapter
+from pydantic_core import to_jsonable_python
+
+from mq9.client.task import RetryLater, TaskFailed
+from mq9.errors import Mq9Error
+from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, ask_agent, tool_name_for
+
+_SUBTASK: Final = "mq9_subtask"  # an attribute of a tool
+_ANY_CALL: Final = ResponseFunctionToolCall(type="function_call", call_id="call", name="tool", arguments="{}")
+_texts: Final = TypeAdapter(str)
+_shell_results: Final[TypeAdapter[Any]] = TypeAdapter(str | ShellResult)
+_patch_results: Final[TypeAdapter[Any]] = TypeAdapter(str | ApplyPatchResult | None)
+
+
+def agent_tool(agent: str, description: str, *, name: str = "") -> FunctionTool:
+    """A tool that gives a subtask to the agent of mq9 with this name or address."""
+
+    async def ask(text: str) -> str:
+        return await ask_agent(agent, text)
+
+    tool = function_tool(ask, name_override=name or tool_name_for(agent, "ask"), description_override=description)
+    setattr(tool, _SUBTASK, True)
+    return tool
+
+
+def step_tool(tool: Tool, run: AgentRun) -> Tool:
+    """Raises TaskFailed for a tool whose calls cannot be stored."""
+    if isinstance(tool, FunctionTool):
+        return _function_tool(tool, run)
+    if isinstance(tool, CustomTool):
+        return replace(tool, on_invoke_tool=partial(_call_custom_tool, tool, run))
+    if isinstance(tool, ShellTool | LocalShellTool) and tool.executor is not None:
+        return replace(tool, executor=partial(_call_shell, tool, run))
+    if isinstance(tool, ApplyPatchTool):
+        return replace(tool, editor=_StepEditor(tool, run))
+    if isinstance(tool, ComputerTool):
+        raise TaskFailed("a ComputerTool cannot be durable, because the next worker has another screen")
+    return tool
+
+
+async def awaited(result: Any) -> Any:
+    """The SDK accepts functions with and without `async`."""
+    return await result if inspect.isawaitable(result) else result
+
+
+# --- Function tools ---------------------------------------------------------------------------------------------------
+
+
+def _function_tool(tool: FunctionTool, run: AgentRun) -> FunctionTool:
+    """The inner copy has the time limit and the handler of errors, so that their texts for the model are stored too."""
+    inner, outer = copy.copy(tool), copy.copy(tool)
+    is_step = not (run.has_steps(tool.name) or hasattr(tool, _SUBTASK))
+    set_function_tool_failure_error_function(inner, partial(_error_text, tool, is_step=is_step))
+
+    async def invoke(context: ToolContext[Any], arguments: str) -> Any:
+        call = ToolCall(tool.name, context.tool_call_id, arguments)
+        function = partial(invoke_function_tool, function_tool=inner, context=context, arguments=arguments)
+        try:
+            return await run.call_tool(call, partial(_output_of, tool, function) if is_step else function, is_step=is_step)
+        except Refused:
+            return REFUSAL
+
+    outer.on_invoke_tool, outer.timeout_seconds = invoke, None
+    if callable(tool.needs_approval):
+        outer.needs_approval = partial(_needs_approval, tool)
+    return outer
+
+
+async def _error_text(tool: FunctionTool, context: RunContextWrapper[Any], failure: Exception, *, is_step: bool) -> str:
+    """The SDK would show each exception to the model, also one that is meant for the worker."""
+    handler = resolve_function_tool_failure_error_function(tool, context)
+    is_for_worker = isinstance(failure, TaskFailed | RetryLater) or (isinstance(failure, Mq9Error) and not is_step)
+    if handler is None or is_for_worker:
+        raise failure
+    return str(await awaited(handler(context, failure)))
+
+
+async def _needs_approval(tool: Any, context: RunContextWrapper[Any], arguments: dict[str, Any], call_id: str) -> bool:
+    """As in the SDK, a person decides if the validation changes an argument: the rule would not see the real one."""
+    prepare = getattr(tool.on_invoke_tool, "prepare_arguments", None)
+    try:
+        prepared = prepare and prepare(json.dumps(arguments), tool.name)
+    except Exception:  # noqa: BLE001  # a validator of the program can raise anything
+        return True
+    return (prepared is not None and not prepared.unchanged) or bool(
+        await awaited(tool.needs_approval(context, arguments, call_id))
+    )
+
+
+async def _output_of(tool: FunctionTool, function: Callable[[], Awaitable[Any]]) -> Any:
+    """JSON from which the SDK makes the same text, images or files for the model as from the result itself."""
+    result = await function()
+    is_structured = isinstance(ItemHelpers.tool_call_output_item(_ANY_CALL, result)["output"], list)
+    if is_structured or tool.output_json_schema is not None:
+        return to_jsonable_python(result, exclude_none=is_structured)
+    return result if _is_json(result) else str(result)
+
+
+def _is_json(value: Any) -> bool:
+    try:
+        return repr(json.loads(json.dumps(value, allow_nan=False))) == repr(value)
+    except (TypeError, ValueError):
+        return False
+
+
+# --- Other tools ------------------------------------------------------------------------------------------------------
+
+
+async def _stored(run: AgentRun, call: ToolCall, function: Callable[[], Any], results: TypeAdapter[Any]) -> Any:
+    async def step() -> Any:
+        return results.dump_python(await awaited(function()), mode="json")
+
+    try:
+        return results.validate_python(await run.call_tool(call, step))
+    except Refused:
+        return REFUSAL
+
+
+async def _call_custom_tool(tool: CustomTool, run: AgentRun, context: ToolContext[Any], text: str) -> Any:
+    async def function() -> str:
+        return str(await awaited(tool.on_invoke_tool(context, text)))
+
+    return await _stored(run, ToolCall(tool.name, context.tool_call_id, text), function, _texts)
+
+
+async def _call_shell(tool: Any, run: AgentRun, request: Any) -> Any:
+    return await _stored(run, ToolCall(tool.name, request.data.call_id, ""), partial(tool.executor, request), _shell_results)
+
+
+class _StepEditor:
+    def __init__(self, tool: ApplyPatchTool, run: AgentRun) -> None:
+        self._tool, self._run = tool, run
+
+    async def _apply(self, operation: Any) -> Any:
+        call = ToolCall(self._tool.name, operation.call_id or "", f"{operation.type} {operation.path}")
+        return await _stored(self._run, call, partial(getattr(self._tool.editor, operation.type), operation), _patch_results)
+
+    create_file = update_file = delete_file = _apply
