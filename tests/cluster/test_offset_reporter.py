@@ -81,6 +81,15 @@ async def test_floors_arrive_after_the_epoch_has_changed() -> None:
     assert (service.floors(), service.reporter.waiting) == ([(1, 7)], 0)
 
 
+async def test_new_group_does_not_inherit_removed_floors() -> None:
+    service = Service()
+    service.reporter.on_floors_changed(({group_key(1, b"g"): None}, {}))
+    service.reporter.on_floors_changed((group_row(1, 2), {}))
+    await service.reporter.finish(30)
+    [[slot]] = [request.slots for request in service.requests]
+    assert (slot.forget, service.floors()) == ([1], [(1, 2)])
+
+
 async def wait_for_floor(meta: MetaClient, slot: int, floor: int) -> None:
     """Wait until the meta service has the group's floor."""
 

@@ -1,4 +1,4 @@
-"""Reports the acknowledged offsets of consumer groups to the meta service, for placement and for their lag.
+"""Reports the acknowledged offsets of consumer groups to the meta service, where operators read them (decision 0131).
 
 The authoritative floors are rows of the slots, and are replicated with the acknowledgement that changes them.
 A failed report is repeated. Floors only grow, so a repeated or late report does no harm.
@@ -34,7 +34,7 @@ _WAITING_MAX: Final = 8 * META_FLOORS_PER_COMMAND_MAX  # further changes are dro
 _PER_REQUEST: Final = 500  # groups; decoding them holds the event loop for about two milliseconds
 _decode: Final = msgspec.msgpack.Decoder(GroupRow).decode
 
-_Change = tuple[bytes, bytes | None]  # a GROUP row, or the id of a removed mailbox and None
+_Change = tuple[bytes, bytes | None]  # a GROUP row, or the key of a removed mailbox or group and None
 
 
 class OffsetReporter:
@@ -46,7 +46,7 @@ class OffsetReporter:
         self._slots = slots
         self._interval_s = interval_s
         self._groups: dict[bytes, bytes | None] = {}  # the newest rows
-        self._removed: set[bytes] = set()  # ids of mailboxes
+        self._removed: set[bytes] = set()  # ids of mailboxes, and keys of groups
         self._is_urgent = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -55,6 +55,8 @@ class OffsetReporter:
         groups, trash = changes
         if len(self._groups) < _WAITING_MAX:
             self._groups.update(groups)
+        if None in groups.values() and len(self._removed) < _WAITING_MAX:
+            self._removed.update(key for key, row in groups.items() if row is None)
         if trash and len(self._removed) < _WAITING_MAX:
             self._removed.update(key for key, row in trash.items() if row is not None)
         if self._task is None or self._task.done():
@@ -84,8 +86,11 @@ class OffsetReporter:
 
     async def _report(self) -> None:
         """Send what waits now, one request at a time."""
-        changes: list[_Change] = [(key, row) for key, row in self._groups.items() if row and key[:8] not in self._removed]
-        changes += [(key, None) for key in self._removed]
+        # A new group can get the number of a removed one, and must not inherit its floors. The meta service forgets only whole
+        # mailboxes, so this comes before the new floors. Those of the other groups return with their next change.
+        changes: list[_Change] = [(key, None) for key in self._removed if len(key) > 8]
+        changes += [(key, row) for key, row in self._groups.items() if row and key[:8] not in self._removed]
+        changes += [(key, None) for key in self._removed if len(key) == 8]
         self._groups, self._removed = {}, set()
         for first in range(0, len(changes), _PER_REQUEST):
             some = changes[first : first + _PER_REQUEST]
