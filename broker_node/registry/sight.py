@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cached_property
 from typing import Final
 
 import msgspec
 
 from mq9.access.principal import OPERATOR_NAME
+from mq9.nats.subjects import matches_tokens
 
 
-class Patterns(msgspec.Struct, frozen=True, array_like=True):
+class Patterns(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """Patterns as in grants, sorted by how they are compared."""
 
     exact: frozenset[str] = frozenset()
@@ -36,22 +38,20 @@ class Patterns(msgspec.Struct, frozen=True, array_like=True):
     def __contains__(self, name: str) -> bool:
         if name in self.exact or name.startswith(self.prefixes):
             return True
-        return bool(self.starred) and _any_matches(self.starred, name.split("."))
+        if self.starred:
+            tokens = name.encode(errors="replace").split(b".")
+            for pattern in self._encoded:
+                if matches_tokens(pattern, tokens):
+                    return True
+        return False
+
+    @cached_property
+    def _encoded(self) -> list[list[bytes]]:
+        return [[token.encode() for token in pattern] for pattern in self.starred]
 
     def beginnings(self) -> set[str]:
         """A name that matches, and is not in `exact`, begins with one of these."""
         return {*self.prefixes, *(".".join(tokens).partition("*")[0] for tokens in self.starred)}
-
-
-def _any_matches(patterns: Iterable[tuple[str, ...]], tokens: list[str]) -> bool:
-    for pattern in patterns:
-        if len(tokens) == len(pattern) or (len(tokens) > len(pattern) and pattern[-1:] == (">",)):
-            for wanted, token in zip(pattern, tokens, strict=False):
-                if wanted not in (token, "*", ">"):
-                    break
-            else:
-                return True
-    return False
 
 
 class Rule(msgspec.Struct, frozen=True, array_like=True):

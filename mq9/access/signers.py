@@ -14,7 +14,8 @@ from urllib.parse import unquote, urlsplit
 from mq9.access.lines import Line, lines_of_kind
 from mq9.access.principal import is_name
 from mq9.limits import GRANT_CHARS_MAX, SIGNER_LINES_MAX
-from mq9.policy.checks import matches, tokens_of
+from mq9.nats.subjects import matches_tokens
+from mq9.policy.checks import tokens_of
 from mq9.settings import is_local
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ class Signers:
     def unmet(self, names: Iterable[str], signers: tuple[str, ...]) -> Requirement | None:
         """A line that applies to one of these names, and for which these signers are not enough."""
         tokens = [name.encode().split(b".") for name in names]
-        applying = (line for line in self.requirements if any(matches(line.where, each) for each in tokens))
+        applying = (line for line in self.requirements if any(matches_tokens(line.where, each) for each in tokens))
         return next((line for line in applying if set(signers).isdisjoint(line.signers or signers)), None)
 
 

@@ -19,7 +19,7 @@ from mq9.access.lines import lines_of_kind
 from mq9.access.principal import is_name
 from mq9.errors import Mq9Error, error
 from mq9.limits import CHECK_LINES_MAX, GRANT_CHARS_MAX, PATTERN_CHARS_MAX, PATTERNS_MAX, POLICY_SEARCH_BYTES_MAX
-from mq9.nats.subjects import is_valid_subscription
+from mq9.nats.subjects import is_valid_subscription, matches_tokens
 from mq9.peers import ClusterNames
 from mq9.policy.detectors import Detector, check_pattern
 from mq9.policy.kinds import FILE_KINDS, TEXT_KINDS
@@ -184,7 +184,7 @@ class Checks:
         """The line for a card: that for `$agents.NAME`, or else that for the name. `is_any`: also those of all other agents."""
         own = [check for check in self._by_exactness if check.where[0] == b"$agents"]
         tokens = [b"$agents", *name.split(b".")]
-        check = next((each for each in own if matches(each.where, tokens)), None)
+        check = next((each for each in own if matches_tokens(each.where, tokens)), None)
         check = check or self._checks.get((b"$agents",)) or self._most_exact(name)
         return [each for each in dict.fromkeys([check, *(own if is_any else ())]) if each is not None]
 
@@ -196,7 +196,7 @@ class Checks:
 
     def _most_exact(self, address: bytes) -> Check | None:
         tokens = address.split(b".")
-        return next((check for check in self._by_exactness if matches(check.where, tokens)), None)
+        return next((check for check in self._by_exactness if matches_tokens(check.where, tokens)), None)
 
     def _add_pattern(self, line: str) -> None:
         _, name, pattern = (*line.split(None, 2), "", "")[:3]
@@ -254,13 +254,6 @@ def tokens_of(where: str) -> tuple[bytes, ...]:
     tokens = tuple(where.encode().split(b"."))
     names = b"".join(token for token in tokens if token not in _EXACTNESS)
     return tokens if where and is_valid_subscription(where.encode()) and set(b"*>,=~").isdisjoint(names) else ()
-
-
-def matches(pattern: tuple[bytes, ...], tokens: list[bytes]) -> bool:
-    """Whether the pattern selects the address with these tokens."""
-    if len(tokens) < len(pattern) or (len(tokens) > len(pattern) and pattern[-1] != b">"):
-        return False
-    return all(wanted in (token, b"*", b">") for wanted, token in zip(pattern, tokens, strict=False))
 
 
 def _values(words: Iterable[str]) -> dict[str, str]:

@@ -17,7 +17,7 @@ from broker_node.mailbox.reports.listing import Page, Search
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.records import unseal
-from mq9.policy.checks import matches
+from mq9.nats.subjects import matches_tokens
 
 _CHUNK: Final = 128
 _SLOT_BYTES: Final = 2
@@ -33,7 +33,7 @@ def find_matches(
         for rows in _chunks(backend.store, page):
             for key, row in rows:
                 address = key[_SLOT_BYTES:]
-                if not matches(pattern, address.split(b".")) or address in mailboxes.retired:
+                if not matches_tokens(pattern, address.split(b".")) or address in mailboxes.retired:
                     continue
                 definition = _definitions.decode(unseal(key, row))
                 if _is_listed(definition, address, search) and not 0 < definition.expires_ms <= mailboxes.clock.wall_ms():

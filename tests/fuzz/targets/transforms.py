@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid, matches
+from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
 from broker_node.protocols.jetstream.streams.transform import Transform
+from mq9.nats.subjects import matches
 
 SEEDS = [
     b"a.*.>|b.{{wildcard(1)}}.>|a.x.y.z",

@@ -7,7 +7,8 @@ from itertools import product
 import pytest
 
 from broker_node.protocols.jetstream.streams.streams import Streams
-from broker_node.protocols.jetstream.streams.subjects import Filter, matches
+from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.nats.subjects import matches
 from mq9.testing.work import WorkCounter
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.test_copies import create, put

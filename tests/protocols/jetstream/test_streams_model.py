@@ -14,11 +14,12 @@ import pytest
 
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.streams import Streams
-from broker_node.protocols.jetstream.streams.subjects import Filter, matches
+from broker_node.protocols.jetstream.streams.subjects import Filter
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
 from mq9.nats.frames import Publish
+from mq9.nats.subjects import matches
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient, Message

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker_node.protocols.jetstream.streams.subjects import matches
 from broker_node.protocols.jetstream.streams.transform import Transform
+from mq9.nats.subjects import matches
 
 # nats-server 2.15.1 has these results for the subject `s.-ab--cde.key`.
 RESULTS = {

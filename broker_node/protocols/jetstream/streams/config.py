@@ -9,10 +9,11 @@ import msgspec
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, invalid_json
 from broker_node.protocols.jetstream.streams.overlaps import first_overlap
-from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_valid, matches, overlap
+from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_valid
 from broker_node.protocols.jetstream.streams.transform import Transform
 from mq9 import limits
 from mq9.json_depth import shallow
+from mq9.nats.subjects import matches, overlap
 
 SECOND_NS: Final = 1_000_000_000
 MILLISECOND_NS: Final = 1_000_000

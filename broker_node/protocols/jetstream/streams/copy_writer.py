@@ -19,9 +19,9 @@ from broker_node.protocols.jetstream.streams.storing import ID_START, check_room
 from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in, without_wide_rollup
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
-from broker_node.protocols.jetstream.streams.subjects import matches
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_SUBJECT_BYTES_MAX
+from mq9.nats.subjects import matches
 from mq9.protocol.broker_headers import SOURCE_LINES
 from mq9.protocol.headers import SendOptions, with_lines, without_lines
 from mq9.protocol.message import StoredMessage

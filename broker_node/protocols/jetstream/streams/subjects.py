@@ -22,28 +22,6 @@ def is_literal(pattern: bytes) -> bool:
     return (b"*" not in pattern and b">" not in pattern) or not any(token in _WILDCARDS for token in pattern.split(b"."))
 
 
-def matches(pattern: bytes, subject: bytes) -> bool:
-    """Whether the pattern includes the subject. If `subject` is a pattern too: whether it includes all its subjects."""
-    wanted, tokens = pattern.split(b"."), subject.split(b".")
-    for one, token in zip(wanted, tokens, strict=False):
-        if one == b">":
-            return True
-        if one != token and (one != b"*" or token == b">"):
-            return False
-    return len(wanted) == len(tokens)
-
-
-def overlap(a: bytes, b: bytes) -> bool:
-    """Whether a subject exists that both patterns include."""
-    first, second = a.split(b"."), b.split(b".")
-    for one, other in zip(first, second, strict=False):
-        if b">" in (one, other):
-            return True
-        if one != other and b"*" not in (one, other):
-            return False
-    return len(first) == len(second)
-
-
 def literal_start(pattern: bytes) -> bytes:
     """The part of the pattern before its first wildcard."""
     tokens = pattern.split(b".")

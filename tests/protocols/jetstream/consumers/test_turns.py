@@ -13,7 +13,8 @@ import pytest
 from broker_node.protocols.jetstream.consumers.changes import FEW_CONSUMERS, SUBJECTS_MAX
 from broker_node.protocols.jetstream.consumers.filter_tree import FilterTree
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from broker_node.protocols.jetstream.streams.subjects import Filter, matches, overlap
+from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.nats.subjects import matches, overlap
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.consumers.conftest import World
