@@ -21,6 +21,7 @@ import numpy as np
 from broker_node.registry.embedding import Blend, EmbeddingFailed, EmbeddingProvider, NotReady, Vectors, WordLlama
 from broker_node.registry.embedding_http import HttpEmbedding
 from broker_node.registry.multilingual import LocalModel
+from mq9.backoff import next_pause
 from mq9.clock import Clock
 from mq9.settings import Settings
 
@@ -144,7 +145,7 @@ class Embedder:
                 fallback = self._fallback.model_id if self._fallback else "only keywords"
                 log.warning("embedding by %s failed: %s; using %s", self._provider.model_id, failure, fallback)
             elif now_s >= self._retry_at_s:
-                self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
+                self._retry_s = next_pause(self._retry_s, RETRY_S_MIN, RETRY_S_MAX)
             self._retry_at_s = now_s + self._retry_s
 
     def _embed(self, provider: EmbeddingProvider, texts: list[str], *, query: bool, is_private: bool) -> Embedded:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
 from broker_node.base.steps import Steps
+from mq9.backoff import next_pause
 from mq9.limits import MQTT_RETRY_S
 
 T = TypeVar("T")
@@ -17,7 +18,7 @@ _PAUSE_FACTOR_MAX: Final = 8
 
 def longer(pause_s: float, first_s: float = MQTT_RETRY_S) -> float:
     """The pause before the next attempt. `pause_s`: the previous one, or 0."""
-    return min(2 * pause_s or first_s, _PAUSE_FACTOR_MAX * first_s)
+    return next_pause(pause_s, first_s, _PAUSE_FACTOR_MAX * first_s)
 
 
 def portions(items: Iterable[T], pattern_of: Callable[[T], str] = str) -> Iterator[list[T]]:

@@ -1,0 +1,18 @@
+"""Exponential backoff: the pause before the next attempt doubles after each failure, up to a limit."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_DOUBLINGS_MAX: Final = 64  # reaches each limit, and keeps the power within a float
+
+
+def next_pause(previous: float, first: float, limit: float) -> float:
+    """For a caller that remembers its previous pause, which is 0 before the first failure. All values have the same unit."""
+    return min(max(2 * previous, first), limit)
+
+
+def pause_after(failures: int, first: float, limit: float) -> float:
+    """For a caller that counts its failures in a row."""
+    doublings = min(max(failures - 1, 0), _DOUBLINGS_MAX)
+    return min(first * 2.0**doublings, limit)
