@@ -4,11 +4,12 @@
     port.log_in(identity, ip_address)
     port.send(b"orders", [(message, on_sent)])
     port.reader(b"orders", "workers").fetch(FeedFetch(tiers=ALL_TIERS), on_fetched)
-    port.call(b"MAILBOX.INFO.orders", {}, Info, on_info)
+    info = await port.result_of(b"MAILBOX.INFO.orders", {}, Info)
     port.close()
 
 A request passes the gate, and reaches the leader of its mailbox. `done` is called once, at once or later, with an error or a
-value. Replies of other brokers arrive as bytes, and only this file decodes those of mq9 commands.
+value. A coroutine raises the error, and runs in asyncio or without it (base/coroutines.py). Replies of other brokers arrive as
+bytes, and only this file decodes those of mq9 commands.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from broker_node.access.control import ClientAccess
+from broker_node.base.callbacks import Done
+from broker_node.base.coroutines import wait
 from broker_node.base.holdings import holds
 from broker_node.base.loops import RunReplies, run_replies
 from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX
@@ -32,7 +35,7 @@ from broker_node.commands.gate import authorize
 from broker_node.commands.request import Request, Route
 from broker_node.commands.tenants import Tenant
 from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
-from broker_node.pubsub.publisher import Done, Terms
+from broker_node.pubsub.publisher import Terms
 from broker_node.pubsub.sublist import Receiver, Subscription
 from broker_node.registry.clients import Presence
 from mq9.access.principal import Actor, Identity
@@ -56,12 +59,19 @@ class Sent(msgspec.Struct, gc=False):
 
     msg_id: int = -1  # -1: the message is not in the mailbox yet, for example because of a delay
     duplicate: bool = False
+    error: str = ""  # lets one decoder read each reply; `done` gets an Mq9Error in place of such a result
 
 
-_SUCCESS: Final = b'{"error":""'
+class _Status(msgspec.Struct, gc=False):
+    """What all replies have in common."""
+
+    error: object = ""
+
+
 _NO_MESSAGE: Final = b'{"from_id":%d,"limit":1}' % (1 << 63)  # a QUERY that finds nothing
 _RETRY_S: Final = 1.0
 _sent: Final = msgspec.json.Decoder(Sent)
+_status: Final = msgspec.json.Decoder(_Status)
 _messages: Final = msgspec.msgpack.Decoder(list[Fetched])
 
 
@@ -137,12 +147,16 @@ class Port(NullClient):
 
     def call(self, command: bytes, body: object, kind: type[T], done: Result[T]) -> None:
         """Run a command with one reply, such as `MAILBOX.INFO.orders`. `kind` has those fields of the reply that `done` needs."""
-        self.relay(
-            command,
-            b"",
-            msgspec.json.encode(body),
-            lambda _, reply: done(failure_in(reply) or msgspec.json.decode(reply, type=kind)),
-        )
+
+        def on_reply(_: bytes, reply: bytes) -> None:
+            done(failure_in(reply) or msgspec.json.decode(reply, type=kind))
+
+        self.relay(command, b"", msgspec.json.encode(body), on_reply)
+
+    async def result_of(self, command: bytes, body: object, kind: type[T]) -> T:
+        """`call` for a coroutine."""
+        result: T = await wait(self.call, command, body, kind)
+        return result
 
     def relay(self, command: bytes, header: bytes, payload: bytes, done: Replied, tenant: Tenant | None = None) -> None:
         """`call` for a protocol that carries the requests and replies of mq9 as they are. In a tenant, addresses are short."""
@@ -160,16 +174,23 @@ class Port(NullClient):
         authorize(request)
         return request
 
-    def find_recipient(self, address: bytes, done: Done) -> None:
-        """Whether a mailbox exists. It needs the grant to send there, because a SEND would also reveal this."""
+    async def find_recipient(self, address: bytes) -> None:
+        """Return if a mailbox exists. It needs the grant to send there, because a SEND would also reveal this."""
         route, access = self._broker.route(b"%bMSG.QUERY.%b" % (self._prefix, address)), self.access
         if access is not None and not access.decide("send", route.argument, is_owner=bool(route.owner_hash)).is_permitted:
-            done(access.forbidden("send", route.argument))
-            return
+            raise access.forbidden("send", route.argument)
+        await wait(self._probe, route)
+
+    def _probe(self, route: Route, done: Done) -> None:
         reply_to = self.expect(lambda _, reply: done(failure_in(reply)))
         request = Request(self._broker, self, route, reply_to, b"", _NO_MESSAGE)
         request.is_admitted, request.owner_hash = True, route.owner_hash or None
         self._broker.process(request)
+
+    async def reply_for(self, message: Publish) -> bytes:
+        """`submit` for a coroutine. Returns the payload of the reply."""
+        reply: bytes = await wait(lambda done: self.submit(message, lambda _, payload: done(payload)))
+        return reply
 
     def submit(self, message: Publish, done: Replied, *, ends_with_client: bool = False) -> None:
         """Run a request for the `Api` of an extension that no client can send. The extension checks grants, and decodes."""
@@ -389,13 +410,21 @@ class _Detached(NullClient):
 
 
 def _on_sent(done: Result[Sent], _: bytes, reply: bytes) -> None:
-    done(failure_in(reply) or _sent.decode(reply))
+    sent = _sent.decode(reply)
+    done(_decode_failure(reply) if sent.error else sent)
 
 
 def failure_in(reply: bytes) -> Mq9Error | None:
     """The error in a reply that `relay` has got."""
-    if reply.startswith(_SUCCESS) or not (fields := msgspec.json.decode(reply)).get("error"):
+    try:
+        has_failed = bool(_status.decode(reply).error)
+    except RecursionError:  # only the values of users are nested so deeply, and an error contains none
         return None
+    return _decode_failure(reply) if has_failed else None
+
+
+def _decode_failure(reply: bytes) -> Mq9Error:
+    fields = msgspec.json.decode(reply)
     failure = from_reply(fields.pop("code", None), fields.pop("error"))
     failure.fields = fields
     return failure

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from broker_node.base.callbacks import Done
 from broker_node.client import Client
 from broker_node.pubsub.sublist import Subscription
-from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish
 
 LIVE_START: Final = b"NATS/1.0\r\nmqtt-live: 1\r\n"  # of a message for one connection, of which no queue has a copy
@@ -19,7 +19,7 @@ class Profile(Protocol):
     def takes(self, client: Client, message: Publish) -> bool:
         """Whether this is a reply to the feature itself. Then it is not published."""
 
-    def on_published(self, client: Client, message: Publish, done: Callable[[Mq9Error | None], None]) -> None:
+    def on_published(self, client: Client, message: Publish, done: Done) -> None:
         """A permitted publication or will. Its confirmation waits for `done`."""
 
     def on_subscribed(self, client: Client, client_id: str, sub: Subscription, deliver: Callable[[Publish], None] | None) -> None:

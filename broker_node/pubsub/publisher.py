@@ -10,6 +10,7 @@ from zlib import crc32
 import msgspec
 
 from broker_node.access.control import ClientAccess
+from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.client import Client
 from broker_node.pubsub import reply_subjects
@@ -20,7 +21,6 @@ from mq9.errors import Mq9Error, RequestError
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines
 
-Done = Callable[[Mq9Error | None], None]
 TAP_BYTES: Final = 7  # this beginning of a subject selects its `Tap`
 
 

@@ -16,6 +16,7 @@ from itertools import count, takewhile
 from sys import intern
 from typing import Final
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report
 from broker_node.registry.requests import DiscoverParams, status_matches
@@ -185,7 +186,7 @@ class AgentTable:
 
     def __init__(self, agents_max: int) -> None:
         self.shares = Shares(agents_max)
-        self.on_size: OnSize = lambda _account, _difference: None
+        self.on_size: OnSize = ignore_result
         self.signer_of: Callable[[tuple[str, ...]], str] = lambda _keys: ""  # the trusted signer that has one of the keys
         # By tag: gets each agent with it that may have changed, lost the tag, or gone. It must not use the table at once.
         self.watchers: dict[str, Callable[[Agent], None]] = {}

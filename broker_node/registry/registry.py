@@ -24,6 +24,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done as Done  # noqa: PLC0414
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.holdings import holds
 from broker_node.registry.agents import Agent, AgentTable, order_at
 from broker_node.registry.background import Background, MakeEmbedder
@@ -63,7 +65,6 @@ if TYPE_CHECKING:
 PENDING_MAX: Final = 10_000  # registrations without a reply; the broker rejects further ones, and the client may retry
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # the same for the size of their bodies
 
-Done = Callable[[Mq9Error | None], None]
 OnRegistered = Callable[[Mq9Error | None, str], None]  # with the address of the agent
 
 _U16: Final = struct.Struct(">H")
@@ -150,7 +151,7 @@ class Registry:
         self._slot_count = slot_count
 
     def load_shard(
-        self, slots: Iterable[int], on_damaged: OnDamaged = lambda _: None, has_intact_replica: Callable[[], bool] = lambda: False
+        self, slots: Iterable[int], on_damaged: OnDamaged = ignore_result, has_intact_replica: Callable[[], bool] = lambda: False
     ) -> None:
         """Load the agents of the slots that this broker leads from now on, in steps. Slots that are loaded stay as they are.
 
@@ -384,7 +385,7 @@ class Registry:
         is_same_mailbox = not body.owner_hash and body.address(self._settings.naming) == hold.mailbox
         return None if is_same_mailbox and client.account == hold.account else hold
 
-    def release(self, hold: Hold, done: Done = lambda _failure: None) -> None:
+    def release(self, hold: Hold, done: Done = ignore_result) -> None:
         """End a hold, unless another one has replaced it. Raises UNAVAILABLE."""
         key = self._key(hold.name)
         commit = self._commit_for(key)

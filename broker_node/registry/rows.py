@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.registry.agents import Agent, order_at
 from broker_node.registry.clients import Registrant
 from broker_node.registry.records import (
@@ -93,7 +94,7 @@ class Loaded(NamedTuple):
     holds: dict[bytes, Hold]  # by the key of the agent
 
 
-def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = lambda _: None) -> Loaded:
+def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result) -> Loaded:
     """All stored agents with their last reports and all held names, or only those whose keys begin with `slot`.
 
     The function does not parse the bodies. It calls `on_damaged` for each damaged record.

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.features.agent_protocols.deputy import Deputy, Json, Queue, once
 from mq9.errors import Mq9Error
 
@@ -84,7 +85,7 @@ class Attempt(Deputy):
         if not self._wants_answers:
             return None
         del self.answers[index:]
-        self._holder = self._holder or self.listen(lambda _: None).decode()
+        self._holder = self._holder or self.listen(ignore_result).decode()
         snapshot = _Snapshot(self.text, self.answers, question, self._holder)
         fence, self.fence, self._is_asking = self.fence, "", True  # the answer can overtake the reply
         try:

@@ -1,7 +1,7 @@
 """`Deputy`: acts in the broker for one connected client, with its present rights, and no longer than it is connected.
 
-A deputy does what the library of an mq9 client would do, so it is written as coroutines. They run on `LoopHooks`, and can await
-only the methods of this file.
+A deputy does what the library of an mq9 client would do, so it is written as coroutines. They need no asyncio, and await only
+the methods of this file, which continue in a later turn of the event loop.
 """
 
 from __future__ import annotations
@@ -10,19 +10,20 @@ import itertools
 import logging
 import secrets
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
+from broker_node.base.coroutines import Runner, wait
 from broker_node.base.holdings import holds
 from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.clients.session import Session
 from broker_node.commands.tenants import Tenant
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.port import ClientPort, failure_in
 from broker_node.pubsub.sublist import NO_MATCH, Subscription
 from mq9.errors import Mq9Error, error
@@ -47,8 +48,12 @@ class Queue(Generic[T]):
 
     def __init__(self, broker: Broker) -> None:
         self.items: deque[T] = deque()
-        self.resume: Callable[[], None] | None = None
+        self._resume: Callable[[], None] | None = None
         self._hooks = broker.hooks
+
+    @property
+    def is_awaited(self) -> bool:
+        return self._resume is not None
 
     def put(self, item: T) -> None:
         self.items.append(item)
@@ -56,20 +61,22 @@ class Queue(Generic[T]):
 
     def wake(self) -> None:
         """End the wait of `get`. The coroutine continues later, so that it never runs inside the core."""
-        if self.resume is not None:
-            self._hooks.call_soon(self.resume)
-            self.resume = None
+        if self._resume is not None:
+            self._hooks.call_soon(self._resume)
+            self._resume = None
 
-    def __await__(self) -> Generator[Queue[T], None, None]:
-        yield self
+    def _on_waiting(self, resume: Callable[[], None]) -> None:
+        self._resume = resume
+        if self.items:
+            self.wake()
 
     async def get(self, timeout_s: float | None = None) -> T | None:
         """The next value; None after the time, or after `wake`. Other work of the broker has its turn first."""
         timer = None if timeout_s is None or self.items else self._hooks.call_later(timeout_s, self.wake)
         try:
-            await self
+            await wait(self._on_waiting)
         finally:
-            self.resume = None
+            self._resume = None
             if timer is not None:
                 timer.cancel()
         return self.items.popleft() if self.items else None
@@ -101,8 +108,7 @@ class Deputy:
         self.port = ClientPort(broker, PROTOCOL, client, next(_ids))
         self._tenant = tenant_of(client)
         self.is_closed = False
-        self._running: set[Steps] = set()
-        self._current: Steps | None = None
+        self._running: dict[Steps, Runner] = {}
         self._listeners: dict[Subscription, Callable[[Publish], None]] = {}
         self._held_bytes = 0
         self._all.places.add(self.port.account.name)
@@ -112,9 +118,8 @@ class Deputy:
         if self.is_closed:
             return
         self.is_closed = True
-        for steps in self._running:
-            if steps is not self._current:
-                steps.close()
+        for runner in self._running.values():
+            runner.cancel()
         self._running.clear()
         for sub in self._listeners:
             self.broker.core.unsubscribe(sub)
@@ -146,30 +151,14 @@ class Deputy:
         if self.is_closed:
             steps.close()
         else:
-            self._running.add(steps)
-            self.broker.hooks.call_soon(partial(self._step, steps))
+            runner = self._running[steps] = Runner(steps, partial(self._on_ended, steps))
+            self.broker.hooks.call_soon(runner.resume)
 
-    def _step(self, steps: Steps) -> None:
-        if self.is_closed:
-            return
-        self._current = steps
-        try:
-            queue = steps.send(None)
-        except StopIteration:
-            self._running.discard(steps)
-        except Mq9Error as failure:
+    def _on_ended(self, steps: Steps, failure: Mq9Error | None) -> None:
+        del self._running[steps]
+        if failure is not None:  # it must not leave a lease that is renewed for ever
             log.debug("work for a client of an agent protocol has ended with %s", failure.code)
             self.close()
-        except Exception:  # a bug must not leave a lease that is renewed for ever
-            log.exception("a bug in an agent protocol")
-            self.close()
-        else:
-            queue.resume = partial(self._step, steps)
-            if steps not in self._running:
-                steps.close()
-            elif queue.items:
-                queue.wake()
-        self._current = None
 
     async def sleep(self, seconds: float) -> None:
         await Queue[None](self.broker).get(seconds)

@@ -23,6 +23,7 @@ from broker_node.features.federation.link import Link
 from broker_node.features.federation.wire import DATA, HELLO, Hello, one_line, read
 from mq9 import __version__
 from mq9.access.principal import Actor
+from mq9.backoff import next_pause
 from mq9.errors import Mq9Error, error
 from mq9.limits import PEER_CHUNK_BYTES, PEER_DIAL_PAUSE_S_MAX, PEER_FRAME_BYTES_MAX, PEER_SILENCE_S_MAX, PENDING_BYTES_MAX
 from mq9.nats import replies, seeds
@@ -97,7 +98,9 @@ class Dialer:
                 connection.close(problem)
             if connection.link is None:
                 self._peer.report(f"{host_port(endpoint.host, endpoint.port)}: {problem}")
-            pause_s = _FIRST_PAUSE_S if connection.link is not None else min(2 * pause_s, PEER_DIAL_PAUSE_S_MAX)
+            if connection.link is not None:
+                pause_s = 0
+            pause_s = next_pause(pause_s, _FIRST_PAUSE_S, PEER_DIAL_PAUSE_S_MAX)
             await asyncio.sleep(pause_s)
 
     async def _serve(self, endpoint: Endpoint, connection: _Connection) -> None:

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.commands.quarantine import admit_then
 from broker_node.commands.request import Broker
@@ -24,7 +25,6 @@ from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import Kind, Mark, digest, mark_key, peer_in, ranges, stage_row, stand_in
 from broker_node.features.federation.wire import Answered, Letter, Parcel, Receipt, describe, read
 from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.writing.admission import NewMessage, Offer, admit, prepare
 from broker_node.partition import Partition
 from broker_node.storage.interface import Table

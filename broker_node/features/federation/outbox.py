@@ -30,6 +30,7 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.access.stops import Activity
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.holdings import holds
 from broker_node.base.timers import Timer
 from broker_node.features.federation.addresses import check_name, leaving_header
@@ -46,7 +47,6 @@ from broker_node.features.federation.rows import (
     waiting_prefix,
 )
 from broker_node.features.federation.wire import STORE, Call, Letter, Parcel, Receipt, describe, one_line, read
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
 from broker_node.mailbox.writing.admission import Offer, admit, stored_options
 from broker_node.partition import Partition
@@ -54,6 +54,7 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, unpack_u64
 from broker_node.storage.records import unseal
 from mq9.access.policy import ANONYMOUS
+from mq9.backoff import pause_after
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import FEDERATION
 from mq9.limits import PARCEL_BYTES, PARCEL_MESSAGES_MAX, PEER_QUEUE_BYTES, PEER_RETRY_S_MAX
@@ -370,7 +371,7 @@ class _Queue:
         self._failures += 1
         shown = obstacle.partition(":")[0] if obstacle.startswith("MAILBOX_") else obstacle  # this text names the mailbox
         self.obstacle = f"a mailbox waits: {shown}"
-        self.wake(min(2.0 ** min(self._failures - 1, 10), PEER_RETRY_S_MAX))
+        self.wake(pause_after(self._failures, 1.0, PEER_RETRY_S_MAX))
 
     # --- Grants ---------------------------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from broker_node.access.stops import Activity
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
 from broker_node.extension import PartitionPart
@@ -31,7 +32,7 @@ from broker_node.features.schedules.store import (
     unpack_entry,
 )
 from broker_node.mailbox.audit_log import AuditEvent, name_of
-from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import NEVER_MS, Mailbox, StorageBackend
 from broker_node.mailbox.writing.admission import ALL_USES, Offer, Origin, admit
 from broker_node.mailbox.writing.sends import ReplyDone, Sends

@@ -23,12 +23,12 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.access.stops import Activity
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.timers import Timer
 from broker_node.extension import PartitionPart
 from broker_node.features.webhooks.calls import Call, WebhookCalls
 from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
 from broker_node.features.webhooks.waiting_work import NO_GROUP, Progress, Work, find_work
-from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.reading.fair_taker import FairTaker
 from broker_node.mailbox.reading.group_store import GroupStore
@@ -37,6 +37,7 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, shard_range, unpack_u64
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Author
+from mq9.backoff import next_pause
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX, WEBHOOKS_MAX
@@ -369,7 +370,7 @@ class Webhooks(PartitionPart):
         counters.webhook_failures += bool(problem)
         watch.is_calling = False
         watch.event = watch.event if problem else None
-        watch.pause_s = min(max(2 * watch.pause_s, WEBHOOK_PAUSE_S), WEBHOOK_PAUSE_S_MAX)
+        watch.pause_s = next_pause(watch.pause_s, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX)
         watch.repeat_s = now_s + watch.pause_s * (1 + _JITTER * secrets.randbelow(1000) / 1000)
         watch.earliest_s = now_s + (max(WEBHOOK_PAUSE_S, retry_after_s) if problem else WEBHOOK_GAP_S)
         self._examine_in(watch, WEBHOOK_GAP_S)

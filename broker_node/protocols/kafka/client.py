@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import re
-from collections.abc import Generator, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Callable, Generator, Sequence
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
+from broker_node.base.callbacks import Done
+from broker_node.base.coroutines import wait
 from broker_node.base.intake import Usage
 from broker_node.base.scans import Scan
 from broker_node.base.subjects import COMMAND_PREFIX, STREAM_PREFIX
@@ -18,7 +19,6 @@ from broker_node.commands.forwardable import NO_SLOT
 from broker_node.commands.request import Request, Route
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.port import Port
-from broker_node.protocols.kafka.futures import finish
 from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.records import Record
 from mq9.access.policy import ANONYMOUS
@@ -170,38 +170,31 @@ class KafkaClient:
 
     async def find(self, topic: str) -> None:
         """Return if the mailbox exists, on any broker, and the client may read it. Otherwise raise an Mq9Error."""
-        command = _QUERY + self.address_of(topic)
-        await finish(
-            lambda done: self.port.call(command, _NOTHING, object, lambda got: done(got if isinstance(got, Mq9Error) else None))
-        )
+        await self.port.result_of(_QUERY + self.address_of(topic), _NOTHING, object)
 
     async def find_to_write(self, topic: str) -> None:
         """`find` for a client that `may_write`."""
         if not topic.encode().startswith(STREAM_PREFIX):
-            await finish(lambda done: self.port.find_recipient(self.address_of(topic), done))
+            await self.port.find_recipient(self.address_of(topic))
         elif self.may_read(topic):  # otherwise the client learns it from the reply to its first batch
             await self.find(topic)
 
     async def scan(self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]) -> T:
         """Run a scan of a mailbox, and return its result. Raises the Mq9Error with which it fails."""
-        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
-        def run() -> Scan:
-            value = yield from scan
-            if not result.done():
-                result.set_result(value)
+        def run(done: Callable[[T | Mq9Error], None]) -> Scan:
+            done((yield from scan))
 
-        partition.run_scan(_Scan(self.port, result), mailbox, run())
-        return await result
+        result: T = await wait(lambda done: partition.run_scan(_Scan(self.port, done), mailbox, run(done)))
+        return result
 
 
 class _Scan:
     """The `Requester` of a scan."""
 
-    def __init__(self, client: Client, result: asyncio.Future[Any]) -> None:
+    def __init__(self, client: Client, done: Done) -> None:
         self.client = client
-        self._result = result
+        self._done = done
 
     def fail(self, failure: Mq9Error) -> None:
-        if not self._result.done():
-            self._result.set_exception(failure)
+        self._done(failure)

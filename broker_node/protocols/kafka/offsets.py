@@ -14,9 +14,10 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done, ignore_result
+from broker_node.base.coroutines import wait
 from broker_node.mailbox.model import STREAM_PREFIX
 from broker_node.partition import Partition
-from broker_node.protocols.kafka.futures import finish
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
     kafka_group_key,
@@ -29,9 +30,9 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.records import seal, unseal
-from broker_node.tenant_state import Done, Owned, Owner, State, slots_of
+from broker_node.tenant_state import Owned, Owner, State, slots_of
 from mq9.access.tenants import stream_prefixes
-from mq9.errors import Mq9Error, error
+from mq9.errors import error
 from mq9.limits import KAFKA_GROUPS_PER_SLOT_MAX, KAFKA_GROUPS_PER_USER_MAX, KAFKA_OFFSETS_KEPT_DAYS, KAFKA_OFFSETS_PER_GROUP_MAX
 from mq9.shares import has_room
 
@@ -101,13 +102,13 @@ class StoredOffsets:
             key = self._key(place)
             row = msgspec.structs.replace(offset, day=self._today())
             commit.batch.put(Table.KAFKA_OFFSET, key, seal(key, msgspec.msgpack.encode(row)))
-        await finish(commit.then)
+        await wait(commit.then)
 
     def keep(self) -> None:
         """The group is in use, so its offsets must not expire."""
         self._partition.check_open()
         if self._stage_use(is_new=False):
-            self._partition.durable.commit.then(_ignore)
+            self._partition.durable.commit.then(ignore_result)
 
     def _key(self, place: Place, user: bytes | None = None) -> bytes:
         return kafka_offset_key(self._slot, self._group, place[0].encode(), place[1], self._user if user is None else user)
@@ -178,7 +179,7 @@ def delete_unused(partition: Partition, slot: int) -> None:
     for use_key, row in durable.store.scan(Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX):
         if _unpack_use(unseal(use_key, row))[0] >= oldest_day:
             continue
-        _delete(partition, [*_offset_keys(partition, use_key), use_key], _ignore)
+        _delete(partition, [*_offset_keys(partition, use_key), use_key], ignore_result)
 
 
 def state_of(partition: Partition, tenant: Owner) -> State:
@@ -203,7 +204,3 @@ def _delete(partition: Partition, keys: list[bytes], done: Done) -> None:
     for key in keys:
         partition.durable.commit.batch.delete(Table.KAFKA_OFFSET, key)
     partition.durable.commit.then(done)
-
-
-def _ignore(_: Mq9Error | None) -> None:
-    """A failure changes nothing, and the next step repeats the change."""

@@ -9,6 +9,8 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
+from broker_node.base.callbacks import ignore_result
+from broker_node.base.coroutines import wait
 from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.broker import Broker
 from broker_node.commands.request import id_owner
@@ -20,7 +22,6 @@ from broker_node.protocols.kafka import prechecks
 from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, head_of, invalid, parse_batch, records_of
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
-from broker_node.protocols.kafka.futures import finish
 from broker_node.protocols.kafka.headers import lines_of
 from broker_node.protocols.kafka.messages import (
     ErrorCode,
@@ -41,7 +42,7 @@ from mq9.access.principal import Author
 from mq9.errors import Mq9Error, RequestError, UnavailableError, error
 from mq9.limits import HEADERS_BYTES_MAX, KAFKA_BATCH_BYTES_MAX, KAFKA_BATCHES_BYTES_MAX, KAFKA_STEP_RECORDS
 from mq9.nats.frames import Publish
-from mq9.nats.subjects import is_valid_publication
+from mq9.nats.subjects import is_valid_publication, matches
 from mq9.protocol.headers import with_lines
 from mq9.shares import Shares
 
@@ -152,7 +153,7 @@ class _Append:
         for start in range(0, batch.length, KAFKA_STEP_RECORDS):
             await self._take_turn()
             if stream and (barrier := self._broker.publisher.barrier) is not None and not barrier.is_current:
-                await finish(partial(barrier.hold, messages[start]))  # otherwise the step would see no results
+                await wait(partial(barrier.hold, messages[start]))  # otherwise the step would see no results
             self._step(batch, start, messages)
             while self._pending:
                 self._has_results.clear()
@@ -193,7 +194,7 @@ class _Append:
             return
         with suppress(RequestError):  # the mailbox does not exist
             sequence = self._sequence(*self._open(), batch)
-            await finish(partial(sequence.pass_over, is_partly_stored=self._has_stored))
+            await wait(partial(sequence.pass_over, is_partly_stored=self._has_stored))
 
     def _sequence(self, partition: Partition, mailbox: Mailbox, batch: Batch) -> Sequence:
         access = self._client.port.access
@@ -288,7 +289,7 @@ class _Append:
             prechecks.make_room(partition, mailbox, messages, len(id_line))
         except Mq9Error:
             if sequence is not None and mailbox.backend.is_writable:
-                sequence.advance(0, lambda _: None)  # a smaller batch must not overtake this one
+                sequence.advance(0, ignore_result)  # a smaller batch must not overtake this one
             raise
 
     def _is_run(self, mailbox: Mailbox, messages: list[Publish]) -> bool:
@@ -328,15 +329,9 @@ class _Append:
 def _with_subject(record: Record, subjects: list[bytes]) -> tuple[bytes, Record]:
     """The key is the subject if the stream has it. Otherwise it stays a key, under the first subject without a wildcard."""
     key = record.key or b""
-    if _is_subject(key) and is_valid_publication(key) and any(_matches(each, key) for each in subjects):
+    if _is_subject(key) and is_valid_publication(key) and any(matches(each, key) for each in subjects):
         return key, record._replace(key=None)
     for subject in subjects:
         if _is_subject(subject) and is_valid_publication(subject):
             return subject, record
     raise invalid("the key must be a subject of the stream, and must not begin with $")
-
-
-def _matches(pattern: bytes, subject: bytes) -> bool:
-    wanted = pattern.split(b".")
-    tokens = subject.split(b".", len(wanted) - 1 if wanted[-1] == b">" else -1)
-    return len(tokens) == len(wanted) and all(each in (token, b"*", b">") for each, token in zip(wanted, tokens, strict=True))

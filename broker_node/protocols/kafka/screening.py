@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from broker_node.base.coroutines import wait
 from broker_node.broker import Broker
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.model import Mailbox
@@ -12,7 +13,6 @@ from broker_node.mailbox.writing import screening
 from broker_node.mailbox.writing.admission import CLIENT, Offer
 from broker_node.partition import Partition
 from broker_node.port import Port
-from broker_node.protocols.kafka.futures import finish
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import NO_OPTIONS
@@ -41,7 +41,7 @@ class Screening:
                 raise
             else:
                 return
-            await finish(load)
+            await wait(load)
 
     def _offer(self, mailbox: Mailbox, message: Publish) -> Offer:
         options = CLIENT.parse(message.header) if message.header and mailbox.stream is None else NO_OPTIONS

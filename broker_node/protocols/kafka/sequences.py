@@ -12,12 +12,12 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
+from broker_node.base.callbacks import Done
 from broker_node.mailbox.model import Mailbox
 from broker_node.partition import Partition
 from broker_node.protocols.kafka.batches import Batch, Refusal
 from broker_node.protocols.kafka.headers import ID_START
 from broker_node.protocols.kafka.messages import ErrorCode
-from broker_node.pubsub.publisher import Done
 from mq9.clock import Clock, stored_ms
 from mq9.limits import KAFKA_GAP_S, KAFKA_GAPS_MAX, KAFKA_PRODUCER_KEPT_S
 

@@ -6,8 +6,9 @@ import asyncio
 import re
 from collections.abc import Callable
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker_node.base.coroutines import wait
 from broker_node.mailbox.reports.listing import Page, Search
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
@@ -94,14 +95,9 @@ class TopicRequests:
         return [AUDIT, *names] if self._topics.has_audit(client) else names
 
     async def _find(self, page: Page) -> list[str]:
-        found: asyncio.Future[list[dict[str, Any]]] = asyncio.get_running_loop().create_future()
-
-        def on_listed(_: Mq9Error | None, mailboxes: list[dict[str, Any]], __: bytes) -> None:
-            if not found.done():
-                found.set_result(mailboxes)  # if some brokers did not reply, it is empty
-
-        self._broker.list_public(page, on_listed)
-        return [mailbox["mail_address"] for mailbox in await found]
+        """If some brokers do not reply, the result is empty."""
+        found = await wait(lambda done: self._broker.list_public(page, lambda _failure, mailboxes, _next: done(mailboxes)))
+        return [mailbox["mail_address"] for mailbox in found]
 
     async def _describe(self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool) -> TopicMetadata:
         await asyncio.sleep(0)  # other clients have their turn

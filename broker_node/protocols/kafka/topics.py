@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from broker_node.base.coroutines import wait
 from broker_node.broker import Broker
 from broker_node.commands.request import Request
 from broker_node.mailbox.audit_log import SlotAudit
@@ -24,7 +25,6 @@ from broker_node.mailbox.reading.group_store import FROM_ID, FetchParams
 from broker_node.partition import Partition
 from broker_node.protocols.kafka.brokers import Brokers
 from broker_node.protocols.kafka.client import KafkaClient
-from broker_node.protocols.kafka.futures import finish
 from broker_node.protocols.kafka.headers import record_of
 from broker_node.protocols.kafka.records import Record
 from mq9.clock import stored_ms
@@ -105,7 +105,7 @@ class MailboxTopic:
                 return self._partition.reader.first_id_at(self._mailbox, time_ms)
             except NotLoaded as missing:
                 load = partial(missing.load, account=self._client.port.account.name)
-            await finish(load)
+            await wait(load)
 
     def notify(self, owner: int, offset: int, wait_ms: int, on_record: Callable[[], None]) -> None:
         def on_fetched(failure: Mq9Error | None, _: list[Fetched]) -> None:

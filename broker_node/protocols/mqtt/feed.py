@@ -12,15 +12,16 @@ from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from broker_node.base.callbacks import Done
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.commands.feeds import FeedFetch
 from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.port import Port
-from broker_node.protocols.mqtt.interfaces import Done
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter
 from broker_node.protocols.mqtt.turns import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.storage.layout import TIERS
+from mq9.backoff import next_pause
 from mq9.errors import Mq9Error, error
 from mq9.limits import FETCH_BYTES_MAX, FETCH_MESSAGES_MAX
 from mq9.protocol.message import Fetched
@@ -137,7 +138,7 @@ class Feed:
         """Try again later. Until then, other feeds do not wait for this one."""
         if failure.code == "MAILBOX_NOT_FOUND":  # the next one with this name has the same ids
             self._after, self._unconfirmed, self._confirmed = [0] * TIERS, set(), set()
-        self._pause_s = longer(self._pause_s) if failure.retryable else min(2 * self._pause_s or _RETRY_S, _RETRY_S_MAX)
+        self._pause_s = longer(self._pause_s) if failure.retryable else next_pause(self._pause_s, _RETRY_S, _RETRY_S_MAX)
         self.state, self._timer = State.IDLE, self._broker.hooks.call_later(self._pause_s, self.wait)
 
     def end_pause(self) -> None:

@@ -27,11 +27,12 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done
 from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.port import Port
 from broker_node.protocols.mqtt.feed import Feed, State
-from broker_node.protocols.mqtt.interfaces import Done, Session, has_users
+from broker_node.protocols.mqtt.interfaces import Session, has_users
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, read_filter, remove_groups, without_token
 from broker_node.protocols.mqtt.outbox import Outbox
 from broker_node.protocols.mqtt.subscriptions import Subscriptions

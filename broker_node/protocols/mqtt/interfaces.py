@@ -8,17 +8,15 @@ A `Done` is called once, at once or later, when the change is durable or has fai
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from broker_node.access.control import AccessControl
+from broker_node.base.callbacks import Done
 from broker_node.clients.session_access import SessionAccess
 from broker_node.port import Port
 from broker_node.protocols.mqtt.wire.packets import Ack, Disconnect, Filter, Outgoing, Publish, Reason
 from broker_node.pubsub.sublist import Subscription
-from mq9.errors import Mq9Error
-
-Done = Callable[[Mq9Error | None], None]
 
 
 def has_users(control: AccessControl) -> bool:

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.sessions.session_rows import ID_RANGE
 from broker_node.protocols.mqtt.wire.codec import encode
@@ -47,10 +48,6 @@ def size_of(packet: Publish) -> int:
     texts = len(properties.content_type or "") + len(properties.response_topic or "") + len(properties.correlation_data or b"")
     texts += sum([_PROPERTY_BYTES + len(name) + len(value) for name, value in properties.user])
     return _ENTRY_BYTES + len(packet.topic) + len(packet.payload) + texts
-
-
-def _unwatched(_: int) -> None:
-    """Nothing depends on the confirmation of a live message."""
 
 
 class Outbox:
@@ -112,7 +109,7 @@ class Outbox:
     def send_live(self, packet: Publish, since_s: float | None = None) -> None:
         """Send a message that no store repeats. `since_s`: it has waited since then."""
         if since_s is None or self._age(packet, since_s):
-            self._offer(packet, 0, _unwatched)
+            self._offer(packet, 0, ignore_result)
 
     def _age(self, packet: Publish, since_s: float) -> bool:
         """Shorten the expiry of a message that has waited. False: it has expired."""
@@ -175,7 +172,7 @@ class Outbox:
         if qos == _EXACTLY_ONCE and self._session.is_persistent:
             # Without a PUBREL after a reconnect, the client would take a later message with this id for a repetition.
             self._session.released.add(packet_id)
-            self._session.save_packet_ids(lambda _: None)
+            self._session.save_packet_ids(ignore_result)
         return packet_id
 
     def _with_alias(self, packet: Publish) -> Publish:
@@ -240,7 +237,7 @@ class Outbox:
     def _forget(self, entry: int) -> None:
         if entry in self._session.released:
             self._session.released.remove(entry)
-            self._session.save_packet_ids(lambda _: None)  # otherwise the next connection only gets a needless PUBREL
+            self._session.save_packet_ids(ignore_result)  # otherwise the next connection only gets a needless PUBREL
 
     def _drain(self) -> None:
         while self._waiting and self._can_leave(self._waiting[0].packet):

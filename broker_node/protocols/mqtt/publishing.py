@@ -8,10 +8,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from broker_node.access.control import Need
-from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.port import Port
 from broker_node.protocols.jetstream.api.retained import retain
-from broker_node.protocols.mqtt.interfaces import Done
 from broker_node.protocols.mqtt.mailbox_topics import need_to_send, send_to_mailboxes
 from broker_node.protocols.mqtt.wire.messages import header_of, message_of
 from broker_node.protocols.mqtt.wire.packets import MqttError, Publish

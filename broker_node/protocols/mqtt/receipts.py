@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker_node.protocols.mqtt.interfaces import Done, Link, Session
+from broker_node.base.callbacks import Done
+from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.mailbox_topics import send_to_mailboxes
 from broker_node.protocols.mqtt.publishing import DeviceTerms, checked_message, shown_subject, spread
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions

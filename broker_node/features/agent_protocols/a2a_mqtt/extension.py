@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from broker_node.base.callbacks import Done
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.commands.sight import may_find
@@ -16,7 +17,6 @@ from broker_node.features.agent_protocols.a2a_mqtt.requester import MqttWorker
 from broker_node.features.agent_protocols.a2a_mqtt.responder import Responder
 from broker_node.features.agent_protocols.deputy import Json
 from broker_node.port import ClientPort
-from broker_node.pubsub.publisher import Done
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.agents import Agent
 from mq9.errors import CapacityError, Mq9Error, error

@@ -138,5 +138,5 @@ class Call(Caller):
 
 
 def _keep_first(answers: Queue[bytes], message: Publish) -> None:
-    if answers.resume is not None:
+    if answers.is_awaited:
         answers.put(message.payload)

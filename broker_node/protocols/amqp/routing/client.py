@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from pamqp.base import Frame
 from pamqp.commands import Exchange, Queue
 
+from broker_node.base.callbacks import ignore_result
+from broker_node.base.coroutines import gather, spawn, wait
 from broker_node.broker import Broker
 from broker_node.commands.names import resolve
 from broker_node.commands.request import Permission
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.port import Port, Sent
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
 from broker_node.protocols.amqp.routing import model
@@ -25,7 +26,6 @@ from broker_node.protocols.amqp.routing.matching import texts_of_arguments
 from broker_node.protocols.amqp.routing.model import ALTERNATE, Ask, Binding, Copies, Opened, refused
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
-from broker_node.protocols.amqp.routing.steps import gather, spawn, wait
 from mq9.access.tenants import Names
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.features import AMQP, AMQP_ROUTES

@@ -11,9 +11,10 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
+from broker_node.base.coroutines import gather, wait
 from broker_node.commands.quarantine import admit_then
 from broker_node.commands.request import Request
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import FOREVER, Definition, Mailbox
 from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, Origin, admit
 from broker_node.partition import Partition
@@ -22,7 +23,6 @@ from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.matching import Bindings, check_mode
 from broker_node.protocols.amqp.routing.model import ALTERNATE, Ask, Binding, Declared, Texts, need, refused, require
-from broker_node.protocols.amqp.routing.steps import gather, wait
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import AMQP_BINDINGS_MAX, AMQP_COPIES_MAX, AMQP_MATCH_STEPS_MAX, AMQP_QUEUE_USERS_MAX
 from mq9.protocol.headers import SendOptions, with_lines

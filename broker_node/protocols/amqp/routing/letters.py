@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from broker_node.access.control import Need
-from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.base.callbacks import ignore_result
+from broker_node.base.coroutines import spawn
 from broker_node.mailbox.model import Mailbox, MessageRef, Transfer
 from broker_node.mailbox.reading.delivery import DELAYED, Delivery
 from broker_node.mailbox.reading.group import Group
@@ -25,7 +26,6 @@ from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.exchanges import check_queues
 from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared, need
 from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
-from broker_node.protocols.amqp.routing.steps import spawn
 from broker_node.protocols.amqp.wire.properties import Values, read_table, text_entry, texts_in, write_table
 from broker_node.storage.records import message_size
 from mq9.errors import Mq9Error, error

@@ -13,7 +13,6 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import INTERNAL_PREFIX, Definition
 from broker_node.port import Port, failure_in
 from broker_node.protocols.amqp.errors import AmqpError, Code
-from broker_node.protocols.amqp.routing.steps import wait
 from mq9 import limits
 from mq9.access.principal import Author
 from mq9.access.tenants import Names
@@ -254,7 +253,7 @@ def require(request: Request, *needs: Need) -> None:
 async def call(port: Port, name: str, address: bytes, ask: Ask, kind: type[T]) -> T:
     """Run a request (requests.py) at the leader of a mailbox. Raises its error."""
     message = Publish(b"%b%b.%b" % (REQUESTS, name.encode(), address), b"_INBOX.amqp", b"", msgspec.msgpack.encode(ask))
-    reply = await wait(lambda done: port.submit(message, lambda _, payload: done(payload)))
+    reply = await port.reply_for(message)
     if reply.startswith(b"{"):
         raise failure_in(reply) or error("INTERNAL")
     code, result = msgspec.msgpack.decode(reply)

@@ -6,9 +6,10 @@ import secrets
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from broker_node.base.callbacks import Done, ignore_result
+from broker_node.base.coroutines import gather, spawn, wait
 from broker_node.commands.request import Request
 from broker_node.extension import PartitionPart
-from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import NEVER_MS, UNTIL_ACKED, Definition, Mailbox
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.waiting import count_waiting, first_waiting
@@ -19,7 +20,6 @@ from broker_node.protocols.amqp.routing.exchanges import Exchanges
 from broker_node.protocols.amqp.routing.keeper import QueueKeeper
 from broker_node.protocols.amqp.routing.letters import STEP, discard, letter_needs
 from broker_node.protocols.amqp.routing.model import GROUP, Ask, Binding, Declared, Opened, declared_in, need, refused, require
-from broker_node.protocols.amqp.routing.steps import gather, spawn, wait
 from broker_node.storage.layout import TIERS, ExpiryKind, pack_u64
 from broker_node.tenant_state import Owner, State, owned_mailboxes
 from mq9.errors import error

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
+from broker_node.base.coroutines import gather, spawn
 from broker_node.broker import Broker
 from broker_node.cluster.extension import ClusterExtension
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.commands.request import Command, Repeat, Request, Route, Scope
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.partition import Partition
 from broker_node.port import Port
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing.exchanges import Exchanges
 from broker_node.protocols.amqp.routing.model import EXCHANGES, REQUESTS, Ask, Binding, call
 from broker_node.protocols.amqp.routing.queues import Queues
-from broker_node.protocols.amqp.routing.steps import gather, spawn
 from mq9.errors import Mq9Error, NotFound, error
 from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_RETRY_S
 

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker_node.access.control import Need
-from broker_node.mailbox.mailboxes import Done
+from broker_node.base.callbacks import Done
 from broker_node.protocols.jetstream.api.wide_conditions import after_search
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
 from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT, pattern_in

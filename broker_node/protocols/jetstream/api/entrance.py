@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from broker_node.base.callbacks import Done
 from broker_node.base.steps import Steps
 from broker_node.base.subjects import JS_API_PREFIX, JS_PREFIX, JS_REQUESTS
 from broker_node.broker import Broker
@@ -16,7 +17,7 @@ from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, REPUBLISH
 from broker_node.protocols.jetstream.api.retained import failure_in
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.republish import for_next_stream, memory_of
-from broker_node.pubsub.publisher import Done, Terms
+from broker_node.pubsub.publisher import Terms
 from mq9.nats.frames import Publish
 
 _BACKLOG_BYTES: Final = 512 * 1024  # about 500 small messages

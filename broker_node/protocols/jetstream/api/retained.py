@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
@@ -26,7 +27,6 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_reader import Head
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from broker_node.pubsub.publisher import Done
 from mq9.access.principal import NO_ACCOUNT
 from mq9.errors import Mq9Error, from_reply
 from mq9.features import MQTT

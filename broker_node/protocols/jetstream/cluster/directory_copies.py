@@ -15,10 +15,11 @@ from typing import Any, Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
-from broker_node.protocols.jetstream.streams.directory import Described, Directory, Done, SlotStreams
+from broker_node.protocols.jetstream.streams.directory import Described, Directory, SlotStreams
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.features import JETSTREAM
@@ -123,7 +124,7 @@ class DirectoryCopies:
         """The other broker may have missed changes."""
         if self._used:
             body = _encode([self._directory.slots[slot] for slot in self._used])
-            self._requests.request_node(node, InternalRequest(TELL, body, lambda *_: None))
+            self._requests.request_node(node, InternalRequest(TELL, body, ignore_result))
 
     def _on_tell(self, _slot: int, body: bytes, done: _Replied) -> None:
         copies = msgspec.msgpack.decode(body, type=list[SlotStreams])
@@ -150,7 +151,7 @@ class DirectoryCopies:
 
     def _repair(self) -> None:
         self._is_repairing = False
-        self.refresh(lambda _: None)
+        self.refresh(ignore_result)
 
     def refresh(self, done: Done) -> None:
         self._read(_Reading(self._view.slots, self._clock.monotonic_s() + STREAM_DIRECTORY_WAIT_S, done))

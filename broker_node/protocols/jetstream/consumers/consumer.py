@@ -10,10 +10,10 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
-from broker_node.mailbox.mailboxes import Done
 from broker_node.protocols.jetstream.consumers.backlog import fill_all, fill_last
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, ConsumerConfig, parse_time_ms
 from broker_node.protocols.jetstream.consumers.consumer_store import Head

@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.commands.request import Request
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.grants import check_target

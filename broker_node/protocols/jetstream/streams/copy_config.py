@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.callbacks import Done
 from broker_node.protocols.jetstream.streams.config import NOT_IN_NAMES, Source, StreamConfig
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.overlaps import first_overlap, has_included
 from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_literal, is_valid
-from mq9.errors import Mq9Error
 from mq9.limits import (
     STREAM_CONFIG_BYTES_MAX,
     STREAM_COPY_HOPS_MAX,
@@ -121,7 +121,7 @@ class _Info(msgspec.Struct):
 class OriginCheck:
     """Compares a new configuration with the origins that exist, and with their origins. Sets `mirror_direct`."""
 
-    def __init__(self, directory: Directory, config: StreamConfig, account: str, done: Callable[[Mq9Error | None], None]) -> None:
+    def __init__(self, directory: Directory, config: StreamConfig, account: str, done: Done) -> None:
         self._directory = directory
         self._config = config
         self._account = account

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.scans import Fail, Scan, ScanQueue
@@ -26,7 +27,6 @@ from mq9.errors import Mq9Error, error
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, STREAM_DIRECTORY_BYTES_MAX
 from mq9.shares import Shares
 
-Done = Callable[[Mq9Error | None], None]
 Described = Callable[[dict[str, Any], list[str]], None]  # descriptions by name, and the streams whose broker did not reply
 Subjects = tuple[bytes, ...]
 Claim = tuple[str, Subjects]  # a stream that is about to get these subjects
@@ -88,8 +88,8 @@ class Directory:
         self.slots: dict[int, SlotStreams] = {}
         self.served: dict[int, SlotDirectory] = {}  # the slots of this broker
         self.has_subjects = False
-        self.on_changed: Callable[[bool], None] = lambda _: None  # gets `has_subjects`
-        self.on_subject: Callable[[bytes], None] = lambda _: None  # a stream has got this subject
+        self.on_changed: Callable[[bool], None] = ignore_result  # gets `has_subjects`
+        self.on_subject: Callable[[bytes], None] = ignore_result  # a stream has got this subject
         self.requests = 0  # of clients of this broker, to the API
         self.errors = 0  # of requests to the API
         self.sizes = Shares(STREAM_DIRECTORY_BYTES_MAX)  # of all streams, and of the claims of this broker

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker_node.access.control import Need
-from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.protocols.jetstream.streams.counters import next_total, payload_of
 from broker_node.protocols.jetstream.streams.errors import JetStreamError

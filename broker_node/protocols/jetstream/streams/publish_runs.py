@@ -7,8 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.loops import PLAIN_RECORD_BYTES, stream_messages
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.writing.idempotency import NewIds
 from broker_node.mailbox.writing.writer import ROWS_MAX
 from broker_node.protocols.jetstream.streams import storing

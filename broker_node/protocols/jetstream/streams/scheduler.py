@@ -17,9 +17,9 @@ from sortedcontainers import SortedList
 
 from broker_node.access.control import Need
 from broker_node.access.stops import Activity
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.timers import Timer
 from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.protocols.jetstream.streams.config import RESTORING, timestamp
 from broker_node.protocols.jetstream.streams.drafts import Publication
@@ -33,6 +33,7 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import stream_schedule_key
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor, Author
+from mq9.backoff import next_pause
 from mq9.errors import Mq9Error, error
 from mq9.limits import (
     SCANS_S,
@@ -329,11 +330,11 @@ class Scheduler:
                 self._set(seq, _Schedule(following_ms, author))
             else:
                 stream.writer.remove(entry)
-            store(stream, message, orders, lambda *_: None)
+            store(stream, message, orders, ignore_result)
         except Mq9Error as failure:
             last_pause_s = self._pauses_s.get(seq, 0)
             if seq in self._schedules:
-                self._pauses_s[seq] = pause_s = min(2 * last_pause_s or 1, SCHEDULE_RETRY_S_MAX)
+                self._pauses_s[seq] = pause_s = int(next_pause(last_pause_s, 1, SCHEDULE_RETRY_S_MAX))
                 self._keep(seq, _Schedule(following_ms or now_ms + 1000 * pause_s, author))
                 if is_stopped:
                     self._queue.remove((self._schedules[seq].due_ms, seq))

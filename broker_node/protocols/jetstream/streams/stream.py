@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.loops import settle_messages
-from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import STREAM_PREFIX, Mailbox, MessageRef
 from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, admit
 from broker_node.protocols.jetstream.consumers.consumers import Consumers

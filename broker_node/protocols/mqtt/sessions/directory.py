@@ -20,14 +20,14 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.protocols.mqtt.sessions.session_filters import Entry
-from broker_node.protocols.mqtt.sessions.session_host import Done, Update
+from broker_node.protocols.mqtt.sessions.session_host import Update
 from broker_node.protocols.mqtt.sessions.session_rows import (
     NO_RESULT,
     NO_VERSION,

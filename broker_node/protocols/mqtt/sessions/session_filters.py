@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.protocols.mqtt.mailbox_topics import is_mailbox_topic
 from broker_node.protocols.mqtt.sessions.session_rows import NO_VERSION, Version
 from broker_node.protocols.mqtt.wire.packets import Filter
@@ -109,7 +110,7 @@ class FilterDirectory:
 
     def __init__(self) -> None:
         self.count = 0
-        self.on_changed: Callable[[bool], None] = lambda _: None  # gets whether there are filters
+        self.on_changed: Callable[[bool], None] = ignore_result  # gets whether there are filters
         self.slots: dict[int, SlotFilters] = {}
         self._subjects = Sublist()
         self._targets: dict[tuple[Match, bool], Targets] = {}

@@ -9,19 +9,17 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
+from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, FilterDirectory
 from broker_node.protocols.mqtt.sessions.session_rows import Replied, SessionRequest, Version, Will
 from broker_node.protocols.mqtt.turns import MqttTurns
 from mq9.clock import Clock
-from mq9.errors import Mq9Error
 from mq9.limits import MQTT_FILTER_BYTES_MAX
 from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
-
-Done = Callable[[Mq9Error | None], None]
 
 
 class Update(msgspec.Struct, array_like=True):

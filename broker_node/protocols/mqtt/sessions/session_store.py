@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.base.timers import Timer
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import UNTIL_ACKED, Definition, Mailbox
 from broker_node.protocols.mqtt.sessions.overview import details_of, summary_of
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, entries_of
@@ -46,7 +46,7 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 from broker_node.protocols.mqtt.sessions.session_wills import Wills
 from broker_node.protocols.mqtt.turns import portions
 from broker_node.protocols.mqtt.wire.packets import Filter
-from broker_node.tenant_state import Done, Owned, Owner, State
+from broker_node.tenant_state import Owned, Owner, State
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_RETRY_S
 

@@ -15,14 +15,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.client import Client
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.protocols.mqtt.mailbox_topics import remove_groups
 from broker_node.protocols.mqtt.publishing import DeviceTerms, publish_will
 from broker_node.protocols.mqtt.sessions.session_client import ConnectedSession
 from broker_node.protocols.mqtt.sessions.session_copies import Copies, Publication
-from broker_node.protocols.mqtt.sessions.session_host import Done, SessionHost, Update
+from broker_node.protocols.mqtt.sessions.session_host import SessionHost, Update
 from broker_node.protocols.mqtt.sessions.session_queue import is_only_live
 from broker_node.protocols.mqtt.sessions.session_rows import (
     NO_RESULT,

@@ -7,11 +7,11 @@ from itertools import product
 import pytest
 from pamqp.commands import Exchange, Queue
 
+from broker_node.base.coroutines import spawn
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.matching import Bindings
 from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
-from broker_node.protocols.amqp.routing.steps import spawn
 from mq9.access.tenants import Names
 from mq9.limits import AMQP_COPIES_BYTES_MAX
 from mq9.testing.broker import header_block

@@ -1,0 +1,138 @@
+"""The one way to await the core, which reports its results to callbacks.
+
+    async def remove(partition, mailbox):
+        await wait(partition.mailboxes.remove, mailbox)
+
+    spawn(remove(partition, mailbox), done)
+
+`wait` and `gather` work in a task of asyncio, and in a coroutine that `spawn` runs. `spawn` needs no event loop, so its
+coroutines work with the test clock, and continue inside the callback that brings their result. They cannot await asyncio.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from mq9.errors import Mq9Error, error
+
+log = logging.getLogger("mq9.broker")
+
+Start = Callable[[Callable[..., None]], object]  # begins some work, and gets the callback for its result
+
+
+class Refusal(Exception):
+    """The base class for the errors of a protocol. Like an Mq9Error, it is the result of a coroutine, and not a bug."""
+
+
+class _Thread(threading.local):
+    """One process can have several brokers, each on its own thread."""
+
+    runner: Runner | None = None  # whose coroutine runs now; None in a task of asyncio
+
+
+_thread: Final = _Thread()
+
+
+class Runner:
+    """Runs one coroutine. `done` gets its result or its error, unless it is cancelled."""
+
+    __slots__ = ("_done", "_is_cancelled", "_is_running", "_work")
+
+    def __init__(self, work: Coroutine[Any, None, object], done: Callable[[Any], object]) -> None:
+        self._work = work
+        self._done = done
+        self._is_running = False
+        self._is_cancelled = False
+
+    def resume(self) -> None:
+        """Begin or continue the coroutine, until it ends or must wait."""
+        if self._is_cancelled:
+            return
+        has_ended, result = self._advance()
+        if self._is_cancelled:
+            self._work.close()
+        elif has_ended:
+            self._done(result)
+
+    def cancel(self) -> None:
+        """End the coroutine at its `await`. If it cancels itself, it continues until it must wait."""
+        self._is_cancelled = True
+        if not self._is_running:
+            self._work.close()
+
+    def _advance(self) -> tuple[bool, object]:
+        """Whether the coroutine has ended, and its result."""
+        outer, _thread.runner = _thread.runner, self
+        self._is_running = True
+        try:
+            self._work.send(None)
+        except StopIteration as end:
+            return True, end.value
+        except (Mq9Error, Refusal) as failure:
+            return True, failure.with_traceback(None)
+        except Exception:  # a bug must not leave a client without a reply
+            log.exception("a bug in %s", self._work.__qualname__)
+            return True, error("INTERNAL")
+        finally:
+            self._is_running = False
+            _thread.runner = outer
+        return False, None
+
+
+def spawn(work: Coroutine[Any, None, object], done: Callable[[Any], object]) -> None:
+    """Begin a coroutine now. `done` gets its result or its error."""
+    Runner(work, done).resume()
+
+
+class _Results:
+    """Collects the results of `gather`. It is awaited only while some are missing."""
+
+    __slots__ = ("_resume", "missing", "values")
+
+    def __init__(self, count: int) -> None:
+        self.values: list[Any] = [None] * count
+        self.missing = set(range(count))
+        self._resume: Callable[[], object] | None = None
+
+    def set(self, index: int, result: object = None, *_: object) -> None:
+        if index not in self.missing:
+            return
+        self.missing.remove(index)
+        self.values[index] = result
+        if not self.missing and self._resume is not None:
+            resume, self._resume = self._resume, None
+            resume()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        if _thread.runner is not None:
+            self._resume = _thread.runner.resume
+            yield
+        else:
+            arrived = asyncio.Event()
+            self._resume = arrived.set
+            yield from arrived.wait().__await__()
+
+
+async def gather(starts: Sequence[Start]) -> list[Any]:
+    """Begin all, and return their results, which can be errors. A result is the first argument of the first callback."""
+    results = _Results(len(starts))
+    for index, start in enumerate(starts):
+        start(partial(results.set, index))
+    if results.missing:
+        await results
+    # The traceback of an error would otherwise refer to the error, through `results`.
+    values, results.values = results.values, []
+    return values
+
+
+async def wait(start: Callable[..., object], *args: object) -> Any:
+    """Call a function whose last parameter is a callback, and return its result. Raises the result if it is an error."""
+    results = await gather([partial(start, *args)])
+    if isinstance(results[0], Exception):
+        raise results.pop()
+    return results[0]
