@@ -17,7 +17,6 @@ from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.scans import Scan
 from broker_node.client import Client
-from broker_node.extension import Extension, PartitionPart, Parts
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.archive.uploader import Uploader
 from broker_node.mailbox.context.context import Contexts
@@ -45,6 +44,7 @@ from broker_node.mailbox.writing.retention import Retention
 from broker_node.mailbox.writing.sends import Sends
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.partition_part import PartitionPart, Parts
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import Commit, GroupCommit
 from broker_node.storage.interface import Row, Store
@@ -67,6 +67,13 @@ class Requester(Protocol):
         """Reject the request."""
 
 
+class PartOpener(Protocol):
+    """The part of an `Extension` that a partition needs."""
+
+    def open(self, partition: Partition) -> PartitionPart | None:
+        """The partition has all components of the core."""
+
+
 @holds(for_clients="_push_subscriptions")
 class Partition:
     """The components that work on the mailboxes, and the events between them.
@@ -79,7 +86,7 @@ class Partition:
         host: PartitionHost,
         store: Store,
         commit: Commit,
-        extensions: Iterable[Extension],
+        extensions: Iterable[PartOpener],
         *,
         shard: range | None = None,
         slots: int = SLOTS,
@@ -131,7 +138,7 @@ class Partition:
         self._attach(extensions)
         self.mailboxes.open(host.active)  # last, because a partition that has raised an error is never closed
 
-    def _attach(self, extensions: Iterable[Extension]) -> None:
+    def _attach(self, extensions: Iterable[PartOpener]) -> None:
         try:
             for extension in extensions:
                 if (part := extension.open(self)) is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
 from broker_node.access.control import AccessControl
@@ -11,7 +11,6 @@ from broker_node.client import Client
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.names import OnUses, uses_of
 from broker_node.commands.request import Request
-from broker_node.extension import Extension
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
@@ -20,7 +19,7 @@ from broker_node.mailbox.reports.flows import OnFlows
 from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.reports.search import find_mailboxes
 from broker_node.mailbox.writing.mixed_sends import MixedSends
-from broker_node.partition import Partition
+from broker_node.partition import Partition, PartOpener
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.registry.registry import Registry
@@ -38,10 +37,12 @@ class SingleBroker(Protocol):
     access: AccessControl
     commit: GroupCommit
     directory: PublicDirectory
-    extensions: list[Extension]
     registry: Registry
     scans: ScanQueue
     store: Store
+
+    @property
+    def extensions(self) -> Iterable[PartOpener]: ...
 
     def partition_host(self, owner: PartitionOwner) -> PartitionHost: ...
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_key
 from mq9.access.principal import Author
@@ -13,13 +15,16 @@ from mq9.access.tenants import GROUP_PREFIX
 from mq9.errors import Mq9Error
 from mq9.limits import SLOTS
 
-if TYPE_CHECKING:
-    from broker_node.mailbox.model import Mailbox
-    from broker_node.partition import Partition
-
 Done = Callable[[Mq9Error | None], None]
 
 _CHUNK: Final = 64
+
+
+class Partition(Protocol):
+    """What this module needs of a partition."""
+
+    shard: range | None
+    mailboxes: Mailboxes
 
 
 class Owner(NamedTuple):
@@ -55,7 +60,7 @@ def slots_of(partition: Partition) -> range:
 def mailboxes_with(partition: Partition, prefix: bytes) -> Iterator[Mailbox | None]:
     """The stored mailboxes whose addresses begin like this, also private ones. None is as in `State`."""
     for slot in slots_of(partition):
-        for backend in (partition.durable, partition.memory):
+        for backend in (partition.mailboxes.durable, partition.mailboxes.memory):
             start = mailbox_key(prefix, slot)
             stop, slot_bytes = start + b"\xff", len(start) - len(prefix)
             while keys := backend.store.keys(Table.MAILBOX, start, stop, _CHUNK):

@@ -26,13 +26,13 @@ from broker_node.base.tracing import RequestSpan
 from broker_node.client import Client
 from broker_node.commands.audit import Audit
 from broker_node.commands.names import OnUses
-from broker_node.extension import Parts
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.flows import OnFlows
 from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
+from broker_node.partition_part import Parts
 from broker_node.registry.clients import OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
 from broker_node.registry.registry import Done, OnRegistered, Registry

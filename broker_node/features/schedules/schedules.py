@@ -17,7 +17,6 @@ from broker_node.access.stops import Activity
 from broker_node.base.callbacks import ignore_result
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
-from broker_node.extension import PartitionPart
 from broker_node.features.schedules.corrections import SET_BACK_MS_MAX, corrected, returned
 from broker_node.features.schedules.places import OwnTimers, SchedulePlaces
 from broker_node.features.schedules.requests import describe
@@ -37,6 +36,7 @@ from broker_node.mailbox.model import NEVER_MS, Mailbox, StorageBackend
 from broker_node.mailbox.writing.admission import ALL_USES, Offer, Origin, admit
 from broker_node.mailbox.writing.sends import ReplyDone, Sends
 from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.partition_part import PartitionPart
 from broker_node.storage.interface import Table
 from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.clock import shown_ms

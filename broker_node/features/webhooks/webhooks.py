@@ -25,7 +25,6 @@ from broker_node.access.control import Need
 from broker_node.access.stops import Activity
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.timers import Timer
-from broker_node.extension import PartitionPart
 from broker_node.features.webhooks.calls import Call, WebhookCalls
 from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
 from broker_node.features.webhooks.waiting_work import NO_GROUP, Progress, Work, find_work
@@ -33,6 +32,7 @@ from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.reading.fair_taker import FairTaker
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.waiting import Obstacle
+from broker_node.partition_part import PartitionPart
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, shard_range, unpack_u64
 from broker_node.storage.records import seal, unseal

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from broker_node.extension import PartitionPart
 from broker_node.partition import Partition
+from broker_node.partition_part import PartitionPart
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
 from broker_node.tenant_state import Owner, State
 from mq9.limits import KAFKA_CONNECTIONS_MAX

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.coroutines import gather, spawn, wait
 from broker_node.commands.request import Request
-from broker_node.extension import PartitionPart
 from broker_node.mailbox.model import NEVER_MS, UNTIL_ACKED, Definition, Mailbox
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.waiting import count_waiting, first_waiting
 from broker_node.partition import Partition
+from broker_node.partition_part import PartitionPart
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.exchanges import Exchanges

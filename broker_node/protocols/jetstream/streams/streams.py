@@ -16,8 +16,8 @@ import msgspec
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
-from broker_node.extension import PartitionPart
 from broker_node.mailbox.model import FOREVER, RETAINED_ADDRESS, STREAM_PREFIX, Definition, Mailbox
+from broker_node.partition_part import PartitionPart
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
 from broker_node.protocols.jetstream.streams.config import (
     RESTORING,

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.extension import PartitionPart
 from broker_node.mailbox.model import QUEUE_PREFIX, Mailbox
+from broker_node.partition_part import PartitionPart
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
 from broker_node.tenant_state import Owner, State
