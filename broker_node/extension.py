@@ -10,13 +10,16 @@ All methods are optional. Every broker has all extensions, also without their po
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, ClassVar, Protocol
+
+from broker_node.storage.interface import Table
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
     from broker_node.client import Client, ReplyToRun
     from broker_node.commands.request import Command, Request, Route
+    from broker_node.mailbox.model import Definition
     from broker_node.partition import Partition
     from broker_node.partition_part import PartitionPart
     from mq9.nats.frames import Publish
@@ -55,6 +58,21 @@ class Rewriter(Protocol):
         """Whether a SEND with this header needs `normalize`."""
 
 
+class SlotChange(Protocol):
+    """A restore gives the rows of a cluster with another number of slots the keys that they have with SLOTS slots."""
+
+    step: int  # the old and the new slot of a name differ by a multiple of it
+
+    def new_id(self, old: int) -> int:
+        """The id of a mailbox, which begins with its slot."""
+
+    def addresses(self) -> Iterator[bytes]:
+        """Those of all mailboxes."""
+
+
+KeyRules = Mapping[Table, Callable[[bytes], Iterable[bytes]]]  # the new keys of the row with an old key
+
+
 class Extension:
     """The broker creates it when everything except its cluster and its partitions exists.
 
@@ -91,6 +109,16 @@ class Extension:
 
     def close(self) -> None:
         """The broker closes. Its partitions close next."""
+
+    @classmethod
+    def key_rules(cls, change: SlotChange) -> KeyRules:  # noqa: ARG003  # for subclasses
+        """For a restore, which has no broker. A row whose key begins with the id of a mailbox needs no rule."""
+        return {}
+
+    @classmethod
+    def may_skip_ids(cls, definition: Definition) -> bool:  # noqa: ARG003  # for subclasses
+        """Whether the ids of a mailbox of this extension may have a gap after a restore."""
+        return False
 
     def defines(self, method: Callable[..., object]) -> bool:
         """Whether it replaces this method of `Extension`. Frequent events go only to extensions that do."""

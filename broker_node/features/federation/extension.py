@@ -12,12 +12,15 @@ from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.cluster.extension import ClusterExtension
 from broker_node.commands.request import Command, Permission, Repeat, Scope
+from broker_node.extension import KeyRules, SlotChange
 from broker_node.features.federation import peer_data, peer_hello, peer_status
 from broker_node.features.federation.dialer import Dialer, dialers_of
 from broker_node.features.federation.federation import Federation
+from broker_node.features.federation.rows import NewKeys
 from broker_node.monitor.pages import Page, Server
 from broker_node.partition import Partition
 from broker_node.server_extension import Measure, ServerExtension, ServerHost
+from broker_node.storage.interface import Table
 
 if TYPE_CHECKING:
     from broker_node.cluster.routing.mailbox_router import MailboxRouter
@@ -50,6 +53,10 @@ class FederationExtension(ClusterExtension, ServerExtension):
         names = broker.access.names
         self.rewriter = self._federation = broker.parts.add(Federation(broker, names)) if names is not None else None
         self._dialers: list[Dialer] = []
+
+    @classmethod
+    def key_rules(cls, change: SlotChange) -> KeyRules:
+        return {Table.PEER: NewKeys(change.addresses).of}
 
     def join(self, router: MailboxRouter, view: ClusterView) -> None:
         if self._federation is not None:

@@ -11,8 +11,9 @@ In a cluster, a queue is in the slot of the mailbox that causes its messages.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
+from functools import cached_property
 from hashlib import blake2b
 from typing import Final
 
@@ -73,6 +74,30 @@ class Mark(msgspec.Struct, array_like=True):
 def digest(name: bytes) -> bytes:
     """A name in a key, whose parts have fixed sizes."""
     return blake2b(name, digest_size=_DIGEST_BYTES).digest()
+
+
+class NewKeys:
+    """The keys of rows that a restore takes from a cluster with another number of slots."""
+
+    def __init__(self, addresses: Callable[[], Iterable[bytes]]) -> None:
+        self._addresses = addresses
+
+    @cached_property
+    def _slots(self) -> dict[bytes, int]:
+        """By the digest of an address. Only a backup with marks needs them."""
+        return {digest(address): slot_of(address) for address in self._addresses()}
+
+    def of(self, key: bytes) -> list[bytes]:
+        """A mark follows its mailbox. A queue works in any slot, and needs only a key that no other queue has."""
+        slot, kind = _START.unpack_from(key)
+        if kind == Kind.MARK:
+            new_slot = self._slots.get(key[-_DIGEST_BYTES:], slot % SLOTS)
+            return [_START.pack(new_slot, kind) + key[_START.size :]]
+        if slot < SLOTS:
+            return [key]
+        end = _START.size + _DIGEST_BYTES
+        unique = digest(key[:2] + key[_START.size : end])
+        return [_START.pack(slot % SLOTS, kind) + unique + key[end:]]
 
 
 def queue_key(source: int | None, address: bytes) -> bytes:

@@ -6,10 +6,11 @@ from typing import ClassVar, Final
 
 from broker_node.broker import Broker
 from broker_node.commands.request import Command, Permission, Repeat, Scope
-from broker_node.extension import Extension
+from broker_node.extension import Extension, KeyRules, SlotChange
 from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_run, schedule_set
 from broker_node.features.schedules.places import SchedulePlaces
 from broker_node.features.schedules.schedules import Schedules
+from broker_node.features.schedules.store import entry_key_with
 from broker_node.partition import Partition
 from broker_node.storage.interface import Table
 
@@ -33,6 +34,10 @@ class ScheduleExtension(Extension):
         schedules = Schedules(partition.writer, partition.sends, self._places)
         partition.reclaimer.before_deletion[Table.SCHEDULE] = schedules.store.stage_removal
         return schedules
+
+    @classmethod
+    def key_rules(cls, change: SlotChange) -> KeyRules:
+        return {Table.SCHEDULE: lambda key: [entry_key_with(key, change.new_id)]}
 
 
 EXTENSION: Final = ScheduleExtension

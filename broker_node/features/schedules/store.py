@@ -148,6 +148,13 @@ def unpack_entry(key: bytes) -> Entry:
     return Entry(time_ms, mailbox, key[_PREFIX_BYTES + _ENTRY.size :])
 
 
+def entry_key_with(key: bytes, new_id: Callable[[int], int]) -> bytes:
+    """The key of an entry after its mailbox has got a new id, which begins with the new slot. Raises DATA_DAMAGED."""
+    entry = unpack_entry(key)
+    mailbox = new_id(entry.mailbox)
+    return pack_u64(mailbox)[:2] + key[2:_PREFIX_BYTES] + _ENTRY.pack(entry.time_ms, mailbox) + entry.name
+
+
 def queue_of(backend: StorageBackend, mailbox: int, times: Times) -> Queue:
     """The queue for a schedule of this mailbox."""
     return Queue(backend, mailbox >> SEQUENCE_BITS, times.is_real)

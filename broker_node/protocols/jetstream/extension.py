@@ -11,6 +11,7 @@ from broker_node.client import Client
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.session import Session
 from broker_node.cluster.extension import ClusterExtension
+from broker_node.mailbox.model import Definition
 from broker_node.partition import Partition
 from broker_node.protocols.jetstream import monitoring
 from broker_node.protocols.jetstream.api.entrance import StreamEntrance
@@ -18,6 +19,7 @@ from broker_node.protocols.jetstream.consumers.into_streams import IntoStreams
 from broker_node.protocols.jetstream.consumers.outlet import Outlet
 from broker_node.protocols.jetstream.streams import copy_reads
 from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
+from broker_node.protocols.jetstream.streams.config import stored_config
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.streams import Streams
@@ -54,6 +56,14 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
 
     def open(self, partition: Partition) -> Streams:
         return Streams(partition, partition.parts.add(self._host))
+
+    @classmethod
+    def may_skip_ids(cls, definition: Definition) -> bool:
+        """Only those of a bucket: programs read the sequences of a stream one by one, and a mirror has those of its origin."""
+        if not definition.stream:
+            return False
+        config = stored_config(definition.stream)
+        return config.name.startswith(("KV_", "OBJ_")) and config.mirror is None
 
     def on_client_writable(self, client: Client) -> None:
         self._host.outlet.on_client_changed(client)

@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
+from broker_node.extension import KeyRules, SlotChange
 from broker_node.partition import Partition
 from broker_node.partition_part import PartitionPart
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
+from broker_node.storage.interface import Table
 from broker_node.tenant_state import Owner, State
-from mq9.limits import KAFKA_CONNECTIONS_MAX
+from mq9.limits import KAFKA_CONNECTIONS_MAX, SLOTS
 from mq9.settings import Settings, host_port
 
 if TYPE_CHECKING:
@@ -37,6 +39,15 @@ class KafkaExtension(ServerExtension):
 
     def open(self, partition: Partition) -> KafkaRows:
         return KafkaRows(partition)
+
+    @classmethod
+    def key_rules(cls, change: SlotChange) -> KeyRules:
+        def copies(key: bytes) -> list[bytes]:
+            """No row has the name of the group. Each slot that it may have gets a copy, and unused copies expire."""
+            first = int.from_bytes(key[:2]) % change.step
+            return [slot.to_bytes(2) + key[2:] for slot in range(first, SLOTS, change.step)]
+
+        return {Table.KAFKA_OFFSET: copies}
 
     def reserved_descriptors(self) -> int:
         return KAFKA_CONNECTIONS_MAX if self.broker.settings.kafka_port >= 0 else 0

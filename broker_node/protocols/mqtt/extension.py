@@ -8,12 +8,15 @@ from typing import TYPE_CHECKING, Final
 from broker_node.access.control import Need
 from broker_node.broker import Broker
 from broker_node.cluster.extension import ClusterExtension
+from broker_node.extension import KeyRules, SlotChange
 from broker_node.monitor.pages import Page, Server
 from broker_node.partition import Partition
 from broker_node.protocols.mqtt.mailbox_topics import need_of_reply
+from broker_node.protocols.mqtt.sessions.session_rows import key_in_usual_slot
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.sessions.shard_sessions import ShardSessions
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
+from broker_node.storage.interface import Table
 from mq9.settings import Settings
 
 if TYPE_CHECKING:
@@ -47,6 +50,10 @@ class MqttExtension(ClusterExtension, ServerExtension):
 
     def open(self, partition: Partition) -> ShardSessions:
         return ShardSessions(partition, self._sessions.host)
+
+    @classmethod
+    def key_rules(cls, change: SlotChange) -> KeyRules:  # noqa: ARG003  # the key has the address
+        return {Table.MQTT_SESSION: lambda key: [key_in_usual_slot(key)]}
 
     def waiting_bytes(self) -> int:
         return self._sessions.copies.waiting_bytes

@@ -46,6 +46,12 @@ def address_of(user: str, client_id: str) -> bytes:
     return QUEUE_PREFIX + blake2b(msgspec.msgpack.encode((user, client_id)), digest_size=_DIGEST_BYTES).hexdigest().encode()
 
 
+def key_in_usual_slot(key: bytes) -> bytes:
+    """The key that a row has with SLOTS slots."""
+    digest = key[_START.size : _START.size + _DIGEST_BYTES]
+    return slot_of(QUEUE_PREFIX + digest.hex().encode()).to_bytes(2) + key[2:]
+
+
 def pattern_key(pattern: str) -> bytes:
     """The end of the key of a filter. A pattern can be longer than a key."""
     return blake2b(pattern.encode(), digest_size=_DIGEST_BYTES).digest()
