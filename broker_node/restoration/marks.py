@@ -12,8 +12,8 @@ import lmdb
 import msgspec
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, MOMENT_KEY
+from broker_node.installed import EXTENSIONS
 from broker_node.mailbox.model import Definition, Restore
-from broker_node.protocols.jetstream.streams.config import stored_config
 from broker_node.storage.format import COMMIT_KEY
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import pack_u64
@@ -22,7 +22,6 @@ from broker_node.storage.records import seal, unpack_state, unseal
 from mq9.errors import error
 from mq9.limits import MAP_BYTES_INITIAL
 
-_BUCKETS: Final = ("KV_", "OBJ_")
 _STEP_MAILBOXES: Final = 10_000  # in one transaction
 _definitions: Final = msgspec.msgpack.Decoder(Definition)
 
@@ -64,8 +63,6 @@ def _mark(env: lmdb.Environment, tables: list[lmdb._Database], moment: str, now_
 
 
 def _may_skip_ids(definition: Definition) -> bool:
-    """Programs read the sequences of a stream one by one. A mirror has those of its origin, and MQTT clients never see ids."""
-    if not definition.stream:
-        return not definition.is_mqtt_queue
-    config = stored_config(definition.stream)
-    return config.name.startswith(_BUCKETS) and config.mirror is None
+    """The extension decides about a stream or a hidden mailbox. Without it, the ids continue without a gap."""
+    is_of_extension = definition.stream or definition.is_mqtt_queue
+    return not is_of_extension or any(each.may_skip_ids(definition) for each in EXTENSIONS)
