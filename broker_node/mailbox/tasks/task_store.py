@@ -19,7 +19,6 @@ clients contain only what is durable. A task that has changed recently stays in 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from enum import StrEnum
 from typing import Final
 
 import msgspec
@@ -47,6 +46,9 @@ from broker_node.storage.object_rows import Link, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error, error
 from mq9.limits import SUBTASK_CHECK_S, SUBTASKS_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
+from mq9.protocol.task_states import ASKING as ASKING  # noqa: PLC0414
+from mq9.protocol.task_states import ENDED as ENDED  # noqa: PLC0414
+from mq9.protocol.task_states import TaskState as TaskState  # noqa: PLC0414
 from mq9.protocol.usage import Usage
 
 OWN_NODE: Final = 0  # names a task in its own tree
@@ -58,23 +60,6 @@ _TASK: Final = Table.TASK
 _ORDER: Final = Table.TASK_ORDER
 _HEAD: Final = TaskRow.HEAD
 _EVENT: Final = TaskRow.EVENT
-
-
-class TaskState(StrEnum):
-    """The states of a task, with the names of the A2A protocol in lower case."""
-
-    SUBMITTED = "submitted"
-    WORKING = "working"
-    INPUT_REQUIRED = "input-required"
-    AUTH_REQUIRED = "auth-required"
-    COMPLETED = "completed"
-    FAILED = "failed"
-    REJECTED = "rejected"
-    CANCELED = "canceled"
-
-
-ENDED: Final = frozenset({TaskState.COMPLETED, TaskState.FAILED, TaskState.REJECTED, TaskState.CANCELED})
-ASKING: Final = frozenset({TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED})
 _WORKING: Final = TaskState.WORKING
 
 

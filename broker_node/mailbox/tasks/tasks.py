@@ -62,9 +62,9 @@ from mq9.features import STEPS, SUBTASKS
 from mq9.limits import TASK_ATTEMPTS_KEPT, TASK_MESSAGES_MAX
 from mq9.protocol.headers import SendOptions, task_in, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
+from mq9.protocol.task_states import UNFINISHED
 
 _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r\n"
-_UNFINISHED: Final = ENDED - {TaskState.COMPLETED}
 
 
 class Tasks:
@@ -117,7 +117,7 @@ class Tasks:
             self._withdraw(mailbox, group, task)
         if task.head.log is not None and event.state in ENDED:
             self._waits.remove_continuation(mailbox, task.head.log)
-        if event.state in _UNFINISHED:
+        if event.state in UNFINISHED:
             self._keep_input(mailbox, task)
             self.cleanups.on_unfinished(mailbox, task)
         if task.head.first and event.state in ENDED:
@@ -233,7 +233,7 @@ class Tasks:
         child = self.store.find(mailbox, opening.task) if opening.ancestors else None
         if child is None:
             self.open(mailbox, opening, transfer.tier, msg_id, transfer.ttl_ms)
-        elif child.head.state in _UNFINISHED:
+        elif child.head.state in UNFINISHED:
             child.head.opening = opening
             self.reruns.begin(mailbox, child, transfer.tier, msg_id, transfer.ttl_ms)
         else:  # it needs no second run, so its group only acknowledges the message

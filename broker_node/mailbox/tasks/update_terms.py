@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import msgspec
 
 from broker_node.mailbox.model import ConnectionId
 from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.steps import Step
-from broker_node.mailbox.tasks.task_store import ENDED, TaskState
+from broker_node.mailbox.tasks.task_store import TaskState
 from broker_node.mailbox.tasks.wait_terms import Wait
 from broker_node.storage.object_rows import Link
-
-WORKER_STATES: Final = ENDED | {TaskState.WORKING, TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED}
+from mq9.protocol.task_states import WORKER_STATES as WORKER_STATES  # noqa: PLC0414
 
 
 class TaskUpdate(msgspec.Struct):
