@@ -12,12 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from broker_node.mailbox.writing import admission
-from broker_node.mailbox.writing.admission import CLIENT, ORDINARY, USES, NewMessage, Offer, Origin, admit, admit_usual
+from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer, Origin, admit, admit_usual
 from broker_node.mailbox.writing.sends import is_simple_task
 from broker_node.mailbox.writing.writer import is_plain
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error
 from mq9.protocol import broker_headers
+from mq9.protocol import options as table
 from mq9.protocol.headers import NO_OPTIONS, SendOptions, parse_send_headers, plain_idempotency_id
 from mq9.protocol.message import StoredMessage
 from mq9.testing.broker import InProcessBroker, header_block
@@ -25,20 +26,17 @@ from mq9.testing.broker import InProcessBroker, header_block
 BROKER: Final = Path(__file__).parents[2] / "broker_node"
 ADMISSION: Final = "mailbox/writing/admission.py"
 FIELDS: Final = SendOptions.__struct_fields__
+ORDINARY: Final = sorted({"needs_cleaning", *[option.fields for option in table.ORDINARY]})
 
-# Headers that set each option.
-SAMPLES: Final[dict[str, dict[str, Any]]] = {
-    "tier": {"priority": "low"}, "key": {"key": "k"}, "delay_ms": {"delay": 1}, "ttl_ms": {"ttl": 1}, "tags": {"tags": "t"},
-    "idempotency_id": {"msg_id": "i"}, "needs_cleaning": {"to": "forged"}, "task": {"task": "new"},
-    "if_generation": {"task": "t", "if_generation": 1}, "alternatives": {"task": "new", "alternatives": "other"},
-    "start_within_ms": {"task": "new", "start_within": 1}, "session": {"session": "s"}, "capability": {"capability": "c"},
-    "storage": {"storage": "archive"}, "context_bytes": {"session": "s", "context": 4096}, "fair_key": {"fair_key": "f"},
-    "session_hash": {"session": "s~token", "context": 4096}, "attempts": {"max_deliver": 1},
-    "files": {"task": "new", "files": "0 1 box"},
-    "reference": {"object": "id 1"},
-    "task_group": {"task": "new", "task_group": "g.0"}, "task_index": {"task": "new", "task_group": "g.1"},
-    "is_imported": {"session": "s", "imported": 1},
-}  # fmt: skip
+
+def _sample(option: table.Option) -> dict[str, Any]:
+    pairs = [(option.header, option.example), *([option.needs] if option.needs else [])]
+    return {name.removeprefix("mq9-").replace("-", "_"): value for name, value in pairs}
+
+
+# Headers that set each field.
+SAMPLES: Final = {name: _sample(option) for option in table.OPTIONS for name in option.fields.split()}
+SAMPLES["needs_cleaning"] = {"to": "forged"}
 
 # Calls that belong to `admit`, and the other files that may contain them.
 CALLS: Final[dict[str, dict[str, str]]] = {
@@ -97,9 +95,8 @@ def _only(name: str) -> SendOptions:
     return options
 
 
-def test_each_option_is_ordinary_or_needs_a_permit() -> None:
-    special = {name for use in USES.values() for name in use.fields.split()}
-    assert sorted([*ORDINARY, *special]) == sorted(FIELDS)
+def test_each_field_belongs_to_a_row() -> None:
+    assert sorted(SAMPLES) == sorted(FIELDS)
 
 
 @pytest.mark.parametrize("name", [name for name in FIELDS if name not in ORDINARY])

@@ -15,7 +15,7 @@ from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.mailbox.tasks.task_store import TaskState
 from mq9.client import wire
 from mq9.errors import RequestError
-from mq9.protocol import headers
+from mq9.protocol import options as table
 from mq9.protocol.attempts import Attempts
 from tests.options.columns import EVENTS
 from tests.options.rows import OPTIONS
@@ -165,19 +165,18 @@ OTHERS: Final = """
     MAILBOX.CREATE MAILBOX.INFO MAILBOX.LS MAILBOX.LIST MAILBOX.REMOVE GROUP.REMOVE WEBHOOK.SET WEBHOOK.GET WEBHOOK.REMOVE
     AGENT.REGISTER AGENT.REPORT AGENT.UNREGISTER AGENT.DISCOVER ACCESS.GET ACCESS.SET AUDIT.READ PEER.HELLO PEER.STATUS
     TASK.SUBMIT TASK.TREE AGENT.RESOLVE TASK.FLOWS TASK.FIND MAILBOX.MATCH
-    ACCESS.CHECK WAIT.END TASK.STEPS TASK.SIGNALS TENANT.STATE
+    ACCESS.CHECK WAIT.END TASK.STEPS TASK.SIGNALS TASK.TOKEN TENANT.STATE
 """
 
 
 def test_each_option_and_event_of_the_product_is_known() -> None:
     """A new argument of `send`, header, command, outcome or state needs a row, a column, or a place in OTHERS."""
-    header_names = re.search(r"mq9-\((.*?)\)", headers._SEND_HEADERS.pattern.decode())
-    assert header_names is not None
+    header_names = [option.header.removeprefix("mq9-") for option in table.OPTIONS]
     product = {
-        *wire.SendOptions.__annotations__, *header_names[1].split("|"), *headers.SendOptions.__struct_fields__, *Attempts._fields,
+        *wire.SendOptions.__annotations__, *header_names, *table.SendOptions.__struct_fields__, *Attempts._fields,
         *[command.name for command in COMMANDS.values()], *Outcome, *TaskState,
     }  # fmt: skip
     known = set(OTHERS.split()) | {cause for event in EVENTS.values() for cause in event.causes.split()}
     for option in OPTIONS.values():
         known |= {*option.sending.options, *option.headers.split(), *option.fields.split()}
-    assert not product - known
+    assert sorted(product - known) == []

@@ -16,15 +16,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from mq9.limits import CONTEXT_EXCERPT_BYTES_MAX, CONTEXT_TEXT_CHARS_MAX
-from mq9.protocol.headers import is_sealed, object_in
+from mq9.protocol import headers
+from mq9.protocol.headers import has, is_sealed, object_in
 
 LATEST_SHARE: Final = 0.25  # of the budget, for the latest messages: "Change it to the evening one" has no words to search for
 FRAME_BYTES: Final = len(b'{"messages":[],"omitted":}') + 19  # with the largest number of messages
 
 _START_BYTES: Final = 6 * CONTEXT_TEXT_CHARS_MAX  # of a payload; in JSON, most characters have at most 6 bytes
-_is_copy: Final = re.compile(rb"(?i)\r\nmq9-(?:session|original-id)[ \t]*:").search  # events have mq9-to without these
-_TO: Final = re.compile(rb"\r\nmq9-to: ([^\r\n]*)")
-_TYPE: Final = re.compile(rb"(?i)\r\nmq9-type[ \t]*:[ \t]*(json|text)[ \t]*\r")
 _is_sealed_value: Final = re.compile(r'\s*\{\s*"\$sealed"\s*:').match
 _is_object_or_list: Final = re.compile(r'\s*(?:\{\s*"|\[)').match
 _match_string: Final = re.compile(r'\s*"((?:[^"\\\x00-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*)').match  # its end may be missing
@@ -46,15 +44,16 @@ def text_of(header: bytes, payload: bytes) -> str:
     """The first characters of a message; empty if it is binary, encrypted or a file, or an event without content."""
     if is_sealed(header) or object_in(header):
         return ""
-    if _TO.search(header) and not _is_copy(header):  # an event: the id of its task is a secret
+    is_event = has(header, "mq9-to") and not has(header, "mq9-session", "mq9-original-id")
+    if is_event:  # the id of its task is a secret
         try:
             event = _events.decode(payload)
         except (msgspec.DecodeError, RecursionError):
             return ""
         texts = (_value_text(_start(bytes(value))) for value in (event.result, event.event))
         return "\n".join(filter(None, texts))[:CONTEXT_TEXT_CHARS_MAX]
-    text, kind = _start(payload), _TYPE.search(header)
-    if kind[1].lower() == b"json" if kind is not None else _is_object_or_list(text):
+    text, kind = _start(payload), headers.value(header, "mq9-type").lower()
+    if kind == b"json" or (kind != b"text" and _is_object_or_list(text)):
         text = _value_text(text)
     return "" if text.isspace() else text[:CONTEXT_TEXT_CHARS_MAX]
 
@@ -86,7 +85,8 @@ def _unescape(content: str) -> str:
 
 def recipient_of(header: bytes, session: bytes) -> str:
     """The mailbox to which a message in a session was sent. The broker writes its line after those of the sender."""
-    address: bytes = (_TO.findall(header) or [session])[-1]
+    found = headers.lines("mq9-to").findall(header)
+    address: bytes = found[-1][1] if found else session
     return address.decode("utf-8", "replace")
 
 

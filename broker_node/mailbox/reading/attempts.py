@@ -2,32 +2,41 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from msgspec.structs import replace
 
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.mailbox.reading.group import Group
+from mq9.errors import Mq9Error
 from mq9.limits import UNACKED_PER_GROUP_MAX
-from mq9.protocol.attempts import NO_ATTEMPTS, Attempts, attempts_in
-from mq9.protocol.headers import with_lines, without_lines
+from mq9.protocol.attempts import ATTEMPT_HEADERS, NO_ATTEMPTS, Attempts, parse_attempts
+from mq9.protocol.headers import has, lines, values, with_lines, without
 from mq9.protocol.message import Fetched
 
-_TIMEOUT_LINES: Final = re.compile(rb"(?i)\r\nmq9-attempt-timeout[ \t]*:([^\r\n]*)")
-_names_limit: Final = re.compile(rb"9-(?:attempt-timeout|max-deliver|retry-delay)").search  # in lower case
-_is_copy: Final = re.compile(rb"\r\nmq9-(?:dead-letter-from|to): ").search  # only the broker writes these headers
+_LIMITS: Final = tuple(name.decode() for name in sorted(ATTEMPT_HEADERS))
+_find_limit: Final = lines(*_LIMITS).search
+_find_timeout: Final = lines("mq9-attempt-timeout").search
 
 
 def may_have_limits(messages: list[Fetched]) -> bool:
     """False if no header of these messages sets a limit. One search for all, because most messages have none."""
-    return _names_limit(b"".join([each.message.header for each in messages]).lower()) is not None
+    return _find_limit(b"".join([each.message.header for each in messages])) is not None
 
 
 def limits_of(definition: Definition, header: bytes) -> Attempts:
     """The limits in the headers, with the time limit that applies. A copy has none: its readers do other work."""
-    own = attempts_in(header) if header and not _is_copy(header) else NO_ATTEMPTS
+    own = _limits_in(header) if _find_limit(header) else NO_ATTEMPTS
     return own._replace(timeout_ms=_smaller(own.timeout_ms, definition.attempt_timeout_ms))
+
+
+def _limits_in(header: bytes) -> Attempts:
+    if has(header, "mq9-dead-letter-from", "mq9-to"):  # a copy: only the broker writes these headers
+        return NO_ATTEMPTS
+    try:
+        return parse_attempts(values(header, *_LIMITS))
+    except Mq9Error:  # earlier releases have stored any value
+        return NO_ATTEMPTS
 
 
 def is_crowded(group: Group) -> bool:
@@ -45,10 +54,10 @@ def for_crowded_retry(limits: Attempts, definition: Definition, lease_ms: int) -
 def with_time_limit(item: Fetched, timeout_ms: int) -> Fetched:
     """The message as its worker gets it: the header states the limit that applies, and is missing without one."""
     header = item.message.header
-    if sent := _TIMEOUT_LINES.search(header):
-        header = without_lines(header, _TIMEOUT_LINES)
-        if b"\r\nmq9-dead-letter-from: " in header:  # the client that returns it to its mailbox needs the value
-            header = with_lines(header, b"mq9-dead-letter-attempt-timeout:%b\r\n" % sent[1])
+    if sent := _find_timeout(header):
+        header = without(header, "mq9-attempt-timeout")
+        if has(header, "mq9-dead-letter-from"):  # the client that returns it to its mailbox needs the value
+            header = with_lines(header, b"mq9-dead-letter-attempt-timeout: %b\r\n" % sent[2])
     if timeout_ms:
         header = with_lines(header, f"mq9-attempt-timeout: {_seconds(timeout_ms)}\r\n".encode())
     return item._replace(message=item.message._replace(header=header))

@@ -10,7 +10,6 @@ So a group finds the messages of a key without reading a message, also in an arc
 
 from __future__ import annotations
 
-import re
 from hashlib import blake2b
 from typing import Final
 
@@ -18,19 +17,20 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, mailbox_range, message_key, pack_u64, tier_range
 from broker_node.storage.records import seal
+from mq9.protocol.headers import lines
 
 NO_KEY: Final = b""  # in place of the digest, for messages without a fair key
 
 _DIGEST_BYTES: Final = 16
 _ID_END: Final = len(message_key(0, 0, 0))
 _LAST_ID: Final = 1 << 63
-_fair_key: Final = re.compile(rb"(?i)\r\nmq9-fair-key[ \t]*:([^\r\n]*)").search
+_fair_key: Final = lines("mq9-fair-key").search
 
 
 def digest_in(header: bytes) -> bytes:
     """The digest of the fair key in a header block, or NO_KEY."""
     found = _fair_key(header)
-    key = found[1].strip(b" \t") if found is not None else b""
+    key = found[2].rstrip(b" \t") if found is not None else b""
     return blake2b(key, digest_size=_DIGEST_BYTES).digest() if key else NO_KEY
 
 

@@ -22,5 +22,5 @@ def look_for(having: str, store: Store, mailbox_id: int) -> tuple[bool, int]:
         if having != DEAD_LETTERS:
             return True, work
         reason = dead_letter_reason(unpack_head(key, row).header)
-        return reason is not None and reason[1] != b"policy", work
+        return reason not in (b"", b"policy"), work
     return False, _SEEK_ROWS

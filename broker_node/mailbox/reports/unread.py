@@ -9,7 +9,6 @@ The same walk finds the mailboxes that begin with a dead letter. The broker of t
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
@@ -19,6 +18,7 @@ from broker_node.storage.layout import mailbox_range, slot_range, unpack_u64
 from broker_node.storage.records import MailboxState, unpack_head, unpack_state
 from mq9.clock import Clock
 from mq9.errors import StorageError
+from mq9.protocol.headers import has, value
 
 UNREAD_MS: Final = 3_600_000
 MAILBOXES_MAX: Final = 1000  # that are reported
@@ -26,8 +26,12 @@ ROUND_S: Final = 60.0  # minimum time from the beginning of one round to the nex
 REST: Final = 100  # after a round, the walk rests so many times as long as it has worked
 REDRIVE_GROUP: Final = b"mq9-redrive"  # returns dead letters when a person asks for it, so it does not count as a reader
 _CHUNK: Final = 50
-dead_letter_reason: Final = re.compile(rb"\r\nmq9-dead-letter-reason: (\w+)").search
-_is_copy: Final = re.compile(rb"(?i)\r\nmq9-(?:dead-letter-[a-z-]+|to|original-id)[ \t]*:").search
+_OF_COPIES: Final = ("mq9-dead-letter-*", "mq9-to", "mq9-original-id")
+
+
+def dead_letter_reason(header: bytes) -> bytes:
+    """Why a message is a dead letter, or empty if it is none."""
+    return value(header, "mq9-dead-letter-reason")
 
 
 class UnreadMailboxes:
@@ -80,8 +84,8 @@ class UnreadMailboxes:
         for key, row in self._store.scan(Table.MESSAGE, *rows, 1):
             head = unpack_head(key, row)
             reason = dead_letter_reason(head.header)
-            if reason is not None and len(letters) < MAILBOXES_MAX:
-                letters[mailbox] = reason[1] == b"policy"
+            if reason and len(letters) < MAILBOXES_MAX:
+                letters[mailbox] = reason == b"policy"
             is_reported = head.create_ms < self._clock.wall_ms() - UNREAD_MS and len(found) < MAILBOXES_MAX
-            if is_reported and _is_copy(head.header) is None and not self._has_archive(mailbox, state.address):
+            if is_reported and not has(head.header, *_OF_COPIES) and not self._has_archive(mailbox, state.address):
                 found[mailbox] = sum(state.counts)

@@ -5,26 +5,22 @@ They travel as header lines, because leases, fair keys and the archive read the 
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from mq9.errors import error
 from mq9.limits import TAGS_MAX
-from mq9.protocol.headers import SendOptions, with_lines, without_lines
+from mq9.protocol.headers import SendOptions, values, with_lines, without
+from mq9.protocol.options import Trait, headers_with
 from mq9.protocol.priority import tier_of
 
-_NAMES: Final = (b"priority", b"tags", b"fair-key", b"attempt-timeout", b"max-deliver", b"retry-delay", b"storage", b"session")
-_LINES: Final = re.compile(rb"(?i)\r\nmq9-(%b)[ \t]*:([^\r\n]*)" % b"|".join(_NAMES))
+_INHERITED: Final = headers_with(Trait.INHERITED)
 
 TaskOptions = dict[bytes, bytes]  # the values of headers, by their names in lower case and without `mq9-`
 
 
 def options_in(header: bytes) -> TaskOptions:
     """The options in the header block of a first message. If a header is repeated, the first one counts."""
-    values: TaskOptions = {}
-    for name, value in _LINES.findall(header):
-        values.setdefault(name.lower(), value.strip(b" \t"))
-    return {name: value for name, value in values.items() if value}
+    return {name.removeprefix(b"mq9-"): value for name, value in values(header, *_INHERITED).items() if value}
 
 
 def inherit(task: TaskOptions, options: SendOptions, header: bytes) -> tuple[SendOptions, bytes]:
@@ -44,4 +40,4 @@ def inherit(task: TaskOptions, options: SendOptions, header: bytes) -> tuple[Sen
         options = options._replace(tags=b",".join(tags))
         task = task | {b"tags": options.tags}
     lines = b"".join(b"mq9-%b: %b\r\n" % line for line in (options_in(header) | task).items())
-    return options, with_lines(without_lines(header, _LINES), lines)
+    return options, with_lines(without(header, *_INHERITED), lines)

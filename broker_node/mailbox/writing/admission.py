@@ -12,12 +12,12 @@ The `Origin` says how each step applies. Code that needs the options before step
 These steps run on the leader of the mailbox. The broker of the client decides about the grants for a request before it forwards
 it: commands/gate.py asks `check_send` and `check_item` what the options need.
 
-A new option belongs into `ORDINARY` or `USES`. Runs of messages without options do not come here: see `plain_idempotency_id`.
+The options are the rows of mq9/protocol/options.py. Runs of messages without options do not come here: see
+`plain_idempotency_id`.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -33,15 +33,14 @@ from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.writing import screening
 from broker_node.storage.layout import owner_of_ids
 from broker_node.storage.object_rows import Link
-from mq9 import features
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error, error
 from mq9.policy.checks import Action, Finding
 from mq9.policy.marks import quarantine_header, tagged
+from mq9.protocol import headers
 from mq9.protocol.broker_headers import STREAM_LINES, TASK_LINES, may_have_stream_lines
 from mq9.protocol.headers import (
     IN_ARCHIVE,
-    IN_MEMORY,
     NEW_TASK,
     NO_OPTIONS,
     USUAL_SEND,
@@ -56,58 +55,24 @@ from mq9.protocol.headers import (
     without_task,
 )
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.options import OPTIONS, ORDINARY, Condition, Trait, headers_with
 from mq9.protocol.priority import NAMES
 
 # --- Options ----------------------------------------------------------------------------------------------------------
-
-# Options that concern only their own message. Each origin with options permits them.
-ORDINARY: Final = ("tier", "key", "ttl_ms", "tags", "idempotency_id", "needs_cleaning", "capability", "fair_key", "attempts")
 
 
 class Use(NamedTuple):
     """A use of options that an origin must permit by its name."""
 
     header: str
-    fields: str  # of SendOptions
-    is_in: Callable[[SendOptions], object]
+    is_in: Condition
 
 
-USES: Final = {
-    "context": Use("mq9-context", "context_bytes session_hash", lambda options: options.context_bytes),
-    "task group": Use("mq9-task-group", "task_group task_index", lambda options: options.task_group),
-    "alternatives": Use("mq9-alternatives", "alternatives", lambda options: options.alternatives),
-    "new task": Use("mq9-task", "task start_within_ms", lambda options: options.task == NEW_TASK),
-    "open task": Use("mq9-task", "task if_generation", lambda options: options.task and options.task != NEW_TASK),
-    "session": Use("mq9-session", "session is_imported", lambda options: options.session),
-    "delay": Use("mq9-delay", "delay_ms", lambda options: options.delay_ms),
-    "file": Use("mq9-object", "reference", lambda options: options.reference),
-    "files": Use("mq9-files", "files", lambda options: options.files),
-    "memory": Use("mq9-storage", "storage", lambda options: options.storage == IN_MEMORY),
-    "archive": Use("mq9-storage", "storage", lambda options: options.storage == IN_ARCHIVE),
-}
+USES: Final = {name: Use(option.header, is_in) for option in OPTIONS for name, is_in in option.uses.items()}
 ALL_USES: Final = tuple(USES)
-
-
-class _Level(NamedTuple):
-    """The feature level that options need."""
-
-    level: int
-    text: str
-    is_in: Callable[[SendOptions], object]
-    is_of_target: bool = False  # it is checked only where the mailbox that gets the message is known
-
-
-_LEVELS: Final = (
-    _Level(features.ATTEMPT_LIMITS, "limits of attempts need", lambda options: any(options.attempts)),
-    _Level(features.TASK_GROUPS, "task groups need", USES["task group"].is_in, True),
-    _Level(features.TASKS, "tasks, sessions and fencing tokens need", lambda options: options.task or options.session, True),
-    _Level(features.DELAY_IDS, "delayed tasks need", lambda options: options.task and options.delay_ms),
-    _Level(features.ARCHIVED_MESSAGES, "mq9-storage: archive needs", USES["archive"].is_in, True),
-    _Level(features.SUBTASKS, "mq9-files needs", USES["files"].is_in),
-    _Level(features.CONTEXT, "mq9-context needs", USES["context"].is_in),
-    _Level(features.FAIR_KEYS, "fair keys need", lambda options: options.fair_key and not options.delay_ms, True),
-)
-_LEVEL_MAX: Final = max(each.level for each in _LEVELS)
+# The lowest level comes first, so that an error names the oldest feature that the cluster lacks.
+_LEVELS: Final = sorted((level for option in OPTIONS for level in option.levels), key=lambda each: each.level)
+_LEVEL_MAX: Final = _LEVELS[-1].level
 
 # --- Origins ----------------------------------------------------------------------------------------------------------
 
@@ -382,7 +347,7 @@ def _marked(message: NewMessage, findings: list[Finding]) -> NewMessage:
 
 # --- Grants -----------------------------------------------------------------------------------------------------------
 
-_names_others: Final = re.compile(rb"(?i)mq9-(?:session|alternatives)").search
+_names_others: Final = headers.lines(*headers_with(Trait.RECIPIENTS)).search
 
 
 def _others(options: SendOptions) -> tuple[bytes, ...]:
@@ -443,10 +408,9 @@ def _check_each(access: ClientAccess, addresses: tuple[bytes, ...], options: Sen
 
 # --- Messages that were admitted, and have waited in a row ------------------------------------------------------------
 
-_ONLY_IN_HEADER: Final = tuple(name for name in ORDINARY if name not in Transfer.__struct_fields__)
-_may_have_them: Final = re.compile(
-    rb"(?i)\r\nmq9-(?!(?:msg-id|type|task|priority|key|delay|ttl|tags|session|to|original-id|from):|dead-letter-)"
-).search
+# A transfer has no field for these options.
+_ONLY_IN_HEADER: Final = [option for option in ORDINARY if option.fields not in Transfer.__struct_fields__]
+_may_have_them: Final = headers.lines(*[option.header for option in _ONLY_IN_HEADER]).search
 
 
 def stored_options(header: bytes) -> SendOptions:
@@ -460,7 +424,7 @@ def from_transfer(transfer: Transfer) -> NewMessage:
     if transfer.header and _may_have_them(transfer.header):
         with suppress(Mq9Error):  # an earlier release has stored a header that it did not know
             parsed = parse_send_headers(transfer.header)
-            options = replace(options, **{name: getattr(parsed, name) for name in _ONLY_IN_HEADER})
+            options = replace(options, **{each.fields: getattr(parsed, each.fields) for each in _ONLY_IN_HEADER})
     return NewMessage(transfer.address, transfer.header, transfer.reply, transfer.payload, options)
 
 

@@ -9,7 +9,6 @@ A message with mq9-context gets its context (context.py) before these steps.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -49,21 +48,18 @@ from mq9.protocol.headers import (
     NEW_TASK,
     SendOptions,
     context_in,
-    has_only,
     header_dict,
     task_in,
     with_context,
     with_lines,
     with_task,
+    without,
     without_lines,
 )
+from mq9.protocol.options import Trait, has_only_trait
 from mq9.protocol.priority import NORMAL
 
-_DELAY_LINES: Final = re.compile(rb"(?i)\r\nmq9-delay[ \t]*:[^\r\n]*")
-# What `Sends.open_task` can handle.
-is_simple_task: Final = has_only(
-    "task", "start_within_ms", "tier", "tags", "idempotency_id", "needs_cleaning", "capability", "storage", "attempts"
-)
+is_simple_task: Final = has_only_trait(Trait.SIMPLE_TASK)  # what `Sends.open_task` can handle
 
 # Called with an error, or with the fields of the reply.
 ReplyDone = Callable[[Mq9Error | None, dict[str, object]], None]
@@ -401,4 +397,4 @@ class Sends:
 
 def without_delay(block: bytes) -> bytes:
     """The header block for a delayed task. A stored block with a task or a session and mq9-delay could not be sent again."""
-    return without_lines(block, _DELAY_LINES)
+    return without(block, "mq9-delay")

@@ -6,7 +6,6 @@ Readers see a message after its commit has returned.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import Final
 
@@ -39,12 +38,13 @@ from mq9.protocol.headers import (
     NO_OPTIONS,
     TASK_START,
     SendOptions,
-    has_only,
     is_for_archive,
+    lines,
     plain_idempotency_id,
     without_idempotency_id,
 )
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.options import Trait, has_only_trait
 from mq9.protocol.priority import NORMAL
 
 # The result of a SEND: (error or None, msg_id, duplicate). The msg_id of a delayed message is DELAYED_ID.
@@ -55,12 +55,8 @@ DELAYED_ID: Final = -1
 ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # messages in one commit
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 _NOTHING: Final = KeyedMessage(MessageRef(NORMAL, 0, 0), b"", b"", staged=False)
-_names_storage_or_key: Final = re.compile(rb"(?i)9-(?:storage|fair-key)").search  # one search in place of two
-# `send_plain` stores the idempotency id. The others are the work of its callers, or of the readers of the header.
-is_plain: Final = has_only(
-    "idempotency_id", "needs_cleaning", "capability", "attempts", "reference",
-    "session", "start_within_ms", "is_imported", "context_bytes", "session_hash",
-)  # fmt: skip
+_names_storage_or_key: Final = lines("mq9-storage", "mq9-fair-key").search  # one search in place of two
+is_plain: Final = has_only_trait(Trait.PLAIN)
 
 
 def stage_plain(mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, payload: bytes) -> int:
