@@ -60,3 +60,13 @@ STREAM_LINES: Final = _lines("Nats-", *OF_STREAMS)
 PLACE_LINES: Final = _lines("Nats-", *OF_PLACES)
 SIZE_LINES: Final = _lines("Nats-", SIZE)
 SOURCE_LINES: Final = _lines("Nats-", SOURCE)
+
+
+def other_own_lines(*kept: str) -> re.Pattern[bytes]:
+    """Finds the lines that begin with `mq9-` in every spelling, except those with these names in their usual spelling."""
+    return re.compile(rb"(?i)\r\n%b*mq9-(?!(?:%b):)[^\r\n]*" % (_SPACE, "|".join(kept).encode()))
+
+
+# Whether a client could take the name of a property in another protocol for that of an mq9 header.
+looks_like_own: Final = re.compile(r"(?i)[^!-~]*mq9-").match
+looks_like_own_bytes: Final = re.compile(rb"(?i)[^!-~]*mq9-").match
