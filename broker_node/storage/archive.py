@@ -248,8 +248,11 @@ class ArchiveReader:
             return rows
         if len(rows) == limit or sum(len(value) for _, value in rows) >= bytes_max:
             stop = rows[-1][0]  # of the later messages, none belongs to the result
-        found = dict(rows)
-        count = size = 0
+        return self._with_archived(dict(rows), start, stop, limit, bytes_max)
+
+    def _with_archived(self, found: dict[bytes, bytes], start: bytes, stop: bytes, limit: int, bytes_max: int) -> list[Row]:
+        """The result of a scan that has `found` these messages outside the archive."""
+        count = size = 0  # of the archived messages
         for block_key, block in self._blocks(start):
             if block.first_id >= _id(stop) or count >= limit or size >= bytes_max:
                 break
@@ -259,7 +262,7 @@ class ArchiveReader:
                 continue
             try:
                 content = self._content(block_key, block)
-            except NotLoaded:
+            except NotLoaded:  # the caller gets the messages before this block, and its next scan begins here
                 before = start[:-8] + _ID.pack(first_id)
                 found = {key: value for key, value in found.items() if key < before}
                 if not found:

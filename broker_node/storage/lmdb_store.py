@@ -285,18 +285,16 @@ class LmdbStore:
     def commit(self, batch: Batch) -> None:
         if self._failure is not None:
             raise self._failure
-        was_idle, self._is_idle = self._is_idle, not batch.bytes_staged
-        if self._is_idle:
-            self._empty_commits += bool(self._recent)
-            self._unchecked_bytes = 0
-            if was_idle or not self._is_writable:
-                self.flush()
+        if not batch.bytes_staged:
+            self._on_empty_commit()
             return
+        self._is_idle = False
         for changes in batch.tables.values():
             if changes and (b"" in changes or max(map(len, changes)) > KEY_BYTES_MAX):
                 raise ValueError(f"a key is empty or longer than {KEY_BYTES_MAX} bytes")
         self._unchecked_bytes -= batch.bytes_staged
-        must_apply = (self._unchecked_bytes < 0 or not self._is_writable) and not self._prepare_commit(batch)
+        needs_checks = self._unchecked_bytes < 0 or not self._is_writable
+        must_apply = needs_checks and not self._prepare_commit(batch)
         if self._journal is not None:
             started_s = time.perf_counter()
             try:
@@ -313,6 +311,14 @@ class LmdbStore:
             self._apply_last()
         if self._counter is not None and self._journal is not None:
             self._counter.advance(self._journal.commit)
+
+    def _on_empty_commit(self) -> None:
+        """The tick of a broker makes these. Two in a row show that no client waits, so LMDB gets the recent changes."""
+        was_idle, self._is_idle = self._is_idle, True
+        self._empty_commits += bool(self._recent)
+        self._unchecked_bytes = 0
+        if was_idle or not self._is_writable:
+            self.flush()
 
     def flush(self) -> None:
         """Write all commits to LMDB, as the second empty commit in a row does."""

@@ -116,15 +116,7 @@ def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[by
     if all(changes.values()):  # takes a third of the time of a search for None
         keys = sorted(changes)  # and no list of rows: it would take longer to sort, and cause garbage collections
     else:
-        last = cursor.key() if cursor.last() else b""
-        keys = sorted([key for key, row in changes.items() if row is None and key <= last])
-        for start in range(0, len(keys), _STEP_ROWS):
-            try:
-                for _ in filter(cursor.set_key, step := keys[start : start + _STEP_ROWS]):
-                    cursor.delete()
-            except SystemError as failure:  # py-lmdb does not check its move to the next row, which can be on a damaged page
-                raise lmdb.CorruptedError(str(failure.__cause__ or failure)) from failure
-            yield len(step)
+        yield from _delete(cursor, changes)
         keys = sorted([key for key, row in changes.items() if row is not None])
     if not keys:
         return
@@ -138,6 +130,20 @@ def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[by
     for count, is_beyond in ((beyond, False), (len(keys) - beyond, True)):
         for left in range(count, 0, -_STEP_ROWS):
             yield cursor.putmulti(islice(rows, min(left, _STEP_ROWS)), append=is_beyond)[0]
+
+
+def _delete(cursor: lmdb.Cursor[bytes], changes: dict[bytes, bytes | None]) -> Iterator[int]:
+    """The same for the deletions among the changes."""
+    last = cursor.key() if cursor.last() else b""  # the table has no row to delete behind this key
+    keys = sorted([key for key, row in changes.items() if row is None and key <= last])
+    for start in range(0, len(keys), _STEP_ROWS):
+        step = keys[start : start + _STEP_ROWS]
+        try:
+            for _ in filter(cursor.set_key, step):
+                cursor.delete()
+        except SystemError as failure:  # py-lmdb does not check its move to the next row, which can be on a damaged page
+            raise lmdb.CorruptedError(str(failure.__cause__ or failure)) from failure
+        yield len(step)
 
 
 def _is_run_of_small_rows(keys: list[bytes], count: int, changes: dict[bytes, bytes | None]) -> bool:

@@ -76,17 +76,29 @@ def examine(directory: Path) -> Examination:
         problem = problem if version != 1 else ""  # this format has no journal
     number = checkpoint.journal if checkpoint is not None else progress.journal
     later = sorted(journal.search(number, found.last_commit))
-    # Only the last write can be incomplete: the store begins a record when the one before it is durable.
-    proven = max((record.number for record in later if record.is_intact and record.number > found.last_commit + 1), default=0)
-    last = max(progress.commit, acknowledged.get(number, 0), proven)
-    if problem or is_early or last > found.last_commit or txn < progress.txn:
-        if not problem and checkpoint is None:
-            problem = (
-                f"{path} is at transaction {txn}, but {progress.txn} was acknowledged "
-                f"(if you restored an older copy on purpose, remove {directory / LOCK_FILE})"
-            )
-        _describe(found, problem or f"{directory / JOURNAL_FILE} is damaged or incomplete", last, later)
+    last = max(progress.commit, acknowledged.get(number, 0), _last_proven(later, found.last_commit))
+    lacks_commits = is_early or last > found.last_commit or txn < progress.txn
+    if lacks_commits and not problem:
+        is_older_file = checkpoint is None
+        problem = _older_file(path, txn, progress) if is_older_file else f"{directory / JOURNAL_FILE} is damaged or incomplete"
+    if problem:
+        _describe(found, problem, last, later)
     return found
+
+
+def _last_proven(later: list[Record], last_commit: int) -> int:
+    """The last commit that these records show as lost; 0 if there is none.
+
+    Only the last write can be incomplete: the store begins a record when the one before it is durable.
+    """
+    return max((record.number for record in later if record.is_intact and record.number > last_commit + 1), default=0)
+
+
+def _older_file(path: Path, txn: int, progress: Progress) -> str:
+    return (
+        f"{path} is at transaction {txn}, but {progress.txn} was acknowledged "
+        f"(if you restored an older copy on purpose, remove {path.with_name(LOCK_FILE)})"
+    )
 
 
 def _usable_checkpoint(journal: JournalFile, progress: Progress, path: Path) -> tuple[Checkpoint | None, str]:

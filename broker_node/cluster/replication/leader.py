@@ -564,16 +564,25 @@ class Leader:
         behind = (each for each in self.replicas.values() if each.state is not _REPLICATE or not each.is_in_sync)
         self.log.set_long(any(each.needed_offset + 1 >= self.log.log_start for each in behind))
 
+    def _is_probe_due(self, replica: Replica, now_s: float) -> bool:
+        incarnation = self.host.link_incarnation(replica.node)  # 0: there is no link
+        age_s = now_s - replica.since_s
+        match replica.state:
+            case State.UNREACHABLE:
+                return bool(incarnation)
+            case State.PROBE:
+                return age_s > PROBE_RETRY_S
+            case State.SNAPSHOT:
+                return age_s > SNAPSHOT_RETRY_S
+            case State.REPLICATE:
+                return incarnation != replica.incarnation
+            case State.FULL:
+                # The time grows, because each rejected commit disturbs all shards of that broker.
+                full_s = FULL_RETRY_S * min(max(replica.rejections - 1, 1), 10)
+                return age_s > full_s or not self.lacks_room(replica.node)
+
     def _retry(self, replica: Replica, now_s: float) -> None:
-        incarnation, age_s = self.host.link_incarnation(replica.node), now_s - replica.since_s
-        full_s = FULL_RETRY_S * min(max(replica.rejections - 1, 1), 10)  # each rejected commit disturbs all shards of that broker
-        if (
-            (replica.state is State.UNREACHABLE and incarnation)
-            or (replica.state is State.PROBE and age_s > PROBE_RETRY_S)
-            or (replica.state is State.SNAPSHOT and age_s > SNAPSHOT_RETRY_S)
-            or (replica.state is State.REPLICATE and incarnation != replica.incarnation)
-            or (replica.state is State.FULL and (age_s > full_s or not self.lacks_room(replica.node)))
-        ):
+        if self._is_probe_due(replica, now_s):
             self._probe(replica)
         elif replica.snapshot is not None and replica.snapshot.is_unsent:
             self.snapshots.send_part(replica, replica.snapshot, replica.snapshot.latest)

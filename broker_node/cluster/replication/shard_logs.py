@@ -50,18 +50,24 @@ class ShardLogs:
             self.by_slot.pop(number).delete_position(batch)
         for slot, old in changes:
             new = self.by_slot[slot.slot] = SlotLog(self._store, shard_of(slot), is_new=True)
-            if all(log.is_empty for log in old):
-                continue
-            if any(log.is_empty or log.needs_snapshot for log in old) or not covering.keys() >= {*new.shard}:
-                new.restart(batch, 0, needs_snapshot=True)
-            else:
-                epoch, offset = _position(slot, old)
-                new.restart(batch, offset, needs_snapshot=False, history=[(epoch, offset)])
+            if not all(log.is_empty for log in old):
+                _continue_logs(batch, slot, old, new)
         return ended
 
     def sweep(self, batch: Batch) -> bool:
         """Delete some entries that no log needs. Returns whether there were any."""
         return any(log.has_unused_rows and log.sweep(batch, _SWEPT_ROWS_MAX) for log in self.by_slot.values())
+
+
+def _continue_logs(batch: Batch, slot: meta.Slot, old: list[SlotLog], new: SlotLog) -> None:
+    """Stage the position of the log that replaces the old ones."""
+    complete = [log for log in old if not (log.is_empty or log.needs_snapshot)]
+    slots_with_rows = {number for log in complete for number in log.shard}
+    if len(complete) == len(old) and slots_with_rows.issuperset(new.shard):
+        epoch, offset = _position(slot, old)
+        new.restart(batch, offset, needs_snapshot=False, history=[(epoch, offset)])
+    else:
+        new.restart(batch, 0, needs_snapshot=True)
 
 
 def _position(slot: meta.Slot, old: list[SlotLog]) -> tuple[int, int]:
