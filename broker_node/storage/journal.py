@@ -404,7 +404,16 @@ class Journal:
         self._number += 1
         pages = read_meta_pages(self._data_fd)
         commit, position = self._applied
-        return Checkpoint(self._number, self.id, transaction.id(), position, self._ring_bytes, is_closed, pages, commit)
+        return Checkpoint(
+            number=self._number,
+            journal=self.id,
+            txn=transaction.id(),
+            position=position,
+            ring_bytes=self._ring_bytes,
+            is_closed=is_closed,
+            meta_pages=pages,
+            commit=commit,
+        )
 
     def _start_checkpoint(self) -> None:
         transaction = self._begin()

@@ -93,12 +93,19 @@ def split_run(row: Forward, slot_of: Callable[[bytes], int]) -> list[Forward]:
     if not row.following:
         return [row]
     return [
-        Forward(
-            number, slot_of(each.subject), row.epoch, row.client, row.dialect, each.subject, each.reply, each.header,
-            each.payload, row.client_name, row.is_permitted, row.account, row.actor, author=row.author,
+        msgspec.structs.replace(
+            row,
+            request=number,
+            slot=slot_of(each.subject),
+            subject=each.subject,
+            reply=each.reply,
+            header=each.header,
+            payload=each.payload,
+            following=(),
+            subjects=(),
         )
         for number, each in enumerate(sends_in(row), row.request)
-    ]  # fmt: skip
+    ]
 
 
 read_forwards = msgspec.msgpack.Decoder(list[Forward]).decode

@@ -88,7 +88,16 @@ class PublicMailboxLists:
         merge = _PageMerge(len(slots_of), page.limit, done)
         for node, slots in slots_of.items():
             search = copy(page.search)  # each broker counts its own rows
-            request = _PageRequest(slots, page.after, page.prefix, page.limit, page.full, page.owner, page.account, search)
+            request = _PageRequest(
+                slots=slots,
+                after=page.after,
+                prefix=page.prefix,
+                limit=page.limit,
+                full=page.full,
+                owner=page.owner,
+                account=page.account,
+                search=search,
+            )
             if node == self._view.node:
                 self._read_own(request, merge)
             else:

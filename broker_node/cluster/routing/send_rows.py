@@ -9,7 +9,7 @@ from typing import Final
 from broker_node.cluster.routing.envelopes import Forward
 from broker_node.cluster.view import PeerLink
 from broker_node.commands.request import Request, RequestRun
-from mq9.access.principal import NO_ACCOUNT, Actor, Author
+from mq9.access.principal import Actor, Author
 from mq9.nats.frames import Publish
 
 _subject: Final = attrgetter("subject")
@@ -42,11 +42,24 @@ class SendRow:
 
     def envelope(self, epoch: int, *, is_mixed: bool) -> Forward:
         """The row on the link. It names no client, because a SEND leaves nothing behind that belongs to one."""
-        (first, *others), (dialect, actor, author) = self.messages, self.origin
+        first, *others = self.messages
+        dialect, actor, author = self.origin
         return Forward(
-            self.number, self.slot, epoch, 0, dialect, first.subject, first.reply, first.header, first.payload, "", False,
-            NO_ACCOUNT, actor, tuple(map(_content, others)), author, tuple(map(_subject, others)) if is_mixed else (),
-        )  # fmt: skip
+            request=self.number,
+            slot=self.slot,
+            epoch=epoch,
+            client=0,
+            dialect=dialect,
+            subject=first.subject,
+            reply=first.reply,
+            header=first.header,
+            payload=first.payload,
+            client_name="",
+            actor=actor,
+            following=tuple(map(_content, others)),
+            author=author,
+            subjects=tuple(map(_subject, others)) if is_mixed else (),
+        )
 
     def request(self, number: int) -> Request:
         """One of the messages as a request of its own."""
