@@ -49,6 +49,7 @@ from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import Commit, GroupCommit
 from broker_node.storage.interface import Row, Store
 from broker_node.storage.layout import slot_of
+from broker_node.storage.object_rows import Link
 from broker_node.tenant_state import Owner, State
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
@@ -122,9 +123,9 @@ class Partition:
         self.retention = Retention(self.mailboxes, self.groups, self.deleter, host.archive_pace)
         self.writer = MessageWriter(self.mailboxes, self.fetcher, self.deleter, self.retention)
         self.durable.writer = self.memory.writer = self.writer
-        self.delay_queue = DelayQueue(self.mailboxes, self.writer)
+        self.delay_queue = DelayQueue(self.mailboxes, self.writer, self.on_task_due)
         self.ack_processor = AckProcessor(self.mailboxes, self.fetcher)
-        self.transfers = Transfers(self.writer, self.delay_queue, self._owner, self.on_task_received)
+        self.transfers = Transfers(self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note)
         self.tasks = Tasks(self.writer, self.transfers)
         self.contexts = Contexts(self.writer, self.transfers, host)
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
@@ -494,6 +495,26 @@ class Partition:
     def on_task_received(self, transfer: Transfer, mailbox: Mailbox, msg_id: int) -> None:
         """A message from another mailbox opens a task here, belongs to one, or is the dead letter of one."""
         self.tasks.on_transfer(mailbox, transfer, msg_id)
+
+    def on_task_due(self, mailbox: Mailbox, task: bytes, tier: int, msg_id: int) -> None:
+        """The message of a delayed task is due, and staged."""
+        self.tasks.on_promoted(mailbox, task, tier, msg_id)
+
+    def on_note(self, backend: StorageBackend, address: bytes, note: bytes) -> None:
+        """A note for a task of this mailbox has arrived, in an atomic block."""
+        self.tasks.on_note(backend, address, note)
+
+    def on_hold(self, backend: StorageBackend, slot: int | None, link: Link, change: int) -> None:
+        """The hold of a link in this slot on its object begins (1) or ends (-1)."""
+        self.transfers.send_hold(backend, slot, link, change)
+
+    def on_overdue(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
+        """These attempts have reached their time limit, and must end."""
+        self.ack_processor.on_overdue(mailbox, group, deliveries)
+
+    def on_waiting_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
+        """This dead letter must move in a later turn."""
+        self.dead_letters.enqueue(mailbox, group, delivery)
 
     def on_dead_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
         """The group must not get this message again."""

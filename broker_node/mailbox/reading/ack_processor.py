@@ -78,7 +78,6 @@ class AckProcessor:
     def __init__(self, mailboxes: Mailboxes, fetcher: Fetcher) -> None:
         self.mailboxes = mailboxes
         self.fetcher = fetcher
-        fetcher.leases.on_overdue = self._on_overdue
         self._uncommitted: dict[Mailbox, None] = {}  # their batches contain acknowledgements whose clients do not wait
 
     def count_independent(self, mailbox: Mailbox, ack: Ack) -> int:
@@ -234,7 +233,7 @@ class AckProcessor:
 
     # --- Messages that the group returns --------------------------------------------------------------------------
 
-    def _on_overdue(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
+    def on_overdue(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
         """The time limit of these attempts has passed."""
         for delivery in deliveries:
             ack = Ack(group.name, (delivery.msg_id,), SINGLE, Outcome.RETRY, reason=overdue_reason(group, delivery.msg_id))
@@ -260,7 +259,7 @@ class AckProcessor:
                 group.delay([delivery])
                 delivery.lease = None
                 self.fetcher.leases.store_dead(mailbox, group, delivery, _reason_of(ack))
-                self.fetcher.leases.on_waiting_letter(mailbox, group, delivery)
+                self.fetcher.events.on_waiting_letter(mailbox, group, delivery)
             elif is_dead:
                 moved += 1
                 self._move(mailbox, group, delivery, ack)

@@ -56,8 +56,7 @@ class Fetcher:
         self.is_closed = False
         self.long_poll_count = 0
         self.long_polls_of: dict[ConnectionId, set[LongPoll]] = {}
-        self.leases = Leases(groups, self.wake, events)
-        self.leases.on_missed = self._probe
+        self.leases = Leases(groups, self.wake, self._probe, events)
         self.taker = Taker(groups, self.leases, self.wake, events)
         self.repeated_polls: RepeatedFetches[LongPoll] = RepeatedFetches()
         self.deferred: dict[ConnectionId, set[LongPoll]] = {}  # requests that continue after a commit

@@ -110,21 +110,33 @@ class LeaseEvents(Protocol):
     def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
         """The worker of an expired lease has this message again. It has a DELIVERY row."""
 
+    def on_overdue(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
+        """These attempts have reached their time limit, and must end."""
+
+    def on_waiting_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
+        """This dead letter must move in a later turn."""
+
 
 @holds(for_clients="groups_of")
 class Leases:
     """The leases of one partition."""
 
-    on_overdue: Callable[[Mailbox, Group, list[Delivery]], None]  # ends attempts at their time limit; the AckProcessor sets it
-    on_waiting_letter: Callable[[Mailbox, Group, Delivery], None]  # moves it in a later turn; `DeadLetters` sets it
-    on_missed: Callable[[Mailbox, Lease], None]  # the worker has not reported in time; the Fetcher sets it
+    def __init__(
+        self,
+        groups: GroupStore,
+        wake: Callable[[Mailbox], None],
+        on_missed: Callable[[Mailbox, Lease], None],
+        events: LeaseEvents,
+    ) -> None:
+        """`wake` serves the waiting requests of a mailbox, after messages have returned.
 
-    def __init__(self, groups: GroupStore, wake: Callable[[Mailbox], None], events: LeaseEvents) -> None:
-        """`wake` serves the waiting requests of a mailbox, after messages have returned."""
+        `on_missed` gets a lease whose worker has not reported in time.
+        """
         self.mailboxes = groups.reader.mailboxes
         self.groups_of: dict[ConnectionId, _GroupsOf] = {}
         self._groups = groups
         self._wake = wake
+        self._on_missed = on_missed
         self._events = events
         self._repeated: RepeatedFetches[Lease] = RepeatedFetches()
         self._new: deque[tuple[float, Mailbox, Group, Lease]] = deque()  # leases that are not stored, with their start
@@ -299,7 +311,7 @@ class Leases:
         lease.late.update([delivery.msg_id for delivery in returned])
         if returned:
             self.mailboxes.counters.leases_expired += 1
-            self.on_missed(mailbox, lease)
+            self._on_missed(mailbox, lease)
             self._on_ended(mailbox, group, returned, reason)
         return len(returned)
 
@@ -317,8 +329,8 @@ class Leases:
         self._set_timer(mailbox, group, lease)
         self.mailboxes.counters.attempts_timed_out += len(overdue)
         if overdue:
-            self.on_missed(mailbox, lease)
-        self.on_overdue(mailbox, group, overdue)
+            self._on_missed(mailbox, lease)
+        self._events.on_overdue(mailbox, group, overdue)
         return len(lease.deliveries)
 
     def withdraw(self, mailbox: Mailbox, group: Group, delivery: Delivery, failure: Mq9Error) -> None:
@@ -542,7 +554,7 @@ class Leases:
                 leased.setdefault(stored.lease or stored.fence, []).append(delivery)
             elif stored.dead:
                 group.delay([delivery])
-                self.on_waiting_letter(mailbox, group, delivery)
+                self._events.on_waiting_letter(mailbox, group, delivery)
             elif stored.due_ms > now_ms:
                 self.delay(mailbox, group, [delivery], (stored.due_ms - now_ms) / 1000)
             else:

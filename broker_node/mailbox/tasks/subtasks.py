@@ -54,16 +54,21 @@ def has_submitted_subtask(mailbox: Mailbox) -> bool:
 class Subtasks:
     """The parents and children in one partition."""
 
-    on_node: Callable[[Mailbox, Task, Node], None]  # gets a staged task with a changed descendant; `Tasks` sets it
-
-    def __init__(self, mailboxes: Mailboxes, store: TaskStore, transfers: Transfers, groups: TaskGroups) -> None:
+    def __init__(
+        self,
+        mailboxes: Mailboxes,
+        store: TaskStore,
+        transfers: Transfers,
+        groups: TaskGroups,
+        on_node: Callable[[Mailbox, Task, Node], None],
+    ) -> None:
+        """`on_node` gets a staged task with a changed descendant."""
         self._groups = groups
         self._mailboxes = mailboxes
         self._clock = mailboxes.clock
         self._store = store
         self._transfers = transfers
-        store.on_related = self._on_state
-        store.on_subtask_deleted = self._on_deleted
+        self._on_node = on_node
 
     # --- The parent -----------------------------------------------------------------------------------------------
 
@@ -104,7 +109,7 @@ class Subtasks:
         node.add_time(node.state, node.updated_ms)
         put_row(mailbox, task, TaskRow.NODE, node.id, msgspec.msgpack.encode(node))
         self._store.stage(mailbox, task, None)
-        self.on_node(mailbox, task, node)
+        self._on_node(mailbox, task, node)
 
     def on_report(self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, report: Report) -> None:
         """Store the state of a descendant. `mailbox` is None if none has this address any more."""
@@ -174,7 +179,8 @@ class Subtasks:
 
     # --- The child ------------------------------------------------------------------------------------------------
 
-    def _on_state(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
+    def on_state(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
+        """A staged task with relatives has a new state or a new question."""
         head, family = task.head, task.head.family
         if head.has_ended and family is not None and (family.open_children or (head.run and family.descendants)):
             self._plan_step(mailbox, task, 0)
@@ -201,7 +207,7 @@ class Subtasks:
         if mailbox is None or self._store.find(mailbox, note.task) is None:
             self._transfers.send_note(backend, address, note.parent_address, Lost(note.parent, note.node))
 
-    def _on_deleted(self, mailbox: Mailbox, task: Task) -> None:
+    def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
         """A client has deleted a result that the parent may need. The child starts again if the parent does."""
         node = node_of(mailbox, task.id, task.head, b"")
         self._report(mailbox, task, replace(node, state=TaskState.CANCELED, reason=_DELETED))

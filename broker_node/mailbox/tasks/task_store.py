@@ -18,8 +18,8 @@ clients contain only what is durable. A task that has changed recently stays in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, Protocol
 
 import msgspec
 
@@ -261,32 +261,37 @@ def keep_ms(mailbox: Mailbox) -> int:
     return (mailbox.definition.task_keep_s or TASK_KEEP_S_DEFAULT) * 1000
 
 
+class TaskEvents(Protocol):
+    """What the store reports to `Tasks`."""
+
+    def on_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
+        """An event of a task that has ended or has a session, and its new result, in the block that stages it."""
+
+    def on_member(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
+        """A task of a task group has a new state or a new question."""
+
+    def on_related(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
+        """A staged task with relatives has a new state or a new question."""
+
+    def on_subtask_deleted(self, mailbox: Mailbox, task: Task) -> None:
+        """A completed subtask is deleted before its parent has released it."""
+
+    def on_committed(self, mailbox: Mailbox, task_id: bytes) -> None:
+        """The change of a task for which requests wait is durable."""
+
+
 class TaskStore:
     """The tasks of one partition."""
 
-    on_committed: Callable[[Mailbox, bytes], None]  # gets a durable change of a task for which requests wait
-    on_related: Callable[[Mailbox, Task, TaskEvent], None]  # gets a staged task with relatives and a new state or question
-    on_subtask_deleted: Callable[[Mailbox, Task], None]  # gets a completed one that its parent has not released
-
-    def __init__(
-        self,
-        mailboxes: Mailboxes,
-        on_event: Callable[[Mailbox, Task, TaskEvent, bytes], None],
-        on_member: Callable[[Mailbox, Task, TaskState | None], None],
-    ) -> None:
-        """`on_event` gets each event of a task that has ended or has a session, and its new result, in the block that stages it.
-
-        `on_member` gets a task of a task group whose state has changed or that has a new question, and its previous state.
-        """
+    def __init__(self, mailboxes: Mailboxes, events: TaskEvents) -> None:
         self._clock = mailboxes.clock
         self._flows = mailboxes.flows
         self._outputs = mailboxes.outputs
         self._objects = mailboxes.large_objects
         self._stops = mailboxes.stops
-        self._on_event = on_event
+        self._events = events
         self._recent: dict[tuple[int, bytes], Task] = {}  # by mailbox id and task; the store has the same heads
         self._recent_max = _RECENT_MAX if mailboxes.durable.shard is None else _RECENT_IN_SLOT_MAX * mailboxes.durable.width
-        self._on_member = on_member
 
     # --- Reading --------------------------------------------------------------------------------------------------
 
@@ -391,7 +396,7 @@ class TaskStore:
         mailbox.resize(head.size - size_before)
         self._await_commit(mailbox, task)
         if (head.family or head.opening.ancestors) and event is not None and (event.state is not previous or previous in ASKING):
-            self.on_related(mailbox, task, event)
+            self._events.on_related(mailbox, task, event)
 
     def save_output(self, mailbox: Mailbox, task: Task) -> None:
         """Let the live output of a task that begins to wait leave the memory, in an atomic block that then stages the task."""
@@ -484,10 +489,10 @@ class TaskStore:
         if head.generation > TASK_EVENTS_MAX:
             self._delete_oldest_event(mailbox, task)
         if head.task_group and (state is not previous or state in ASKING):
-            self._on_member(mailbox, task, previous)
+            self._events.on_member(mailbox, task, previous)
         self._flows.add(mailbox, head, begins=previous is None or previous in ENDED)
         if state in ENDED or head.opening.session:
-            self._on_event(mailbox, task, event, result)
+            self._events.on_event(mailbox, task, event, result)
 
     @staticmethod
     def _delete_oldest_event(mailbox: Mailbox, task: Task) -> None:
@@ -537,7 +542,7 @@ class TaskStore:
                     self._recent.clear()
                 self._recent[mailbox.id, task.id] = task
         if task.id in mailbox.task_watches:
-            self.on_committed(mailbox, task.id)
+            self._events.on_committed(mailbox, task.id)
 
     def delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
         """Delete all rows of a task without staged events. Returns their number. With an open clean-up, it expires later."""
@@ -577,6 +582,6 @@ class TaskStore:
             self._objects.release(mailbox, result_key(mailbox, task.id))
         self._await_commit(mailbox, Task(task.id, task.head, is_deleted=True))
         if task.head.opening.ancestors and not task.head.is_released and task.head.state is TaskState.COMPLETED:
-            self.on_subtask_deleted(mailbox, task)
+            self._events.on_subtask_deleted(mailbox, task)
         mailbox.backend.commit.then(done)
         return len(keys)

@@ -70,7 +70,6 @@ class TaskWatches:
 
     def __init__(self, mailboxes: Mailboxes, store: TaskStore) -> None:
         self._store = store
-        store.on_committed = self.on_changed
         self._mailboxes = mailboxes
         self._by_owner: dict[ConnectionId, dict[TaskWatch, None]] = {}
         self._by_reply: dict[tuple[ConnectionId, bytes], TaskWatch] = {}

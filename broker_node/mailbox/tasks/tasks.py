@@ -51,6 +51,7 @@ from broker_node.mailbox.tasks.task_store import (
     result_key,
 )
 from broker_node.mailbox.tasks.task_watches import TaskWatches
+from broker_node.mailbox.tasks.tree import Node
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.tasks.waits import Waits, is_continuation
 from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, admit
@@ -71,16 +72,15 @@ class Tasks:
     """The tasks of one partition."""
 
     def __init__(self, writer: MessageWriter, transfers: Transfers) -> None:
-        self.store = TaskStore(writer.mailboxes, self._on_event, self._on_member)
+        self.store = TaskStore(writer.mailboxes, self)
         self.watches = TaskWatches(writer.mailboxes, self.store)
         self.groups = TaskGroups(writer, self.store, self.watches.on_changed)
-        self.subtasks = Subtasks(writer.mailboxes, self.store, transfers, self.groups)
+        self.subtasks = Subtasks(writer.mailboxes, self.store, transfers, self.groups, self._on_node)
         self.inputs = Inputs(writer, self.store)
         self.cleanups = Cleanups(writer, self.store, self.inputs)
         self._steps = Steps(writer, self.inputs)
         self._waits = Waits(writer, self.store, self.inputs, self.subtasks)
         self.signals = Signals(self.store, self._waits)
-        self.subtasks.on_node = self._waits.on_node
         self.reruns = Reruns(writer, self.store, transfers)
         self.sessions = SessionCopies(writer.mailboxes, transfers)
         self._moves = Moves(writer, self.store, transfers)
@@ -90,8 +90,6 @@ class Tasks:
         self._objects = writer.mailboxes.large_objects
         self._transfers = transfers
         self.delays = transfers.delay_queue
-        self.delays.on_task_due = self._on_promoted
-        transfers.on_note = self._on_note
 
     def get(self, mailbox: Mailbox, task_id: bytes) -> Task:
         """The task with its latest changes. Raises TASK_NOT_FOUND."""
@@ -107,10 +105,22 @@ class Tasks:
             raise _ended(task)
         return task
 
-    def _on_member(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
+    def on_committed(self, mailbox: Mailbox, task_id: bytes) -> None:
+        self.watches.on_changed(mailbox, task_id)
+
+    def on_related(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
+        self.subtasks.on_state(mailbox, task, event)
+
+    def on_subtask_deleted(self, mailbox: Mailbox, task: Task) -> None:
+        self.subtasks.on_deleted(mailbox, task)
+
+    def _on_node(self, mailbox: Mailbox, task: Task, node: Node) -> None:
+        self._waits.on_node(mailbox, task, node)
+
+    def on_member(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
         self.groups.on_state(mailbox, task, previous)
 
-    def _on_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
+    def on_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
         """Copy an event to the session of the task. When the task ends, free the places of its messages."""
         group = mailbox.groups.get(task.head.group or "") if event.state in ENDED else None
         if group is not None:
@@ -243,7 +253,8 @@ class Tasks:
         if transfer.files or child is not None:
             self.add_files(mailbox, opening.task, transfer.files)
 
-    def _on_note(self, backend: StorageBackend, address: bytes, data: bytes) -> None:
+    def on_note(self, backend: StorageBackend, address: bytes, data: bytes) -> None:
+        """A note for a task of this mailbox has arrived, in an atomic block."""
         note, mailbox = decode_note(data), self._writer.mailboxes.lookup(address)
         mailbox = mailbox if mailbox is not None and mailbox.backend is backend else None
         if isinstance(note, Report):
@@ -556,7 +567,7 @@ class Tasks:
         except StorageError as failure:
             self._writer.mailboxes.report_damage(mailbox, failure)
 
-    def _on_promoted(self, mailbox: Mailbox, task_id: bytes, tier: int, msg_id: int) -> None:
+    def on_promoted(self, mailbox: Mailbox, task_id: bytes, tier: int, msg_id: int) -> None:
         """The message of a delayed task is due, and staged."""
         task, now_ms = self.store.find(mailbox, task_id), self._clock.wall_ms()
         if task is None or not task.head.delayed_ms:

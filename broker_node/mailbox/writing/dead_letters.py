@@ -87,7 +87,6 @@ class DeadLetters:
         self.transfers = transfers
         self.tasks = tasks
         self._fetcher = ack_processor.fetcher
-        self._fetcher.leases.on_waiting_letter = self._enqueue
 
     def move(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
         """Remove a message from the group, and move it to the dead-letter mailbox if there is one."""
@@ -101,7 +100,7 @@ class DeadLetters:
         delivery.lease = None  # its last worker is too late
         if not self._is_permitted(mailbox):
             self._wait(mailbox, group, delivery, reason, ends_task=original is item)  # only its task keeps an earlier message
-            self._enqueue(mailbox, group, delivery)
+            self.enqueue(mailbox, group, delivery)
             return
         header = dead_letter_header(
             message.header, mailbox.address, reason, item.deliveries, msg_id, _history(group, item, self.mailboxes.clock)
@@ -147,7 +146,7 @@ class DeadLetters:
                 self._fetcher.leases.delay(mailbox, group, [delivery], _RETRY_S)
                 return
             self._wait(mailbox, group, delivery, reason, ends_task=False)
-            self._enqueue(mailbox, group, delivery, has_failed=True)
+            self.enqueue(mailbox, group, delivery, has_failed=True)
             return
         with mailbox.backend.commit.atomic():
             if failure is None:
@@ -209,7 +208,8 @@ class DeadLetters:
                 mailbox.after_ack_commit(ignore_result)
         group.on_ended([delivery.msg_id])
 
-    def _enqueue(self, mailbox: Mailbox, group: Group, delivery: Delivery, *, has_failed: bool = False) -> None:
+    def enqueue(self, mailbox: Mailbox, group: Group, delivery: Delivery, *, has_failed: bool = False) -> None:
+        """Move a dead letter in a later turn."""
         if mailbox.waiting_letters is None:
             mailbox.waiting_letters = WaitingLetters()
             self._plan(mailbox, has_failed=has_failed)

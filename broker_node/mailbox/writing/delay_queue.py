@@ -65,11 +65,13 @@ def delay_fields(msg_id: int) -> dict[str, object]:
 class DelayQueue:
     """Stores and promotes the delayed messages of one partition."""
 
-    def __init__(self, mailboxes: Mailboxes, writer: MessageWriter) -> None:
+    def __init__(
+        self, mailboxes: Mailboxes, writer: MessageWriter, on_task_due: Callable[[Mailbox, bytes, int, int], None]
+    ) -> None:
+        """`on_task_due` gets the task, the tier and the msg_id, in the block that promotes the message of a task."""
         self.mailboxes = mailboxes
         self.writer = writer
-        # Called with the task, the tier and the msg_id, in the block that promotes the message of a task. `Tasks` sets it.
-        self.on_task_due: Callable[[Mailbox, bytes, int, int], None] = ignore_result
+        self._on_task_due = on_task_due
         # Starts after the numbers of earlier processes. `_row_key` handles a clock that was set back.
         self.sequence = itertools.count(mailboxes.clock.wall_ms() << 20)
 
@@ -296,7 +298,7 @@ class DelayQueue:
             self.mailboxes.large_objects.release_messages(mailbox, (-delay_id,))
         mailbox.after_commit(self._on_promoted, mailbox, row_key, options.key, msg_id, replaced)
         if task:
-            self.on_task_due(mailbox, task, options.tier, msg_id)
+            self._on_task_due(mailbox, task, options.tier, msg_id)
 
     def _on_promoted(
         self, failure: Mq9Error | None, mailbox: Mailbox, row_key: bytes, key: bytes, msg_id: int, replaced: MessageRef | None

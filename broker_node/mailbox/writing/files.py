@@ -57,11 +57,16 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class LargeObjects:
     """The objects of one partition, and its links to objects anywhere."""
 
-    def __init__(self, clock: Clock, on_damaged: Callable[[StorageError], None]) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        on_damaged: Callable[[StorageError], None],
+        send_hold: Callable[[StorageBackend, int | None, Link, int], None],
+    ) -> None:
+        """`send_hold` is called with the slot of a link when its hold begins (1) or ends (-1)."""
         self._clock = clock
         self._on_damaged = on_damaged
-        # Called with the slot of a link when its hold begins (1) or ends (-1). `Transfers` sets it.
-        self.send_hold: Callable[[StorageBackend, int | None, Link, int], None]
+        self.send_hold = send_hold
 
     # --- Parts ----------------------------------------------------------------------------------------------------
 

@@ -146,29 +146,31 @@ class RemoteMailboxes(Protocol):
 class Transfers:
     """Sends and receives the transfers of one partition."""
 
-    on_note: Callable[[StorageBackend, bytes, bytes], None]  # gets an address and a note for it, in an atomic block
-
     def __init__(
         self,
         writer: MessageWriter,
         delay_queue: DelayQueue,
         owner: TransferOwner,
         on_task: Callable[[Transfer, Mailbox, int], None],
+        on_note: Callable[[StorageBackend, bytes, bytes], None],
     ) -> None:
-        """`on_task` is called in the block that stores a message with an `opening` or a `receipt`, with its msg_id."""
+        """`on_task` is called in the block that stores a message with an `opening` or a `receipt`, with its msg_id.
+
+        `on_note` gets an address and a note for it, in an atomic block.
+        """
         self.is_closed = False
         self.outbox: RemoteMailboxes | None = None  # None without peers
         self._writer = writer
         self.delay_queue = delay_queue
         self._owner = owner
         self._on_task = on_task
+        self._on_note = on_note
         self._mailboxes = writer.mailboxes
         self._shard = self._mailboxes.durable.shard
         self._backends = self._mailboxes.durable, self._mailboxes.memory
         self._queues: dict[SlotPair, TransferQueue] = {}
         self._last_in: dict[bytes, int] = {}  # by LAST_IN key: numbers that are staged or stored
         self._objects = self._mailboxes.large_objects
-        self._objects.send_hold = self._send_hold
         if self._shard is not None:
             self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, self._shard)
         else:
@@ -401,7 +403,8 @@ class Transfers:
             return msgspec.structs.replace(transfer, header=without_object(transfer.header), link=None)
         return msgspec.structs.replace(transfer, link=self._objects.hold(source, transfer.link))
 
-    def _send_hold(self, backend: StorageBackend, slot: int | None, link: Link, change: int) -> None:
+    def send_hold(self, backend: StorageBackend, slot: int | None, link: Link, change: int) -> None:
+        """Tell the slot of an object that the hold of a link begins (1) or ends (-1)."""
         pair = self._pair(backend, slot, link.address)
         if pair is None:
             self._objects.on_hold(backend, link, change)
@@ -606,13 +609,13 @@ class Transfers:
             self._objects.on_hold(backend, link, transfer.hold_change)
         elif transfer.note:
             try:
-                self.on_note(backend, transfer.address, transfer.note)
+                self._on_note(backend, transfer.address, transfer.note)
             except StorageError as failure:
                 if self._is_intact_elsewhere(failure):
                     raise
         elif not self._store_message(backend, transfer):
             for each in filter(None, (link, *transfer.files)):
-                self._send_hold(backend, self._slot_of(transfer.address), each, -1)
+                self.send_hold(backend, self._slot_of(transfer.address), each, -1)
 
     def _store_message(self, backend: StorageBackend, transfer: Transfer) -> bool:
         """False: the message is a duplicate, or its mailbox was removed after the check."""
