@@ -11,6 +11,7 @@ FETCH is repeated (repeated_fetches.py).
     the connection closes                 ends                   ends after RECONNECT_S, or when it expires
     a broker ends it, or loses its link   ends                   ends after RECONNECT_S
     the broker restarts                   ends                   the same
+    the connection moves to a broker      continues              continues
     the broker hands the shard over       becomes lasting        continues on the next leader (hand_over.py)
     the worker sends `working`            -                      starts again, for the connection of this request
     the FETCH is repeated                 (the same)             ends, if another connection repeats it
@@ -382,7 +383,7 @@ class Leases:
         for lease in list(group.leases.get(NO_CONNECTION, ())):
             if not is_same_client(lease.request, params.request or request_key(params.reply_to)):
                 continue
-            if lease.lasting and not lease.fence:  # as if the connection were the same
+            if not lease.fence:  # as if the connection were the same
                 self._record_failure(mailbox, group, group.end_lease(lease), "")
             elif lease.is_deserted and params.request:
                 lease.is_deserted = False
@@ -408,6 +409,14 @@ class Leases:
                     group.move_lease(lease, NO_CONNECTION)
                 elif lease.fence:
                     lease.deadline_s = max(lease.deadline_s, return_s)  # `on_disconnected` sets the timer
+
+    def on_moving(self, owner: ConnectionId) -> None:
+        """A connection moves to another broker. Its leases continue until they expire, and its client can end them from there."""
+        for _, group in self.groups_of.pop(owner, ()):
+            for lease in list(group.leases.get(owner, ())):
+                if not lease.fence:
+                    lease.request = lease.request or request_key(lease.reply_to)  # see `end_lost`
+                group.move_lease(lease, NO_CONNECTION)
 
     def on_disconnected(self, owner: ConnectionId) -> None:
         """A connection closed: its ordinary leases end, and the others wait for their worker."""
