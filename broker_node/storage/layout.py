@@ -327,72 +327,9 @@ def group_key(mailbox: int, name: bytes) -> bytes:
     return _U64.pack(mailbox) + name
 
 
-def stream_state_key(mailbox: int) -> bytes:
-    """SUBJECT key of the row with the counters of a stream."""
-    return _U64.pack(mailbox) + b"\0"
-
-
 def purged_key(mailbox: int) -> bytes:
     """SUBJECT key of the row that hides purged messages: see purged.py."""
     return _U64.pack(mailbox) + b"\0\1"
-
-
-def subject_head_key(mailbox: int, subject: bytes) -> bytes:
-    """SUBJECT key of the row with the last id and the number of the messages of a subject. Subjects contain no zero byte."""
-    return b"%b\1%b\0" % (_U64.pack(mailbox), subject)
-
-
-def subject_key(mailbox: int, subject: bytes, msg_id: int) -> bytes:
-    """SUBJECT key of one message."""
-    return b"%b\2%b\0%b" % (_U64.pack(mailbox), subject, _U64.pack(msg_id))
-
-
-def copy_position_key(mailbox: int, digest: bytes) -> bytes:
-    """SUBJECT key of the row that says how far a mirror or a source has read its origin."""
-    return b"%b\4%b" % (_U64.pack(mailbox), digest)
-
-
-def stream_schedule_key(mailbox: int, msg_id: int) -> bytes:
-    """SUBJECT key of the row with the next time of a schedule in a stream."""
-    return b"%b\3%b" % (_U64.pack(mailbox), _U64.pack(msg_id))
-
-
-def kafka_group_key(slot: int, group: bytes, user: bytes = b"") -> bytes:
-    """The start of all KAFKA_OFFSET keys of a group. It holds digests, because the name may be longer than an LMDB key."""
-    owner = _digest_of_user(user)
-    return _U16.pack(slot) + owner + blake2b(group, digest_size=_DIGEST_BYTES - len(owner)).digest()
-
-
-def _digest_of_user(user: bytes) -> bytes:
-    return blake2b(user, digest_size=_U32.size).digest() if user else b""
-
-
-def kafka_offset_key(slot: int, group: bytes, topic: bytes, partition: int, user: bytes = b"") -> bytes:
-    """KAFKA_OFFSET key."""
-    return kafka_group_key(slot, group, user) + _U32.pack(partition) + topic
-
-
-def kafka_group_range(slot: int, group: bytes, user: bytes = b"") -> tuple[bytes, bytes]:
-    """(start, stop) of the KAFKA_OFFSET rows with the offsets of a group."""
-    start = kafka_group_key(slot, group, user)
-    return start, start + b"\xff" * 5
-
-
-def unpack_kafka_offset_key(key: bytes) -> tuple[bytes, int]:
-    """(topic, partition) of a KAFKA_OFFSET key."""
-    start = _U16.size + _DIGEST_BYTES
-    return key[start + _U32.size :], _unpack(_U32, key[start : start + _U32.size])[0]
-
-
-def kafka_use_key(group_key: bytes) -> bytes:
-    """KAFKA_OFFSET key of the row with the day on which a group was last used. `group_key`: see `kafka_group_key`."""
-    return group_key[: _U16.size] + bytes(_DIGEST_BYTES) + group_key[_U16.size :]
-
-
-def kafka_use_range(slot: int, user: bytes = b"") -> tuple[bytes, bytes]:
-    """(start, stop) of these rows for all groups of a slot, or of one user in it."""
-    start = _U16.pack(slot) + bytes(_DIGEST_BYTES) + _digest_of_user(user)
-    return start, start + b"\xff" * (_DIGEST_BYTES + 1)
 
 
 def expiry_key(slot: int, time_ms: int, kind: int, target: bytes) -> bytes:

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker_node.storage.layout import message_key, subject_head_key, subject_key
+from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key, subject_key
+from broker_node.storage.layout import message_key
 from broker_node.storage.records import message_size, pack_message, seal
 from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage

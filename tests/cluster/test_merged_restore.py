@@ -12,12 +12,13 @@ import pytest
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotRow, encode
 from broker_node.features.federation.rows import Kind, digest
 from broker_node.mailbox.writing.idempotency import ENTRIES_MAX
+from broker_node.protocols.kafka.offset_keys import kafka_offset_key
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.other_slots import change_slots
 from broker_node.restoration.single_form import write_single
 from broker_node.restoration.slot_copies import BrokerDisk, Copy, SlotCopies
 from broker_node.storage.interface import Batch, Store, Table
-from broker_node.storage.layout import Direction, kafka_offset_key, slot_of, slot_range, unpack_transfer_key
+from broker_node.storage.layout import Direction, slot_of, slot_range, unpack_transfer_key
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.records import seal, unseal
 from meta_service.change import View

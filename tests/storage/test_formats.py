@@ -19,6 +19,14 @@ import pytest
 from msgspec.msgpack import encode
 
 from broker_node.mailbox.writing.idempotency import ENTRY
+from broker_node.protocols.jetstream.streams.stream_keys import (
+    copy_position_key,
+    stream_schedule_key,
+    stream_state_key,
+    subject_head_key,
+    subject_key,
+)
+from broker_node.protocols.kafka.offset_keys import kafka_offset_key
 from broker_node.storage import layout, object_rows, records
 from broker_node.storage.findings import Finding
 from broker_node.storage.format import COMMIT_KEY, FORMAT_ROW, FORMAT_VERSION
@@ -70,16 +78,16 @@ def one_of_each() -> Batch:
     put(Table.TRANSFER, layout.transfer_key(0, layout.Direction.OUT, 1, 1), b"\x90")
     put(Table.AUDIT, layout.audit_key(0, 1), b"\x90")
     put(Table.ARCHIVE, layout.archive_key(MAILBOX, 0, 6), b"\x90")
-    put(Table.KAFKA_OFFSET, layout.kafka_offset_key(0, b"readers", b"mq9.audit", 0), b"\x90")
+    put(Table.KAFKA_OFFSET, kafka_offset_key(0, b"readers", b"mq9.audit", 0), b"\x90")
     put(Table.IDS, layout.ids_key(layout.ids_scope(None), b"onc"), ENTRY.pack(ord("e"), 7, 1_800_000_000_000, MAILBOX))
     put(Table.PEER, bytes(19), b"\x90")
     for table in (Table.SCHEDULE, Table.FAIR_KEY, Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK):
         put(table, layout.pack_u64(MAILBOX), b"\x90")
-    put(Table.SUBJECT, layout.stream_state_key(MAILBOX), layout.pack_u64(47) + layout.pack_u64(1) + b"once")
-    put(Table.SUBJECT, layout.subject_head_key(MAILBOX, b"a.b"), layout.pack_u64(7) + layout.pack_u64(1))
-    put(Table.SUBJECT, layout.subject_key(MAILBOX, b"a.b", 7), b"")
-    put(Table.SUBJECT, layout.stream_schedule_key(MAILBOX, 7), encode((1_800_000_000_000, None)))
-    put(Table.SUBJECT, layout.copy_position_key(MAILBOX, bytes(16)), layout.pack_u64(1_700_000_000_000) + layout.pack_u64(7))
+    put(Table.SUBJECT, stream_state_key(MAILBOX), layout.pack_u64(47) + layout.pack_u64(1) + b"once")
+    put(Table.SUBJECT, subject_head_key(MAILBOX, b"a.b"), layout.pack_u64(7) + layout.pack_u64(1))
+    put(Table.SUBJECT, subject_key(MAILBOX, b"a.b", 7), b"")
+    put(Table.SUBJECT, stream_schedule_key(MAILBOX, 7), encode((1_800_000_000_000, None)))
+    put(Table.SUBJECT, copy_position_key(MAILBOX, bytes(16)), layout.pack_u64(1_700_000_000_000) + layout.pack_u64(7))
     put(Table.CONSUMER, layout.pack_u64(MAILBOX), b"\x90")
     digest = object_rows.object_digest(b"box", b"0" * 32)
     put(Table.OBJECT, object_rows.head_key(None, digest), encode(object_rows.ObjectHead(b"box", MAILBOX, 9, 4, 1, 1, 1)))

@@ -18,17 +18,16 @@ from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.coroutines import wait
 from broker_node.mailbox.model import STREAM_PREFIX
 from broker_node.partition import Partition
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import (
+from broker_node.protocols.kafka.offset_keys import (
     kafka_group_key,
     kafka_group_range,
     kafka_offset_key,
     kafka_use_key,
     kafka_use_range,
-    pack_u64,
     unpack_kafka_offset_key,
-    unpack_u64,
 )
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import pack_u64, unpack_u64
 from broker_node.storage.records import seal, unseal
 from broker_node.tenant_state import Owned, Owner, State, slots_of
 from mq9.access.tenants import stream_prefixes

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.stream_keys import subject_key
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from broker_node.storage.interface import Batch, Table
-from broker_node.storage.layout import message_key, subject_key
+from broker_node.storage.layout import message_key
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.verify import verify_directory
 from mq9.nats.subjects import matches, overlap

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.consumers.turns import Work
+from broker_node.protocols.jetstream.streams.stream_keys import subject_key
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import pack_u64, subject_key, tier_range
+from broker_node.storage.layout import pack_u64, tier_range
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:

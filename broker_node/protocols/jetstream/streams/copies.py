@@ -17,10 +17,10 @@ from broker_node.protocols.jetstream.streams.copy_writer import CopyWriter
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, converted
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.rights import to_copy
+from broker_node.protocols.jetstream.streams.stream_keys import copy_position_key
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import copy_position_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error, error
 from mq9.limits import SCANS_S, STREAM_COPY_BYTES, STREAM_COPY_RETRY_S, STREAM_POSITIONS_MAX, STREAM_REMOVED_ROWS

@@ -27,10 +27,10 @@ from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.schedule_times import is_single, next_ms
 from broker_node.protocols.jetstream.streams.storing import Options, check_message, check_options, check_room, store
 from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in
+from broker_node.protocols.jetstream.streams.stream_keys import stream_schedule_key
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import stream_schedule_key
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.backoff import next_pause

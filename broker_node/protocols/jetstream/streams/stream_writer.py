@@ -19,16 +19,9 @@ import msgspec
 from broker_node.base.loops import PLAIN_RECORD_BYTES, pack_heads, pack_stream_rows, read_heads, read_messages
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.reader import MessageReader
+from broker_node.protocols.jetstream.streams.stream_keys import stream_state_key, subject_head_key, subject_key
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import (
-    ExpiryKind,
-    message_key,
-    purged_key,
-    stream_state_key,
-    subject_head_key,
-    subject_key,
-    tier_range,
-)
+from broker_node.storage.layout import ExpiryKind, message_key, purged_key, tier_range
 from broker_node.storage.purged import PURGED, read_purged
 from broker_node.storage.records import pack_message, seal, unseal
 from mq9.errors import Mq9Error
