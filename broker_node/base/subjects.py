@@ -25,7 +25,6 @@ JS_API_PREFIX: Final = b"$JS.API."
 JS_ACK_PREFIX: Final = b"$JS.ACK."
 JS_FLOW_PREFIX: Final = b"$JS.FC."
 JS_REQUESTS: Final = (JS_API_PREFIX, JS_ACK_PREFIX, JS_FLOW_PREFIX)
-JS_EVENT_PREFIX: Final = b"$JS.EVENT."  # of the advisories of consumers
 JS_PUBLISH_PREFIX: Final = b"$JS.PUB."  # only inside brokers: the name of a stream and the subject of a publication follow
 STREAM_PREFIX: Final = b"$js."  # and its name: the address of the mailbox of a stream
 

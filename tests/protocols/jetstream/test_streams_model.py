@@ -131,7 +131,7 @@ class Run:
             assert stream.first_seq == min(heard.messages, default=stream.last_seq + 1)
             assert [seq for seq, _ in stream.read_after(after, wanted, 5)[0]] == later[:5]
             assert result_of(stream.count(wanted, after)) == len(later)
-            assert result_of(stream.last_seqs(wanted)) == lasts
+            assert sorted(head.last for heads in stream.heads(wanted) for head in heads) == lasts
             assert result_of(stream.last_match(wanted)) == max(seqs, default=0)
         except AssertionError as problem:
             self.problems.append(problem)

@@ -25,7 +25,6 @@ from mq9.protocol.priority import NORMAL
 
 _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
 _FEW_SUBJECTS: Final = 16  # a filter that includes no more is faster with the index than with the messages
-_SORTED_ROWS: Final = 16 * STREAM_STEP_ROWS  # numbers that one step sorts
 _ROWS_AT_ONCE: Final = 32  # messages that are read before their size is known
 _SHORT_ROWS: Final = 8
 _AHEAD_BYTES: Final = 256 * 1024  # of messages that are read together, before it is known how many are needed
@@ -323,23 +322,6 @@ class StreamReader:
             if not best.last or (last := self.last_of(best.subject)) >= best.last:  # otherwise it was removed meanwhile
                 return last if best.last else 0
         return max(map(self.last_of, wanted.literals))
-
-    def last_seqs(self, wanted: Filter) -> Generator[int, None, list[int]]:
-        """A scan whose result is the last sequence of each subject that matches, ascending."""
-        parts: list[list[int]] = [[]]
-        for heads in self.heads(wanted):
-            parts[-1] += [head.last for head in heads]
-            if len(parts[-1]) >= _SORTED_ROWS:
-                parts[-1].sort()
-                parts.append([])
-            yield max(len(heads), _FEW_SUBJECTS)
-        parts[-1].sort()
-        merged = heapq.merge(*parts)
-        found = list(islice(merged, _SORTED_ROWS))
-        while part := list(islice(merged, _SORTED_ROWS)):
-            found += part
-            yield _SORTED_ROWS // 4
-        return found
 
     # --- Counting -------------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@
     a publication needs a confirmation              its broker asks the leaders whether it has all that they have told
 
 A leader answers this question, and a request for filters, only when its own link to the other broker has carried all earlier
-messages. So the other broker also knows the streams of the leader (stream_directory.py).
+messages. So the other broker also knows the streams of the leader (jetstream/streams/directory.py).
 
 A cluster without MQTT clients sends nothing.
 """
