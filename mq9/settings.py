@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 
 from mq9 import limits
 from mq9.errors import error
+from mq9.listeners import FOR_CLIENTS, LISTENERS
 from mq9.networks import parse_networks
 from mq9.peers import parse_peers
 from mq9.service_links import is_service_link
@@ -335,17 +336,8 @@ class Settings:
 
 FIELDS: dict[str, dataclasses.Field[Any]] = {field.name: field for field in dataclasses.fields(Settings)}
 _RANGES: Ranges = {
-    "port": (0, 65_535),
-    "monitor_port": (-1, 65_535),
-    "metrics_port": (-1, 65_535),
-    "ws_port": (-1, 65_535),
-    "kafka_port": (-1, 65_535),
-    "http_port": (-1, 65_535),
-    "mqtt_port": (-1, 65_535),
-    "mqtt_ws_port": (-1, 65_535),
+    **{each.port: (-1 if each.is_optional else 0, 65_535) for each in LISTENERS},
     "mqtt_max_keep_alive_s": (0, 65_535),
-    "amqp_port": (-1, 65_535),
-    "peer_port": (0, 65_535),
     "peer_max_bytes": (limits.PARCEL_BYTES, 1 << 50),
     "peer_keep_s": (1, limits.PEER_KEEP_S_MAX),
     "weight": (0, 10_000),
@@ -393,12 +385,13 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
 
 def check_ports(*brokers: Settings) -> None:
     """Raise INVALID_REQUEST if two protocols of these brokers have one port. The system does not always refuse this."""
-    names = ("port", "ws_port", "kafka_port", "mqtt_port", "mqtt_ws_port", "amqp_port", "http_port")
-    hosts = {name: name.replace("_ws", "").replace("port", "host") for name in names}
+    hosts = {each.port: each.host for each in FOR_CLIENTS}
+    names = [name for name in FIELDS if name in hosts]  # the error names the flags in the order of --help
     used = [(name, getattr(each, hosts[name]), getattr(each, name)) for each in brokers for name in names]
     hint = ": each broker takes the next port, so leave more room" if len(brokers) > 1 else ""
     for (name, host, port), (other, other_host, other_port) in combinations(used, 2):
-        if name != other and port == other_port > 0 and (host == other_host or host in WILDCARDS or other_host in WILDCARDS):
+        share_address = host == other_host or host in WILDCARDS or other_host in WILDCARDS
+        if name != other and port == other_port > 0 and share_address:
             raise error("INVALID_REQUEST", reason=f"{flag(name)} and {flag(other)} both need the port {port}{hint}")
 
 
@@ -414,38 +407,39 @@ def check_access(settings: Settings) -> None:
     """Raise INVALID_REQUEST if settings about the access of clients contradict each other, or would let
     strangers connect."""
     oauth = (settings.oauth_issuer, settings.oauth_audience, settings.oauth_keys)
-    has_credentials = bool(settings.password or settings.token or settings.access_file or settings.oauth_issuer)
-    mqtt_port = max(settings.mqtt_port, settings.mqtt_ws_port)
-    others = (
-        (settings.ws_host, settings.ws_port),
-        (settings.kafka_host, settings.kafka_port),
-        (settings.mqtt_host, mqtt_port),
-        (settings.http_host, settings.http_port),
-        (settings.amqp_host, settings.amqp_port),
-    )
-    is_exposed = not is_local(settings.host) or any(port >= 0 and not is_local(host) for host, port in others)
+    is_exposed = _is_exposed(settings)
+    # A cluster may ignore its access file, so it needs one of the other ways to keep strangers out, or --open.
+    is_safe_without_file = any((settings.password, settings.token, settings.oauth_issuer, settings.tls_verify, settings.open))
+    is_safe = is_safe_without_file or bool(settings.access_file)
+    is_member_with_file = bool(settings.access_file and settings.node_id)
+    is_kafka_address_unknown = settings.kafka_host in WILDCARDS and not settings.kafka_advertise
     require({
         "other machines could connect without credentials: set MQ9_TOKEN, or MQ9_USER and MQ9_PASSWORD, --access-file, "
         "--oauth-issuer or --tls-verify; or let everybody connect with --open (in a container: MQ9_OPEN=true)": (
-            not is_exposed or has_credentials or settings.tls_verify or settings.open
+            not is_exposed or is_safe
         ),
-        "--kafka-advertise must be host:port": not settings.kafka_advertise or _is_address(settings.kafka_advertise),
+        "--kafka-advertise must be host:port": _is_empty_or_address(settings.kafka_advertise),
         f"--kafka-host {settings.kafka_host} needs --kafka-advertise: clients cannot connect to it": (
-            settings.kafka_port < 0 or bool(settings.kafka_advertise) or settings.kafka_host not in WILDCARDS
+            settings.kafka_port < 0 or not is_kafka_address_unknown
         ),
-        "--ws-advertise must be host:port": not settings.ws_advertise or _is_address(settings.ws_advertise),
+        "--ws-advertise must be host:port": _is_empty_or_address(settings.ws_advertise),
         "--oauth-issuer, --oauth-audience and --oauth-keys go together": all(oauth) or not any(oauth),
         "--oauth-issuer needs --access-file: without a grant, an access token permits nothing": (
             not settings.oauth_issuer or bool(settings.access_file or settings.node_id)
         ),
         "--access-file is for a single broker: a cluster stores its access document itself. With --first-broker, it copies "
-        "the file once": not (settings.access_file and settings.node_id) or bool(settings.first_broker),
+        "the file once": not is_member_with_file or bool(settings.first_broker),
         "a cluster reads --access-file only once, so other machines need more: set MQ9_TOKEN, or MQ9_USER and MQ9_PASSWORD; "
         "or rely on the users of the cluster alone, with --open (in a container: MQ9_OPEN=true)": (
-            not (is_exposed and settings.access_file and settings.node_id)
-            or bool(settings.password or settings.token or settings.oauth_issuer or settings.tls_verify or settings.open)
+            not (is_exposed and is_member_with_file) or is_safe_without_file
         ),
     })  # fmt: skip
+
+
+def _is_exposed(settings: Settings) -> bool:
+    """Whether clients on other machines can reach a port."""
+    hosts = (getattr(settings, each.host) for each in FOR_CLIENTS if getattr(settings, each.port) >= 0)
+    return not all(map(is_local, hosts))
 
 
 def check_cluster(settings: Settings) -> None:
@@ -460,8 +454,8 @@ def check_cluster(settings: Settings) -> None:
         "--node-id and --meta go together": is_member == bool(settings.meta),
         "--cluster-tls-cert, --cluster-tls-key and --cluster-tls-ca go together": all(tls) or not any(tls),
         "--meta must be host:port, comma-separated": all(_is_address(each) for each in meta_addresses(settings)),
-        "--peer-advertise must be host:port": not settings.peer_advertise or _is_address(settings.peer_advertise),
-        "--client-advertise must be host:port, or none": not settings.client_advertise or _is_address(settings.client_advertise),
+        "--peer-advertise must be host:port": _is_empty_or_address(settings.peer_advertise),
+        "--client-advertise must be host:port, or none": _is_empty_or_address(settings.client_advertise),
         f"--node-id and --zone have at most {limits.META_NAME_BYTES_MAX} bytes": name_bytes <= limits.META_NAME_BYTES_MAX,
         "--weight 0 needs --node-id and --meta: other brokers must store the messages": is_member or settings.weight > 0,
         "--first-broker must name a broker with storage, and this one has --weight 0": (
@@ -486,6 +480,10 @@ def meta_addresses(settings: Settings) -> list[str]:
 
 def _is_host_name(text: str) -> bool:
     return all(0 < len(label) < 64 and label.isascii() and label.replace("-", "").isalnum() for label in text.split("."))
+
+
+def _is_empty_or_address(text: str) -> bool:
+    return not text or _is_address(text)
 
 
 def _is_address(text: str) -> bool:

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from meta_service.settings import _RANGES as META_RANGES
 from meta_service.settings import FIELDS as META_FIELDS
+from mq9.listeners import LISTENERS, METRICS
 from mq9.settings import _RANGES as RANGES
 from mq9.settings import FIELDS, RANGE_DEFAULT, Ranges
 
@@ -23,11 +24,10 @@ SCHEMA: Final = Path(__file__).parents[1] / "helm" / "mq9" / "values.schema.json
 META_DEFAULTS: Final = SCHEMA.parent / "files" / "meta-defaults.json"
 # The chart sets these itself or has separate values for them: addresses, files, identities.
 BROKER_MANAGED: Final = frozenset({
-    "host", "port", "monitor_host", "monitor_port", "data_dir", "server_name", "tls_cert", "tls_key", "tls_ca", "tls_verify",
-    "ws_host", "ws_port", "kafka_host", "kafka_port", "kafka_advertise", "mqtt_host", "mqtt_port", "mqtt_ws_port",
-    "user", "open", "node_id", "meta", "peer_host", "peer_port", "peer_advertise", "client_advertise",
-    "cluster_tls_cert", "cluster_tls_key", "cluster_tls_ca", "cluster_name", "peers", "peer_ca", "cluster_tls_name",
-    "first_broker", "amqp_host", "amqp_port", "http_host", "http_port",
+    *(name for each in LISTENERS if each is not METRICS for name in (each.host, each.port)),
+    "kafka_advertise", "peer_advertise", "client_advertise", "data_dir", "server_name", "user", "open", "node_id", "meta",
+    "tls_cert", "tls_key", "tls_ca", "tls_verify", "cluster_tls_cert", "cluster_tls_key", "cluster_tls_ca", "cluster_tls_name",
+    "cluster_name", "peers", "peer_ca", "first_broker",
 })  # fmt: skip
 META_MANAGED: Final = frozenset({
     "node", "members", "cluster", "host", "port", "raft_host", "raft_port", "monitor_host", "monitor_port", "data_dir",

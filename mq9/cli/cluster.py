@@ -14,6 +14,7 @@ from mq9.cli.cluster_session import ClusterSession, change_cluster
 from mq9.cli.command import Json, command
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import error
+from mq9.listeners import OPTIONAL_FOR_CLIENTS
 from mq9.settings import FIELDS, env
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ app = Verbs(help="Run a cluster of brokers, show its state, and move its slots."
 
 POLL_S: Final = 0.2
 COPY_MIB_PER_S_MIN, COPY_MIB_PER_S_MAX = 0.1, 1_000_000  # with less, one part of a copy would look like a stalled job
-_CLIENTS: Final = {"ws_port": "WebSocket", "kafka_port": "Kafka", "amqp_port": "AMQP", "http_port": "HTTP"}
+_CLIENTS: Final = {each.port: each.clients for each in OPTIONAL_FOR_CLIENTS}
 _PORT: Final = click.IntRange(-1, 65_535)
 _OF_EACH_BROKER: Final = {
     "node_id",

@@ -14,6 +14,7 @@ from mq9 import __version__
 from mq9.cli import cluster_files, directory_kinds, local_cluster, output
 from mq9.cli.cluster_files import FIRST_BROKER, HOST, ClusterFiles
 from mq9.limits import SLOTS
+from mq9.listeners import LISTENERS, METRICS, MONITOR, NATS, OPTIONAL_FOR_CLIENTS, PEERS, Listener
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.settings import FIELDS, WILDCARDS, Settings, check_ports, env, host_port, resolve
 
@@ -22,13 +23,11 @@ _OWN: Final = {
     "node_id": FIRST_BROKER, "first_broker": FIRST_BROKER, "meta": f"{HOST}:1", "server_dir": "", "workers": 1,
     "peer_host": HOST, "peer_advertise": "",
 }  # fmt: skip
-_OPTIONAL_PORTS: Final = {
-    "mqtt_port": "mqtt", "mqtt_ws_port": "mqtt-ws", "ws_port": "ws", "kafka_port": "kafka", "metrics_port": "metrics",
-    "amqp_port": "amqp", "http_port": "http",
-}  # fmt: skip  # the purpose in cluster.json, by the name of the setting
-_FIXED_PORTS: Final = {"monitor_port": "monitor", "peer_port": "peer"}  # each broker has one
+# The purpose in cluster.json, by the name of the setting.
+_OPTIONAL_PORTS: Final = {each.port: each.purpose for each in (*OPTIONAL_FOR_CLIENTS, METRICS)}
+_FIXED_PORTS: Final = {each.port: each.purpose for each in (MONITOR, PEERS)}  # each broker has one
 # Their variables are meant for one server, for example in the image. They must not move a cluster, or open it to the network.
-_NOT_FROM_VARIABLES: Final = ("host", "port", "monitor_host", "monitor_port", "metrics_port", "peer_port")
+_NOT_FROM_VARIABLES: Final = (NATS.host, NATS.port, MONITOR.host, MONITOR.port, METRICS.port, PEERS.port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +45,7 @@ async def run(root: Path, size: Size, flags: Mapping[str, Any], config: str, *, 
         os.environ.pop(env(name), None)
     settings = resolve({**flags, **_OWN}, os.environ, config)
     given = {name for name, field in FIELDS.items() if flags.get(name) is not None or getattr(settings, name) != field.default}
-    ports = {name: getattr(settings, name) for name in ("port", *_OPTIONAL_PORTS, *_FIXED_PORTS) if name in given}
+    ports = {each.port: getattr(settings, each.port) for each in LISTENERS if each.port in given}
     os.environ.update({env(name): str(getattr(settings, name)) for name in given})  # other users can see arguments
     for name in (*_OWN, *ports, "access_file"):
         os.environ.pop(env(name), None)
@@ -114,7 +113,7 @@ class _Cluster:
         """The flags of the broker with this number, from 0, that depend on the settings."""
         settings, ports = self._settings, self._files.brokers[broker]
         flags: dict[str, object] = {"host": settings.host, "monitor-host": settings.monitor_host}
-        flags |= {f"{purpose}-port": ports.get(purpose, -1) for purpose in ("ws", "kafka", "amqp", "http")}
+        flags |= {each.port.replace("_", "-"): ports.get(each.purpose, -1) for each in OPTIONAL_FOR_CLIENTS}
         if settings.monitor_port < 0:
             flags["monitor-port"] = -1
         for name in ("client", "ws", "kafka"):
@@ -149,17 +148,16 @@ class _Cluster:
     def _other_urls(self, broker: str) -> list[str]:
         """In the words of the ready line of a broker."""
         settings, ports = self._settings, self._files.brokers[broker]
-        secure = "s" if settings.tls_cert else ""
-        kinds = {
-            "monitor": ("monitor=http://", settings.monitor_host), "mqtt": (f"mqtt=mqtt{secure}://", settings.mqtt_host),
-            "mqtt-ws": (f"mqtt-websocket=ws{secure}://", settings.mqtt_host),
-            "ws": (f"websocket=ws{secure}://", settings.ws_host), "kafka": ("kafka=", settings.kafka_host),
-            "amqp": (f"amqp=amqp{secure}://", settings.amqp_host), "http": (f"http=http{secure}://", settings.http_host),
-            "metrics": ("metrics=http://", settings.monitor_host),
-        }  # fmt: skip
+        printed = [each for each in LISTENERS if each.label and each.purpose in ports]
         if settings.monitor_port < 0:
-            del kinds["monitor"]
-        return [start + _address(host, ports[purpose]) for purpose, (start, host) in kinds.items() if purpose in ports]
+            printed.remove(MONITOR)
+        return [f"{each.label}={_url(each, settings, ports[each.purpose])}" for each in printed]
+
+
+def _url(listener: Listener, settings: Settings, port: int) -> str:
+    address = _address(getattr(settings, listener.host), port)
+    has_tls = bool(settings.tls_cert and listener.clients)
+    return f"{listener.scheme}{'s' if has_tls else ''}://{address}" if listener.scheme else address
 
 
 def _address(host: str, port: int) -> str:

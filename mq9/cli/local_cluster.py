@@ -274,8 +274,6 @@ def broker_plans(files: ClusterFiles, host: str = HOST, flags: Mapping[str, list
             "node-id": name, "meta": ",".join(files.meta_addresses), "host": host, "port": ports["client"], "peer-host": HOST,
             "peer-port": ports["peer"], "monitor-host": HOST, "monitor-port": ports["monitor"],
             "metrics-port": ports.get("metrics", -1),
-            # Workers share their ports for MQTT clients, and read them from the environment.
-            **({} if files.is_shared else {"mqtt-port": ports.get("mqtt", -1), "mqtt-ws-port": ports.get("mqtt-ws", -1)}),
         }, (flags or {}).get(name, ()))
         for name, ports in files.brokers.items()
     ]  # fmt: skip
