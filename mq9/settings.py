@@ -179,6 +179,7 @@ class Settings:
     port: int = setting(4222, "Port for NATS clients; 0: any free port, which the ready line names.")
     workers: int = setting(1, "Processes of `mq9 server` that share the mailboxes and --port, to use more processors.")
     reuse_port: bool = setting(False, "Let other brokers on this machine listen on the same --port and --ws-port.")
+    keep_connections: bool = setting(False, "Never move a connection to the broker or worker that has its mailboxes.")
     monitor_host: str = setting("127.0.0.1", "Address of the monitoring HTTP server.")
     monitor_port: int = setting(8222, "Port of the monitoring HTTP server; 0: any free port, -1: off.")
     metrics_port: int = setting(-1, "Another port, only for /metrics; 0: any free port, -1: off. The image uses 9090.")
