@@ -80,6 +80,7 @@ class Extension:
     """
 
     commands: ClassVar[Mapping[tuple[bytes, bytes], Command]] = {}  # more rows for commands/table.py
+    counters: ClassVar[Mapping[str, str]] = {}  # the texts of the metrics in `Counters.of_extensions`, by their names
     api: Api | None = None
     rewriter: Rewriter | None = None
 

@@ -7,6 +7,7 @@ a metric.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -59,9 +60,6 @@ class Counters:
     redeliveries: int = 0
     refused: int = 0
     replaced_by_key: int = 0
-    schedule_failures: int = 0
-    schedule_runs: int = 0
-    schedule_skips: int = 0
     sends: int = 0
     signals: int = 0
     steps_stored: int = 0
@@ -72,11 +70,10 @@ class Counters:
     tasks_rejected: int = 0
     transfers_dropped: int = 0
     waits: int = 0
-    webhook_calls: int = 0
-    webhook_failures: int = 0
     send_seconds: Durations = field(default_factory=Durations)  # from the request to the reply, as the next one
     fetch_seconds: Durations = field(default_factory=Durations)
     ack_seconds: Durations = field(default_factory=Durations)  # from the delivery of a message to its acknowledgement
+    of_extensions: Counter[str] = field(default_factory=Counter)  # by the names in `Extension.counters`
 
 
 @dataclass(slots=True)

@@ -102,9 +102,6 @@ COUNTERS: Final = {
     "redeliveries": "Deliveries of a message to a consumer group after the first one.",
     "refused": "Requests that were rejected, or left to another broker.",
     "replaced_by_key": "Messages that a newer one with the same message key has replaced.",
-    "schedule_failures": "Runs of schedules that could not send their message.",
-    "schedule_runs": "Runs of schedules that have sent their message.",
-    "schedule_skips": "Times that a schedule left out one or more runs.",
     "sends": "Messages that were accepted for mailboxes and JetStream streams.",
     "signals": "Signals that were stored for tasks.",
     "steps_stored": "Steps that workers have stored for tasks.",
@@ -115,8 +112,6 @@ COUNTERS: Final = {
     "tasks_rejected": "Tasks that have ended because they were rejected.",
     "transfers_dropped": "Messages lost on their way to another mailbox, for example because it was removed.",
     "waits": "FETCH requests that had to wait for messages.",
-    "webhook_calls": "HTTP calls of webhooks, failed ones included.",
-    "webhook_failures": "HTTP calls of webhooks that failed.",
     "send_seconds": "Time from a SEND to its reply, when the message is durable.",
     "fetch_seconds": "Time from a FETCH to its reply, with the time that it waited for messages.",
     "ack_seconds": "Time from the delivery of a message to a consumer group until its acknowledgement.",
@@ -168,8 +163,11 @@ class BrokerCollector(Collector):
             value = getattr(counters, name)
             if isinstance(value, Durations):
                 yield _histogram(f"mq9_{name}", COUNTERS[name], BUCKETS_S, value.counts, value.sum_s)
-            else:
+            elif isinstance(value, int):
                 yield CounterMetricFamily(f"mq9_{name}", COUNTERS[name], value)
+        for extension in self._server.broker.extensions:
+            for name, doc in extension.counters.items():
+                yield CounterMetricFamily(f"mq9_{name}", doc, counters.of_extensions[name])
 
     def _findings(self) -> Metric:
         """The access document limits the number of kinds."""

@@ -25,6 +25,11 @@ class ScheduleExtension(Extension):
         (b"SCHEDULE", b"REMOVE"): Command(schedule_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
         (b"SCHEDULE", b"RUN"): Command(schedule_run.handle, Scope.ADDRESS, Permission.MANAGE),
     }
+    counters: ClassVar = {
+        "schedule_failures": "Runs of schedules that could not send their message.",
+        "schedule_runs": "Runs of schedules that have sent their message.",
+        "schedule_skips": "Times that a schedule left out one or more runs.",
+    }
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)

@@ -350,7 +350,7 @@ class Schedules(PartitionPart):
         if now_ms - due_ms > _LATE_MS and not catches_up:
             due_ms = times.latest(due_ms, now_ms)
         is_skipped = schedule.missed == "skip" and now_ms - due_ms > _LATE_MS
-        self._mailboxes.counters.schedule_skips += is_skipped or due_ms != schedule.next_ms
+        self._mailboxes.counters.of_extensions["schedule_skips"] += is_skipped or due_ms != schedule.next_ms
         size_bytes = 0
         if not is_skipped:
             schedule, size_bytes = self._attempt(mailbox, name, replace(schedule, next_ms=due_ms))
@@ -375,12 +375,12 @@ class Schedules(PartitionPart):
         except Mq9Error as failure:
             if failure.code == "DATA_DAMAGED" and self._mailboxes.events.has_intact_replica():
                 raise
-            counters.schedule_failures += 1
+            counters.of_extensions["schedule_failures"] += 1
             if failure.text != schedule.problem:
                 event.result = failure.code
                 self._add_event(mailbox, event)
             return replace(schedule, problem=failure.text), event.size
-        counters.schedule_runs += 1
+        counters.of_extensions["schedule_runs"] += 1
         event.set_ids((mailbox.last_id,))
         self._add_event(mailbox, event)
         return replace(schedule, last_ms=due_ms, runs=schedule.runs + 1, problem=""), event.size + len(message.header)

@@ -23,6 +23,10 @@ class WebhookExtension(Extension):
         (b"WEBHOOK", b"GET"): Command(webhook_get.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
         (b"WEBHOOK", b"REMOVE"): Command(webhook_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
     }
+    counters: ClassVar = {
+        "webhook_calls": "HTTP calls of webhooks, failed ones included.",
+        "webhook_failures": "HTTP calls of webhooks that failed.",
+    }
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)

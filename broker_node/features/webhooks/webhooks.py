@@ -366,8 +366,8 @@ class Webhooks(PartitionPart):
         webhook.calls += 1
         webhook.failures += bool(problem)
         webhook.last_ms, webhook.problem = self._clock.wall_ms(), problem
-        counters.webhook_calls += 1
-        counters.webhook_failures += bool(problem)
+        counters.of_extensions["webhook_calls"] += 1
+        counters.of_extensions["webhook_failures"] += bool(problem)
         watch.is_calling = False
         watch.event = watch.event if problem else None
         watch.pause_s = next_pause(watch.pause_s, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX)

@@ -153,7 +153,7 @@ def test_day_without_a_broker_is_bounded(site: Site, missed: str, expected: list
     site.jump(86_400)
     site.jump(2)
     assert site.due() == [*expected, 86_401, 86_402]
-    assert site.broker.broker.counters.schedule_skips == 1
+    assert site.broker.broker.counters.of_extensions["schedule_skips"] == 1
 
 
 def test_run_is_missed_after_a_minute(site: Site) -> None:
@@ -188,7 +188,7 @@ def test_runs_after_a_restart_without_a_request(tmp_path: Path) -> None:
     site.jump(59)
     assert not site.broker.broker.partition.mailboxes.active
     site.jump(1)
-    assert site.broker.broker.counters.schedule_runs == len(names)
+    assert site.broker.broker.counters.of_extensions["schedule_runs"] == len(names)
     site.client = site.broker.client()
     assert [site.due(name) for name in names] == [[60]] * len(names)
     site.broker.close()
@@ -223,7 +223,7 @@ def test_full_mailbox_is_a_problem_until_it_has_room() -> None:
     site.client.command("MSG.DELETE.box.1")
     site.jump(60)
     assert (site.due(), site.schedule()["problem"]) == ([4 * 3600], "")
-    assert site.broker.broker.counters.schedule_failures == 2
+    assert site.broker.broker.counters.of_extensions["schedule_failures"] == 2
     site.broker.close()
 
 
@@ -249,7 +249,7 @@ def test_rows_and_bytes_end_with_schedule_or_mailbox(site: Site) -> None:
     site.client.command("MAILBOX.REMOVE.box")
     site.client.command("MAILBOX.CREATE", {"name": "box"})
     site.broker.advance(4)
-    assert (site.rows(), site.due(), site.broker.broker.counters.schedule_runs) == ([], [], 1)
+    assert (site.rows(), site.due(), site.broker.broker.counters.of_extensions["schedule_runs"]) == ([], [], 1)
 
 
 def test_mailbox_in_memory(site: Site) -> None:

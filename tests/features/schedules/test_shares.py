@@ -90,7 +90,7 @@ def test_pauses_stay_long_and_end_with_the_grant() -> None:
         fill(office, 1, every=1)
         office.grant()
         office.host.advance(3 * SCHEDULE_RETRY_S_MAX)
-        assert office.host.broker.counters.schedule_failures == 9  # after 1, 2, 3, 5, 9, 17, 33, 65 and 125 s
+        assert office.host.broker.counters.of_extensions["schedule_failures"] == 9  # after 1, 2, 3, 5, 9, 17, 33, 65 and 125 s
         office.grant("eve may send, manage box")
         office.host.advance(0.1)
         assert office.info()["messages"]

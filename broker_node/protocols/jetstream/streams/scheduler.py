@@ -338,12 +338,12 @@ class Scheduler:
                 self._keep(seq, _Schedule(following_ms or now_ms + 1000 * pause_s, author))
                 if is_stopped:
                     self._queue.remove((self._schedules[seq].due_ms, seq))
-            stream.partition.mailboxes.counters.schedule_failures += 1
+            stream.partition.mailboxes.counters.of_extensions["schedule_failures"] += 1
             if last_pause_s:
                 return
             event.result = failure.code
         else:
-            stream.partition.mailboxes.counters.schedule_runs += 1
+            stream.partition.mailboxes.counters.of_extensions["schedule_runs"] += 1
             self._pauses_s.pop(seq, None)
             event.size = len(message.payload)
             event.set_ids((stream.mailbox.last_id,))
