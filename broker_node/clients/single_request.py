@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
+from broker_node.access.control import ClientAccess
+from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection
 from broker_node.clients.manager import ConnectionManager
 from mq9.errors import error, from_reply
@@ -28,6 +30,19 @@ async def send_request(
 
     Raises the error of the reply, FORBIDDEN with the text `WRONG_CREDENTIALS`, or UNAVAILABLE if there is no place for a client.
     """
+    reply, _ = await _exchange(manager, peer, options, subject, body)
+    return reply
+
+
+async def access_of(manager: ConnectionManager, peer: tuple[str, int], options: Mapping[str, object]) -> ClientAccess | None:
+    """Log in, and return what the client may do now; None without access control. Raises the errors of `send_request`."""
+    _, access = await _exchange(manager, peer, options, b"$mq9.AI.ACCESS.CHECK", {})
+    return access
+
+
+async def _exchange(
+    manager: ConnectionManager, peer: tuple[str, int], options: Mapping[str, object], subject: bytes, body: Mapping[str, Any]
+) -> tuple[dict[str, Any], ClientAccess | None]:
     transport = _Transport(peer)
     connection = transport.connection = Connection(manager)
     connection.connection_made(transport)
@@ -38,11 +53,12 @@ async def send_request(
     )
     try:
         reply = msgspec.json.decode(await transport.reply, type=dict[str, Any])
+        access = cast("AnySession", connection._session).access  # noqa: SLF001  # for this package
     finally:
         connection.close()
     if reply.get("error"):
         raise from_reply(reply.get("code"), reply["error"])
-    return reply
+    return reply, access
 
 
 class _Transport(asyncio.Transport):
