@@ -36,6 +36,7 @@ from mq9.client.values import TYPE, encode_payload
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_MAX
 from mq9.protocol.duration import milliseconds
+from mq9.protocol.headers import HIDDEN_HEADERS, USUAL_DELIVERY
 
 if TYPE_CHECKING:
     from mq9.client.pubsub import Msg
@@ -53,18 +54,7 @@ Payload = Any  # bytes, text, or a value that JSON can represent: see values.py
 _match_tokens: Final = re.compile(r"[^\s*>.\x00-\x1f\x7f]++(?:\.[^\s*>.\x00-\x1f\x7f]++)*+").fullmatch
 _UNSAFE_HEADER: Final = re.compile(r"[\r\n\x00]")
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-_match_usual_block: Final = re.compile(
-    r"NATS/1\.0\r\n(?:mq9-task: ([!-~]++)\r\nmq9-attempt: ([0-9]{1,20}+)\r\n)?mq9-msg-id: ([0-9]{1,20}+)\r\n"
-    r"mq9-priority: normal\r\nmq9-create-time: ([0-9]{1,20}+)\r\nmq9-deliveries: ([0-9]{1,20}+)\r\n"
-    r"(?:mq9-reply: [!-~]++\r\n)?mq9-fence: ([!-~]++)\r\n\r\n"
-).fullmatch
-
-# Headers that became fields of Message, or were instructions for the broker.
-# The sender set all other headers.
-_MQ9_HEADERS: Final = frozenset({
-    "mq9-msg-id", "mq9-priority", "mq9-create-time", "mq9-deliveries", "mq9-expires-at", "mq9-key", "mq9-tags", "mq9-delay",
-    "mq9-ttl", "mq9-count", "mq9-reply", "mq9-fence", "mq9-task", "mq9-attempt", "mq9-task-group",
-})  # fmt: skip
+_match_usual_block: Final = USUAL_DELIVERY.fullmatch
 
 # The priorities of other dialects and brokers too. An unknown word means normal.
 _PRIORITIES: Final = {str(priority): priority for priority in Priority} | {"high": Priority.CRITICAL}
@@ -557,7 +547,7 @@ def _integer(text: str | None) -> int:
 
 def _sender_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """The headers that the sender set."""
-    return {name: value for name, value in headers.items() if name.lower() not in _MQ9_HEADERS} if headers else {}
+    return {name: value for name, value in headers.items() if name.lower() not in HIDDEN_HEADERS} if headers else {}
 
 
 def fetched_messages(last: Msg, parts: list[Msg]) -> list[Message]:
