@@ -23,11 +23,11 @@ from broker_node.cluster.push.remote_subscribers import RemoteSubscribers
 from broker_node.cluster.push.routed_subscriptions import RoutedSubscriptions
 from broker_node.cluster.routing.envelopes import RETURNED, RETURNING, Reply, read_replies
 from broker_node.cluster.routing.forwarder import Forwarder
-from broker_node.cluster.routing.placement import slot_for, slot_of_mailbox
 from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
 from broker_node.cluster.routing.quota_reports import QUOTA_USE, QuotaReports
 from broker_node.cluster.routing.relayed_windows import RelayedWindows
 from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteRequest, RemoteRequestHandler, client_error
+from broker_node.cluster.routing.request_slots import slot_for, slot_of_mailbox
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.forwardable import Forwardable, InternalRequest
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
