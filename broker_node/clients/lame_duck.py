@@ -62,21 +62,31 @@ async def close_clients(
     try:
         while waiting or leaving:
             while waiting and (now_s() >= next_s or not is_spread()):
-                group = [session for session in waiting.popleft() if session.id in manager.sessions]
+                group = _connected(manager, waiting.popleft())
                 for session in group:
                     session.begin_farewell()
                 leaving += group
-                next_s += interval_s if group else 0
-            due = [session for session in leaving if session.id in manager.sessions and session.check_farewell()]
-            if due and on_due is not None:
-                on_due(due)
-            for session in due:
-                session.send_away()
-            leaving = [session for session in leaving if session.id in manager.sessions]
+                if group:  # clients that have gone by themselves need no pause
+                    next_s += interval_s
+            _send_away_due(_connected(manager, leaving), on_due)
+            leaving = _connected(manager, leaving)
             await asyncio.sleep(CLOSE_INTERVAL_S_MIN if manager.sessions else 0)
     finally:
-        for session in [session for session in leaving if session.id in manager.sessions and not session.is_reading]:
-            session.send_away()  # it has missed some input
+        for session in _connected(manager, leaving):
+            if not session.is_reading:  # it has missed some input, so it cannot stay
+                session.send_away()
+
+
+def _connected(manager: ConnectionManager, sessions: list[AnySession]) -> list[AnySession]:
+    return [session for session in sessions if session.id in manager.sessions]
+
+
+def _send_away_due(sessions: list[AnySession], on_due: Callable[[list[AnySession]], None] | None) -> None:
+    due = [session for session in sessions if session.check_farewell()]
+    if due and on_due is not None:
+        on_due(due)
+    for session in due:
+        session.send_away()
 
 
 class LameDuck:

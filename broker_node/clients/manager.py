@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final, Protocol
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.counters import Traffic
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
@@ -64,7 +65,7 @@ class ConnectionManager:
         broker.access.on_changed = self._on_access_changed
         self.auth_errors = ErrorSchedule()
         self.traffic = Traffic()
-        self.timers = TimerHeap(on_earlier=lambda _: None, on_damaged=lambda _: None)  # run by `sweep`
+        self.timers = TimerHeap(on_earlier=ignore_result, on_damaged=ignore_result)  # run by `sweep`
         memory = settings.max_memory or available_bytes()
         self.flusher = Flusher(hooks, self._buffers, int(memory * limits.BUFFER_MEMORY_SHARE))
         broker.commit.flush_output = self.flusher.flush
