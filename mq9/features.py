@@ -77,6 +77,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    WITHHELD_POSITIONS: an election waits for a former leader that reports no position. Meta nodes of level 6 would not wait.
    TASK_TOKENS: a mailbox has a key for the tokens of its tasks. Brokers of level 6 know neither the row nor the requests.
    DROPPED_OFFSETS: a loss of data deletes the offsets of its shard. Meta nodes of level 6 would keep them.
+   CONNECTION_MOVES: brokers ask each other for room for a connection, and end its waits. Brokers of level 6 would not reply.
 """
 
 from __future__ import annotations
@@ -152,3 +153,4 @@ AMQP_ROUTES: Final = 7
 STEPS: Final = 7
 TASK_TOKENS: Final = 7
 DROPPED_OFFSETS: Final = 7
+CONNECTION_MOVES: Final = 7
