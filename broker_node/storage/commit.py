@@ -31,6 +31,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.holdings import holds
 from broker_node.storage.interface import Batch, Store
 from mq9 import limits
@@ -42,10 +43,7 @@ log = logging.getLogger("mq9.storage")
 Completion = tuple[Callable[..., None], tuple[Any, ...]]
 BeforeSeal = Callable[[], None]
 OnFailure = Callable[[Mq9Error], None]
-
-
-def no_hook(*_: object) -> None:
-    """The default of both hooks."""
+no_hook = ignore_result  # its former name
 
 
 class Commit(Protocol):
@@ -173,9 +171,9 @@ class GroupCommit:
         for its disk."""
         self.batch = Batch()
         self.stats = CommitStats(inline=mode != "thread")
-        self.flush_output: Callable[[], None] = no_hook  # writes what waits for the sockets; the connections set it
-        self._before_seal: BeforeSeal = no_hook
-        self._on_failure: OnFailure = no_hook
+        self.flush_output: Callable[[], None] = ignore_result  # writes what waits for the sockets; the connections set it
+        self._before_seal: BeforeSeal = ignore_result
+        self._on_failure: OnFailure = ignore_result
         self._is_replicated = is_replicated
         self._commit_s = 0.0  # duration of the last commit
         self._finished_s = clock.monotonic_s()  # when the loop received the result of the last commit
@@ -198,7 +196,7 @@ class GroupCommit:
         self._to_thread: SimpleQueue[_Group | None] = SimpleQueue()
         self._from_thread: deque[tuple[_Group, Mq9Error | None]] = deque()
 
-    def set_hooks(self, before_seal: BeforeSeal = no_hook, on_failure: OnFailure = no_hook) -> None:
+    def set_hooks(self, before_seal: BeforeSeal = ignore_result, on_failure: OnFailure = ignore_result) -> None:
         """See `Commit.set_hooks`. No constructor parameters, because their owner needs the commit first."""
         self._before_seal = before_seal
         self._on_failure = on_failure
@@ -381,7 +379,7 @@ class GroupCommit:
     def pause(self, on_paused: Callable[[], None]) -> None:
         """Start no commit until `resume`. `on_paused` runs when the present one has ended, and may use the store."""
         self._on_paused = on_paused
-        self.then(no_hook)
+        self.then(ignore_result)
 
     def resume(self) -> None:
         """Commit what was staged during the pause."""

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from broker_node.base.holdings import holds
 from mq9 import s3
+from mq9.backoff import next_pause
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.extras import install_command
@@ -109,7 +110,7 @@ class S3Objects:
         self.failures = 0
         self._clock = clock
         self._call_soon = call_soon_threadsafe
-        self._pause_s = 1.0  # before the next upload after a failure
+        self._pause_s = 0.0  # before the next upload after a failure
         self._ready_at_s = 0.0
         self._is_reported = False  # the log contains the problem
         self._next_report_s = 0.0
@@ -150,10 +151,10 @@ class S3Objects:
         def on_end(failure: Mq9Error | None, data: bytes) -> None:
             self.uploads_waiting -= 1
             if failure is None:
-                self._pause_s = 1.0
+                self._pause_s = 0.0
             else:
+                self._pause_s = next_pause(self._pause_s, 1.0, ARCHIVE_RETRY_S_MAX)
                 self._ready_at_s = self._clock.monotonic_s() + self._pause_s
-                self._pause_s = min(2 * self._pause_s, ARCHIVE_RETRY_S_MAX)
             done(failure, data)
 
         self.uploads_waiting += 1

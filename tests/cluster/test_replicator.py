@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker_node.cluster.replication.slot_commit import ignore
+from broker_node.base.callbacks import ignore_result
 from broker_node.storage.interface import Table
 from broker_node.storage.records import seal
 from mq9.errors import Mq9Error, StorageError
@@ -28,7 +28,7 @@ def broker() -> SingleReplicator:
 def test_entry_is_durable_when_it_completes_in_a_full_commit(broker: SingleReplicator, missing: int) -> None:
     """The commit has nearly as many completions as it may have. One of them is that of the replicator."""
     for _ in range(COMMIT_OPS_MAX // 4 - missing):
-        broker.commit.then(ignore)
+        broker.commit.then(ignore_result)
     rows: list[bytes | None] = []
 
     def on_committed(failure: Mq9Error | None) -> None:
@@ -47,14 +47,14 @@ def test_atomic_block_is_one_entry(broker: SingleReplicator, is_commit_full: boo
     """Also when the slot has the first change of a full commit, and when its own batch is full."""
     if is_commit_full:
         for _ in range(COMMIT_OPS_MAX // 4):
-            broker.commit.then(ignore)
+            broker.commit.then(ignore_result)
     commit = broker.served[SLOT]
     entry = broker.replicator.leaders[SLOT].log.last
     with commit.atomic():
         for number in range(COMMIT_OPS_MAX):
             key = KEY + number.to_bytes(2)
             commit.batch.put(Table.MESSAGE, key, seal(key, b"x"))
-            commit.then(ignore)
+            commit.then(ignore_result)
     broker.loop.run()
     assert broker.replicator.leaders[SLOT].log.last == entry + 1
     assert len(broker.store.keys(Table.MESSAGE, KEY, KEY + b"\xff" * 2, COMMIT_OPS_MAX + 1)) == COMMIT_OPS_MAX

@@ -23,8 +23,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.cluster.replication.host import Host
-from broker_node.cluster.replication.slot_commit import ignore
 from broker_node.cluster.replication.slot_log import (
     SLOT_TABLES,
     Rows,
@@ -270,7 +270,7 @@ class Follower:
         """The data here is damaged. Store that, so that this broker needs a snapshot even after a restart."""
         self._replied_probe = self._snapshot = 0
         self.log.restart(self.host.commit.batch, 0, needs_snapshot=True)
-        self.host.commit.then(ignore)
+        self.host.commit.then(ignore_result)
 
     def wipe(self, then: Callable[[], None], *, forget: bool = False, keeps_rows: bool = False) -> None:
         """Delete all data of the shard, in several commits, and call `then`. With `keeps_rows`, only its log and its counters.

@@ -38,10 +38,11 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.replica import Replica, State
 from broker_node.cluster.replication.room import count_with_room
-from broker_node.cluster.replication.slot_commit import SlotCommit, ignore, outcome_unknown
+from broker_node.cluster.replication.slot_commit import SlotCommit, outcome_unknown
 from broker_node.cluster.replication.slot_log import (
     Difference,
     Rows,
@@ -124,7 +125,7 @@ class Leader:
     def begin(self) -> None:
         """Make the first entry of the epoch, which is empty, and find out the positions of the replicas."""
         self.log.begin_epoch(self.epoch)
-        self.commit.then(ignore)
+        self.commit.then(ignore_result)
         for replica in self.replicas.values():
             self._probe(replica)
 

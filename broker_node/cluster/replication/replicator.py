@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.holdings import holds
 from broker_node.cluster.replication.copy_rate import CopyRate
 from broker_node.cluster.replication.follower import Follower
@@ -32,7 +33,6 @@ from broker_node.cluster.replication.promises import Promises
 from broker_node.cluster.replication.releases import Releases, may_release
 from broker_node.cluster.replication.room import room_in
 from broker_node.cluster.replication.shard_logs import ShardLogs
-from broker_node.cluster.replication.slot_commit import ignore
 from broker_node.cluster.replication.slot_log import SlotLog
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.cluster.replication.stored_view import StoredView
@@ -382,7 +382,7 @@ class Replicator:
         known = known_view(session.config, session.brokers.values(), session.slots.values())
         self.promises.on_view_changed(known)
         if self._stored_view.stage(self.commit.batch, known):
-            self.commit.then(ignore)
+            self.commit.then(ignore_result)
 
     @cached_property
     def _logs(self) -> ShardLogs:
@@ -608,7 +608,7 @@ class Replicator:
         for slot in slots:
             self._on_slot_changed(self.session.slots[slot])
         if self._logs.sweep(self.commit.batch):
-            self.commit.then(ignore)
+            self.commit.then(ignore_result)
         self.releases.tick()
         self._positions.report()
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replicator import Replicator
-from broker_node.cluster.replication.slot_commit import ignore
 from mq9.v1 import meta_pb2 as meta
 
 STORE_S: Final = 1.0  # time for the last changes of a closed partition. Then it opens again
@@ -39,7 +39,7 @@ class Reshaping:
         self._is_patient = is_patient
         for leader in leaders:
             replicator.close_for_hand_over(leader, keeps_memory=True)
-            leader.commit.then(ignore)
+            leader.commit.then(ignore_result)
         self._until_s = replicator.now_s() + (PATIENT_STORE_S if is_patient else STORE_S)
 
     def step(self) -> meta.Reshape | None:

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.storage.commit import BeforeSeal, CommitStats, Completion, OnFailure, complete, no_hook
+from broker_node.base.callbacks import ignore_result
+from broker_node.storage.commit import BeforeSeal, CommitStats, Completion, OnFailure, complete
 from broker_node.storage.interface import Batch
 from mq9 import limits
 from mq9.errors import Mq9Error, error
@@ -27,7 +28,7 @@ class SlotCommit:
 
     def __init__(self, leader: Leader) -> None:
         self.batch = Batch()
-        self._before_seal: BeforeSeal = no_hook
+        self._before_seal: BeforeSeal = ignore_result
         self.is_ended = False
         self._leader = leader
         self._waiting: list[Completion] = []
@@ -102,7 +103,3 @@ def outcome_unknown() -> Mq9Error:
     return error(
         "UNAVAILABLE", reason="the mailbox moved to another broker; it is not known whether the request was processed, retry"
     )
-
-
-def ignore(failure: Mq9Error | None) -> None:
-    """A completion for changes that no client waits for. After a failure, later changes fail too."""

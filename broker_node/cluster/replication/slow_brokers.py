@@ -17,6 +17,8 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Final
 
+from mq9.backoff import next_pause
+
 log = logging.getLogger("mq9.cluster")
 
 SLOW_S_MIN: Final = 0.2  # clients do not notice shorter delays
@@ -110,7 +112,7 @@ class SlowBrokers:
         broker.slow_periods += 1
         if not broker.is_slow and (is_relapse or broker.slow_periods >= SLOW_PERIODS):
             broker.is_slow = True
-            broker.penalty_s = min(2 * broker.penalty_s, PENALTY_S_MAX) if is_relapse else PENALTY_S_MIN
+            broker.penalty_s = next_pause(broker.penalty_s if is_relapse else 0.0, PENALTY_S_MIN, PENALTY_S_MAX)
             self.names.add(name)
             log.warning("%s %s", name, problem)
         if broker.is_slow:

@@ -35,6 +35,7 @@ from h2.events import (
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
+from broker_node.base.callbacks import ignore_result
 from mq9 import limits
 
 Headers = dict[bytes, bytes]
@@ -88,8 +89,8 @@ class GrpcStream(asyncio.Protocol):
         self._keepalive: asyncio.TimerHandle | None = None
         self._silent_checks = 0
         self._on_message: Callable[[bytes], None] | None = None
-        self._on_writable: Callable[[], None] = _ignore
-        self._on_closed: Callable[[str], None] = _ignore
+        self._on_writable: Callable[[], None] = ignore_result
+        self._on_closed: Callable[[str], None] = ignore_result
         # Input
         self._is_paused = False
         self._is_unknown = not self._request  # a server does not know the client before `start`
@@ -374,10 +375,6 @@ class GrpcStream(asyncio.Protocol):
     def _report_writable(self) -> None:
         if self.is_writable:
             self._on_writable()
-
-
-def _ignore(*_: object) -> None:
-    """The stream has not started."""
 
 
 def _connection(*, is_client: bool) -> H2Connection:

@@ -27,6 +27,7 @@ from broker_node.cluster.transport.grpc_stream import GrpcStream, Headers, Strea
 from broker_node.cluster.transport.link import Bounds, Link
 from broker_node.cluster.transport.tasks import uncancelled
 from mq9 import limits
+from mq9.backoff import next_pause
 from mq9.certificates import ClusterTls, Rejections, Renewed, names_host
 from mq9.clock import Clock
 from mq9.settings import WILDCARDS, Settings, check_cluster, host_port
@@ -204,7 +205,7 @@ class PeerLinks:
     # --- Links that this broker opens -------------------------------------------------------------------------------
 
     async def _keep_dialing(self, peer: _Peer) -> None:
-        wait_s = REDIAL_S
+        wait_s = 0.0
         while True:
             began_s = self._clock.monotonic_s()
             try:
@@ -215,9 +216,9 @@ class PeerLinks:
             except Exception:  # without this task, the two brokers would never have a link again
                 log.exception("a bug in the link to %s", peer.node)
             if self._clock.monotonic_s() - began_s > STEADY_S:
-                wait_s = REDIAL_S
+                wait_s = 0.0
+            wait_s = next_pause(wait_s, REDIAL_S, limits.PEER_REDIAL_S_MAX)
             await asyncio.sleep(wait_s * random.uniform(0.5, 1.0))  # spreads the dialing of many brokers
-            wait_s = min(2 * wait_s, limits.PEER_REDIAL_S_MAX)
 
     async def _dial(self, peer: _Peer) -> None:
         host, _, port = peer.address.rpartition(":")
