@@ -6,20 +6,16 @@ from collections.abc import Collection
 from typing import Protocol
 
 from broker_node.client import Client
+from broker_node.commands.all_brokers import AllBrokers
 from broker_node.commands.handlers import msg_send
-from broker_node.commands.names import OnUses
-from broker_node.commands.request import Agents, Request
-from broker_node.mailbox.mailboxes import Done
-from broker_node.mailbox.reports.flows import OnFlows
-from broker_node.mailbox.reports.listing import Listed, Page
-from broker_node.mailbox.writing.mixed_sends import MixedSends
+from broker_node.commands.request import Request
 from broker_node.partition import Partition
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish
 
 
-class Cluster(Protocol):
+class Cluster(AllBrokers, Protocol):
     """Finds the partition of a slot: on this broker (standalone.py), or on several (cluster/routing)."""
 
     @property
@@ -27,16 +23,8 @@ class Cluster(Protocol):
         """The partition of all slots; None in a cluster."""
 
     @property
-    def mixed_sends(self) -> MixedSends:
-        """Stores runs in the mailboxes of all partitions."""
-
-    @property
     def feature_level(self) -> int:
         """See mq9/features.py."""
-
-    @property
-    def agents(self) -> Agents:
-        """The commands about agents."""
 
     @property
     def staged_bytes(self) -> int:
@@ -84,18 +72,6 @@ class Cluster(Protocol):
 
     def has_unflushed_messages(self, client: Client) -> bool:
         """Whether a socket has not accepted some messages. If it closes, other clients get them."""
-
-    def read_flows(self, done: OnFlows) -> None:
-        """Sum the flows of tasks of all brokers."""
-
-    def look_up(self, text: str, done: OnUses) -> None:
-        """Ask the leader of its slot what has this address or name."""
-
-    def list_public(self, page: Page, done: Listed) -> None:
-        """Find public mailboxes on all brokers."""
-
-    def change_access(self, document: str, previous: bytes, done: Done) -> None:
-        """Store a new access document, and load it on all brokers. `previous`: the SHA-256 of the one that it replaces."""
 
     def close(self) -> None:
         """Close the partitions, and reply to all waiting requests."""

@@ -8,8 +8,9 @@ from typing import Any, Protocol
 from broker_node.access.control import AccessControl
 from broker_node.base.scans import Scan, ScanQueue
 from broker_node.client import Client
+from broker_node.commands.all_brokers import OnUses
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
-from broker_node.commands.names import OnUses, uses_of
+from broker_node.commands.names import uses_of
 from broker_node.commands.request import Request
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
 from broker_node.mailbox.mailboxes import Done

@@ -4,40 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
-import msgspec
-
+from broker_node.access.control import AccessControl
+from broker_node.base.callbacks import Done, ignore_result
+from broker_node.commands.all_brokers import AllBrokers
+from broker_node.commands.all_brokers import OnUses as OnUses  # noqa: PLC0414  # its former place
+from broker_node.commands.all_brokers import Uses as Uses  # noqa: PLC0414  # its former place
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.registry.agents import order_at
 from broker_node.registry.clients import MailboxOwner
 from broker_node.registry.records import Hold
 from broker_node.registry.registry import Registry
+from mq9.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import clean_name, hashed_address
-
-if TYPE_CHECKING:
-    from broker_node.commands.request import Broker
 
 LOOK_UP: Final = b"$mq9.IN.NAME.LOOK_UP"
 
 
-class Uses(msgspec.Struct, array_like=True):
-    """The mailbox and the agent that have one text as address and as name. Brokers send it: append fields with defaults."""
+class Broker(Protocol):
+    """What this module needs of the broker."""
 
-    order: int | None = None  # grows with the time at which the mailbox was created; None: there is no mailbox
-    is_implicit: bool = False  # the broker has created it, or a client after an agent had this name
-    agent: str = ""  # see Definition
-    registered: tuple[int, str] | None = None  # since when the agent has its address, and this address
-    held: tuple[int, str, int] | None = None  # the same for a stopped agent, and when it has stopped
+    access: AccessControl
+    clock: Clock
+    registry: Registry
 
-    def claims(self, text: str) -> list[tuple[int, str]]:
-        """The addresses to which the text could lead, each with its time."""
-        of_mailbox = [] if self.order is None else [(self.order, text)]
-        return of_mailbox if self.registered is None else [*of_mailbox, self.registered]
-
-
-OnUses = Callable[[Uses | Mq9Error], None]
+    @property
+    def cluster(self) -> AllBrokers: ...
 
 
 def uses_of(text: str, mailboxes: Mailboxes, registry: Registry) -> Uses:
@@ -72,10 +66,10 @@ def _if_still_held(
         else:
             done([(order, address)] if _existed_at(uses, since_ms) else [])
 
-    broker.look_up(address, on_mailbox)
+    broker.cluster.look_up(address, on_mailbox)
 
 
-def release_if_unused(broker: Broker, hold: Hold, done: Callable[[Mq9Error | None], None]) -> None:
+def release_if_unused(broker: Broker, hold: Hold, done: Done) -> None:
     """Release the name of a stopped agent if its mailbox is gone."""
 
     def on_mailbox(uses: Uses | Mq9Error) -> None:
@@ -87,14 +81,14 @@ def release_if_unused(broker: Broker, hold: Hold, done: Callable[[Mq9Error | Non
             failure = raised
         done(failure)
 
-    broker.look_up(hold.mailbox, on_mailbox)
+    broker.cluster.look_up(hold.mailbox, on_mailbox)
 
 
 def release_unused_names(broker: Broker) -> None:
     """Check some held names. Call it a few times a second."""
     for hold in broker.registry.held.take_due(broker.clock.wall_ms()):
         with suppress(Mq9Error):  # the next check follows later
-            release_if_unused(broker, hold, lambda _failure: None)
+            release_if_unused(broker, hold, ignore_result)
 
 
 def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callable[[Mq9Error], None], prefix: str = "") -> None:
@@ -118,7 +112,7 @@ def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callab
 
     def on_held(held: list[tuple[int, str]]) -> None:
         claims.extend(held)
-        broker.look_up(hashed, on_hashed)
+        broker.cluster.look_up(hashed, on_hashed)
 
     def on_hashed(uses: Uses | Mq9Error) -> None:
         if isinstance(uses, Mq9Error):
@@ -127,11 +121,11 @@ def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callab
         if uses.order is not None and (uses.agent == clean_name(name) or not (uses.agent or is_in_other_tenant)):
             claims.append((uses.order, hashed))
         if claims:
-            broker.agents.find_mailbox_owner(name, on_reservation)
+            broker.cluster.agents.find_mailbox_owner(name, on_reservation)
         else:
             done("")
 
     def on_reservation(owner: MailboxOwner | None) -> None:
         done(min(claims if owner is None else [*claims, (owner.order, name)])[1])
 
-    broker.look_up(name, on_name)
+    broker.cluster.look_up(name, on_name)

@@ -24,20 +24,15 @@ from broker_node.base.dialect import Dialect
 from broker_node.base.subjects import DONE_PREFIX, QUEUE_COMMAND_PREFIX
 from broker_node.base.tracing import RequestSpan
 from broker_node.client import Client
+from broker_node.commands.all_brokers import Agents as Agents  # noqa: PLC0414  # its former place
+from broker_node.commands.all_brokers import AllBrokers
 from broker_node.commands.audit import Audit
-from broker_node.commands.names import OnUses
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reports.flows import OnFlows
-from broker_node.mailbox.reports.listing import Listed, Page
-from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
 from broker_node.partition_part import Parts
-from broker_node.registry.clients import OnMailboxOwner, Registrant
-from broker_node.registry.discovery import OnReply
-from broker_node.registry.registry import Done, OnRegistered, Registry
+from broker_node.registry.registry import Registry
 from broker_node.registry.requests import parse_agent
-from broker_node.registry.sight import Sight
 from broker_node.storage.layout import owner_of_ids
 from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.access.tenants import NO_TENANT, Names
@@ -137,31 +132,6 @@ def id_in(argument: bytes) -> bytes:
     return last
 
 
-class Agents(Protocol):
-    """The commands about agents: of this broker's registry, or in a cluster of all registries."""
-
-    def register(self, payload: bytes, done: OnRegistered, client: Registrant) -> None: ...
-
-    def report(self, payload: bytes, done: Done, *, client: Registrant) -> None: ...
-
-    def unregister(self, payload: bytes, done: Done, *, client: Registrant) -> None: ...
-
-    def discover(self, payload: bytes, owner: int, done: OnReply, account: str, sight: Sight) -> None:
-        """Find agents of all brokers: `done(None, reply)` or `done(error, b"")`, at once or later. Raises for wrong requests.
-
-        To select an agent for a task, send `{"semantic": text, "limit": 5}`. `agents` in the reply then contains only
-        agents that can be used: registered, not revoked, not offline, and with the minimum score; the best first. Each has
-        `name`, `score`, `status`, and as `mailbox` the public address. A SEND to it succeeds even if the agent has not
-        created its mailbox. `partial` is true if some brokers did not reply. `owner` is the id of the client.
-        """
-
-    def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
-        """Who owns the mailbox of an agent, which does not exist yet; None if no agent has this mailbox.
-
-        With `on_unknown`, this is called in place of `done(None)` if the agents of some slots are out of reach.
-        """
-
-
 class Broker(Protocol):
     """What requests and their handlers need of the broker."""
 
@@ -170,14 +140,18 @@ class Broker(Protocol):
     clock: Clock
     counters: Counters
     injection_scores: InjectionScores
-    mixed_sends: MixedSends
     settings: Settings
     parts: Parts
     registry: Registry
-    is_writable: bool
 
     @property
     def agents(self) -> Agents: ...
+
+    @property
+    def cluster(self) -> AllBrokers: ...
+
+    @property
+    def is_writable(self) -> bool: ...
 
     @property
     def feature_level(self) -> int: ...
@@ -193,18 +167,6 @@ class Broker(Protocol):
 
     def process(self, request: Request) -> None:
         """Run a request that is permitted, here or at another broker."""
-
-    def read_flows(self, done: OnFlows) -> None:
-        """Sum the flows of tasks of all brokers."""
-
-    def look_up(self, text: str, done: OnUses) -> None:
-        """Ask the leader of its slot what has this address or name."""
-
-    def list_public(self, page: Page, done: Listed) -> None:
-        """Find public mailboxes on all brokers."""
-
-    def change_access(self, document: str, previous: bytes, done: Done) -> None:
-        """Store a new access document, and load it on all brokers."""
 
     def on_failure(self, request: Request, failure: Mq9Error) -> None:
         """Reply with the error, or send the request to the broker that its mailbox has moved to."""

@@ -28,6 +28,6 @@ def _change(request: Request, body: AccessRequest, failure: Mq9Error | None) -> 
     try:
         if failure is not None:
             raise failure
-        request.broker.change_access(body.document, hashlib.sha256(body.previous.encode()).digest(), request.finish)
+        request.broker.cluster.change_access(body.document, hashlib.sha256(body.previous.encode()).digest(), request.finish)
     except Mq9Error as raised:
         request.fail(raised)

@@ -46,7 +46,7 @@ def handle(request: Request) -> None:
             request.respond(success(mailboxes=found))
 
     page = Page(after, prefix, limit, full=True, owner=request.client.id, account=request.account.name)
-    request.broker.list_public(page._replace(search=_search(request, body)), on_page)
+    request.broker.cluster.list_public(page._replace(search=_search(request, body)), on_page)
 
 
 def _search(request: Request, body: ListRequest) -> Search | None:

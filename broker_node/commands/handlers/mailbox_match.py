@@ -51,4 +51,4 @@ def handle(request: Request) -> None:
     search = Search(is_of_all=first_access is not None, rows_left=PATTERN_SCAN_MAX, pattern=pattern)
     prefix = pattern.partition(b"*")[0].removesuffix(b">")
     page = Page(b"", prefix, PATTERN_SCAN_MAX, full=False, owner=client.id, account=request.account.name, search=search)
-    request.broker.list_public(page, on_page)
+    request.broker.cluster.list_public(page, on_page)

@@ -136,7 +136,7 @@ class MixedSendRun(RequestRun):
     def _stage(self, partition: Partition, run: list[Publish]) -> int:
         find = self.broker.known_routes(self.client).get
         sender = Sender(find, self.route.command, self.id_owner, self.client.actor)
-        count = self.broker.mixed_sends.send(run, sender, self._on_all_stored)
+        count = self.broker.cluster.mixed_sends.send(run, sender, self._on_all_stored)
         self.broker.counters.commands += count
         return count
 

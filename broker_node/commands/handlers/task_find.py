@@ -49,7 +49,7 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None
     search = Search(is_of_all=True, task_states=parse_states(body.state))
     page = Page(cursor.page, request.prefix.encode(), TASK_FIND_MAILBOXES, True, request.client.id, request.account.name, search)
-    request.broker.list_public(page, _Finder(request, body, cursor).on_mailboxes)
+    request.broker.cluster.list_public(page, _Finder(request, body, cursor).on_mailboxes)
 
 
 class _Finder:

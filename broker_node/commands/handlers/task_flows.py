@@ -18,7 +18,7 @@ _MINUTE_MS: Final = 60_000
 def handle(request: Request) -> None:
     """Reply: `{error, span_s, partial, flows: [{from, to, per_minute, submitted, completed, ...}]}`."""
     check_operator(request)
-    request.broker.read_flows(partial(_reply, request))
+    request.broker.cluster.read_flows(partial(_reply, request))
 
 
 def _reply(request: Request, report: FlowReport) -> None:
