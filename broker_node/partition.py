@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Any, Protocol
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable
@@ -21,7 +22,7 @@ from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.archive.uploader import Uploader
 from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.host import PartitionHost
-from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox, StorageBackend, Transfer
 from broker_node.mailbox.reading.ack_processor import AckProcessor
 from broker_node.mailbox.reading.delivery import Delivery, Lease

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 
 from broker_node.base import observers
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.memory import available_bytes
 from broker_node.base.start_wait import StartWait
@@ -81,7 +82,7 @@ class Server:
         make_broker: MakeBroker = FullBroker,
         *,
         timing: Timing | None = None,
-        on_waiting: Callable[[Server], None] = lambda _: None,
+        on_waiting: Callable[[Server], None] = ignore_result,
     ) -> None:
         """`on_waiting` is called if the start has to wait, which can take any time. `stop` then ends it."""
         self.settings = settings

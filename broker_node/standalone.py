@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
 from broker_node.access.control import AccessControl
+from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan, ScanQueue
 from broker_node.client import Client
 from broker_node.commands.all_brokers import OnUses
@@ -13,7 +14,6 @@ from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.names import uses_of
 from broker_node.commands.request import Request
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
-from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.description import summarize
 from broker_node.mailbox.reports.flows import OnFlows

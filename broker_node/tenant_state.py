@@ -6,16 +6,14 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from broker_node.base.callbacks import Done as Done  # noqa: PLC0414  # its former place
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_key
 from mq9.access.principal import Author
 from mq9.access.tenants import GROUP_PREFIX
-from mq9.errors import Mq9Error
 from mq9.limits import SLOTS
-
-Done = Callable[[Mq9Error | None], None]
 
 _CHUNK: Final = 64
 

@@ -19,6 +19,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from broker_node.base.callbacks import Done
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
 from broker_node.cluster.membership import disk_identity
 from broker_node.cluster.membership.broker_session import BrokerSession
@@ -309,7 +310,7 @@ class ClusterNode:
         except Mq9Error as failure:
             log.warning("the access document of the cluster is not valid, the previous one stays in force: %s", failure.text)
 
-    def _change_access(self, document: str, previous: bytes, done: Callable[[Mq9Error | None], None]) -> None:
+    def _change_access(self, document: str, previous: bytes, done: Done) -> None:
         if self.feature_level < ACCESS_DOCUMENT:
             raise error("UNAVAILABLE", reason="access control needs the newest release on all brokers")
         lines = [read_line(line) for line in lines_of(document)]

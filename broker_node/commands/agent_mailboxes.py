@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.commands.names import resolve
 from broker_node.commands.request import Request, Scope, address_in
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.partition import Partition
 from broker_node.registry.clients import MailboxOwner
 from mq9.access.principal import NO_ACCOUNT, Principal
@@ -21,7 +21,7 @@ from mq9.errors import Mq9Error, error
 from mq9.protocol.agent_names import address_of
 
 
-def create_missing(request: Request, run: Callable[[Request], None], reject: Callable[[Mq9Error | None], None]) -> bool:
+def create_missing(request: Request, run: Callable[[Request], None], reject: Done) -> bool:
     """Create the mailbox that the request did not find, and `run` the request again.
 
     Returns False if the mailbox exists, and the client has no access to it. Otherwise calls `run` or `reject`, either

@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection
 from typing import Final
 
+from broker_node.base.callbacks import Done as Done  # noqa: PLC0414  # its former place
 from broker_node.base.subjects import subscribed_address, visible_subject
 from broker_node.client import Client
 from broker_node.mailbox.audit_log import AuditEvent, AuditLog
@@ -18,15 +19,12 @@ from broker_node.partition import Partition
 from mq9.access.policy import Policy, describe_change
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import Clock
-from mq9.errors import Mq9Error
 from mq9.limits import AUDIT_EVENTS_PER_ROW, AUDIT_NETWORKS_MAX, AUDIT_REFUSALS_PER_MINUTE_MAX, GENERATED_ADDRESS_CHARS
 from mq9.protocol.address import HIDDEN, hide_owner_tokens
 from mq9.shares import network_of
 
 OMITTED: Final = "OMITTED"  # the command of an event that stands for others
 _MINUTE_S: Final = 60.0
-
-Done = Callable[[Mq9Error | None], None]
 
 
 class Audit:

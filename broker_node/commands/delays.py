@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done
 from broker_node.commands.request import Request, id_in
-from broker_node.mailbox.mailboxes import Done
 from mq9.clock import shown_ms, stored_ms
 from mq9.errors import error
 from mq9.limits import DELAY_S_MAX

@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+from broker_node.base.callbacks import Done
 from broker_node.commands.quarantine import admit_then
 from broker_node.commands.references import find_input_files, find_object
 from broker_node.commands.request import Request
-from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.writing.admission import SENDS, SESSION_COPY, NewMessage, Offer, Origin, admit, copy_for_session, prepare
 from broker_node.mailbox.writing.sends import without_delay

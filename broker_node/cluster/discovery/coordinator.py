@@ -25,6 +25,7 @@ from functools import partial
 from itertools import count
 from typing import Final
 
+from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.cluster.discovery.query import DiscoverQuery
@@ -33,7 +34,7 @@ from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
 from broker_node.registry.paging import RankingCache
-from broker_node.registry.registry import Done, Registry
+from broker_node.registry.registry import Registry
 from broker_node.registry.requests import parse_agent, parse_discover
 from broker_node.registry.shard import AgentRef
 from broker_node.registry.sight import PUBLIC, Sight

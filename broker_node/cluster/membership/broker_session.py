@@ -24,6 +24,7 @@ from typing import Any, Final, Protocol
 import anyio
 import msgspec
 
+from broker_node.base.callbacks import Done
 from broker_node.base.start_wait import StartWait
 from broker_node.cluster.membership.cluster_time import ClusterTime
 from broker_node.cluster.membership.first_broker import check_view
@@ -237,11 +238,11 @@ class BrokerSession:
             )  # fmt: skip
         on_done(True)
 
-    def configure(self, change: meta.Configure, done: Callable[[Mq9Error | None], None]) -> None:
+    def configure(self, change: meta.Configure, done: Done) -> None:
         """Change the configuration of the cluster."""
         self._start(self._configure(change, done))
 
-    async def _configure(self, change: meta.Configure, done: Callable[[Mq9Error | None], None]) -> None:
+    async def _configure(self, change: meta.Configure, done: Done) -> None:
         try:
             reply = await self.client.admin(meta.AdminRequest(configure=change))
         except Mq9Error as failure:

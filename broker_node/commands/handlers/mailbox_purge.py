@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
-from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import Mailbox
 from broker_node.partition import Partition
 from broker_node.storage.interface import Table

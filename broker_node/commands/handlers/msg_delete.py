@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from broker_node.base.callbacks import Done
 from broker_node.commands.request import Request
-from broker_node.mailbox.mailboxes import Done
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 

@@ -12,11 +12,11 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done
 from broker_node.commands.content import screen_reason
 from broker_node.commands.handlers.msg_ack import describe, lease_ms
 from broker_node.commands.references import find_result_files, link_of_result, may_name_files, screen_with_files
 from broker_node.commands.request import Request, id_in
-from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import SINGLE, Ack, Outcome
 from broker_node.mailbox.reading.group import Group

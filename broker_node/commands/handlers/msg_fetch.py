@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.commands.feeds import FEED_FETCH, fetch_for_feed, log_lease
 from broker_node.commands.handlers.msg_ack import lease_ms
 from broker_node.commands.request import Request
 from broker_node.commands.windows import check_windows, end_window, open_window
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.group_store import EARLIEST, FROM_ID, FROM_TIME, LATEST, FetchParams
 from broker_node.mailbox.reading.repeated_fetches import request_key

@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_update import reply_with_state
 from broker_node.commands.request import Request, id_in
-from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
 from broker_node.mailbox.tasks.steps import number_of, read_steps
