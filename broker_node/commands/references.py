@@ -26,12 +26,12 @@ from mq9.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
 from mq9.json_depth import shallow
 from mq9.limits import OBJECT_PARTS_MAX, TASK_FILES_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.policy.checks import is_sealed_message, is_sealed_value
-from mq9.protocol.headers import files_in, object_in
+from mq9.protocol.headers import files_in, lines, object_in
 
 is_object_id: Final = re.compile(rb"[0-9a-f]{32}").fullmatch
 _ID_AND_COUNT: Final = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,9})")
 _FILE: Final = re.compile(rb" ?([0-9a-f]{32}) ([0-9]{1,9}) ([^\s~]{1,512})")
-may_name_files: Final = re.compile(rb"(?i)9-files").search
+may_name_files: Final = lines("mq9-files").search
 _is_sha256: Final = re.compile(r"[0-9a-f]{64}").fullmatch
 
 

@@ -24,7 +24,7 @@ from mq9.protocol.replies import BASE64, TEXT
 from mq9.protocol.requests import SendItem
 
 _is_name: Final = re.compile(r"[!-9;-~]+").fullmatch
-_names_kept_header: Final = re.compile(rb"mq9-(?:context|schedule|cleanup)").search
+_KEPT_HEADERS: Final = (b"mq9-context", b"mq9-schedule", b"mq9-cleanup")  # in the JSON of a dead letter that returns
 _has_line_end: Final = re.compile(r"[\r\n]").search
 
 
@@ -53,7 +53,7 @@ def commit_with_sends(
     def commit(sends: list[NewMessage]) -> None:
         transfers = tuple([transfer for each in sends for transfer in with_copy(request, mailbox, each)])
         opens_task = any(each.opening is not None for each in transfers)
-        if acknowledged and (opens_task or _names_kept_header(request.payload)):
+        if acknowledged and (opens_task or any(name in request.payload for name in _KEPT_HEADERS)):
             transfers = request.partition.sends.keep_headers(mailbox, acknowledged, transfers)
         tasks: list[str] = []
 

@@ -24,16 +24,16 @@ from mq9.json_depth import shallow
 from mq9.limits import AGENT_RECORD_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import check_address, new_secret
+from mq9.protocol.headers import with_values
 from mq9.protocol.message import Fetched
+from mq9.protocol.options import Trait, headers_with
 from mq9.protocol.requests import sends_decoder
 
 Fields = dict[str, Raw]  # the values that have no address keep their bytes
 
-_HEADERS: Final = ("mq9-session", "mq9-alternatives", "mq9-files")
-_HEADER_LINES: Final = re.compile(rf"(?i)(\r\n(?:{'|'.join(_HEADERS)})[ \t]*+:)([^\r\n]*+)")
+_HEADERS: Final = headers_with(Trait.ADDRESSES)
 _CONTEXT: Final = "mq9-context"
 _DELIVERED: Final = (*_HEADERS, "mq9-to", "mq9-dead-letter-from", _CONTEXT)  # only the broker writes the last three
-_DELIVERED_LINES: Final = re.compile(rf"(?i)(\r\n({'|'.join(_DELIVERED)})[ \t]*+:)([^\r\n]*+)")
 _RECIPIENTS: Final = re.compile(r'(?<=[0-9],"to":")[^"]*+')  # in a context; in its texts, each quotation mark has an escape
 _MESSAGES: Final = b'{"error":"","messages":['  # begins the reply to FETCH and QUERY
 _is_not_found: Final = re.compile(rb'\{"error":"(?:[^"\\]|\\.)++","code":"(?:OBJECT|MAILBOX)_NOT_FOUND"').match
@@ -88,8 +88,7 @@ class Tenant:
     def _command(self, message: Publish, subject: bytes) -> Publish:
         header, payload = message.header, message.payload
         if 0 < len(header) <= HEADERS_BYTES_MAX:
-            lines = _HEADER_LINES.sub(lambda line: line[1] + _map_list(self._address, line[2]), header.decode("latin-1"))
-            header = lines.encode("latin-1")
+            header = with_values(header, _HEADERS, self._full_value)
         translate = _BODIES.get(b".".join(subject.split(b".", 4)[2:4]))
         if translate is not None:
             with suppress(msgspec.MsgspecError, UnicodeError):
@@ -97,6 +96,9 @@ class Tenant:
                 if changes := {name: value for name, value in translate(self, fields).items() if value}:
                     payload = _encode(fields | changes)
         return Publish(subject, message.reply, header, payload)
+
+    def _full_value(self, _name: bytes, value: bytes) -> bytes:
+        return _map_list(self._address, value.decode("latin-1")).encode("latin-1")
 
     def _address(self, text: str) -> str:
         """Addresses of the broker and of other clusters have no prefix."""
@@ -136,8 +138,11 @@ class Tenant:
     def _short_header(self, header: bytes) -> bytes:
         if self.prefix.encode() not in header:
             return header
-        lines = _DELIVERED_LINES.sub(lambda line: line[1] + self._short_value(line[2], line[3]), header.decode("latin-1"))
-        return lines.encode("latin-1")
+
+        def short(name: bytes, value: bytes) -> bytes:
+            return self._short_value(name.decode(), value.decode("latin-1")).encode("latin-1")
+
+        return with_values(header, _DELIVERED, short)
 
     def _short_message(self, message: Raw) -> object:
         fields = _objects.decode(message)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from functools import partial
 from typing import Final
 
@@ -14,11 +13,11 @@ from broker_node.commands.sight import sight_of
 from broker_node.mailbox.writing.admission import TO_AGENT
 from mq9.errors import Mq9Error, error
 from mq9.limits import ALTERNATIVES_MAX, CAPABILITY_BYTES_MAX
-from mq9.protocol.headers import NEW_TASK, with_lines, without_lines
+from mq9.protocol.headers import NEW_TASK, has, value, with_lines, without
 from mq9.protocol.replies import success
 
 _SUBJECT: Final = b"$mq9.AI.MSG.SEND."
-_FILTER_LINES: Final = re.compile(rb"(?i)\r\nmq9-agent-filter[ \t]*:([^\r\n]*)")
+_FILTER: Final = "mq9-agent-filter"
 
 
 class AgentFilter(msgspec.Struct, forbid_unknown_fields=True):
@@ -52,13 +51,13 @@ def handle(request: Request) -> None:
     if not 0 < len(capability) <= CAPABILITY_BYTES_MAX:
         raise error("INVALID_HEADER", name="mq9-capability", reason=f"needs a text of up to {CAPABILITY_BYTES_MAX} bytes")
     query = {"semantic": capability.decode("utf-8", "replace"), "limit": ALTERNATIVES_MAX + 1}
-    if line := _FILTER_LINES.search(request.header):
+    if has(request.header, _FILTER):
         try:
-            query |= msgspec.structs.asdict(msgspec.json.decode(line[1], type=AgentFilter))
+            query |= msgspec.structs.asdict(msgspec.json.decode(value(request.header, _FILTER), type=AgentFilter))
         except (msgspec.MsgspecError, UnicodeError):
             reason = 'needs JSON with prefix, owner, verified or tags, such as {"verified": true}'
-            raise error("INVALID_HEADER", name="mq9-agent-filter", reason=reason) from None
-        request.header = without_lines(request.header, _FILTER_LINES)
+            raise error("INVALID_HEADER", name=_FILTER, reason=reason) from None
+        request.header = without(request.header, _FILTER)
     query["prefix"] = request.names.full(str(query.get("prefix") or "")) or request.prefix
     request.broker.agents.discover(
         msgspec.json.encode(query),
