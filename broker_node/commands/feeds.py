@@ -23,6 +23,7 @@ from mq9.protocol.message import Fetched, StoredMessage, shifted
 FEED_PREFIX: Final = b"$mq9.MQTT."  # in place of `$mq9.AI.`
 FEED_FETCH: Final = FEED_PREFIX + b"MSG.FETCH."
 FOUND: Final = b"NATS/1.0 200\r\n\r\n"  # the header of a reply with a list of `Fetched` in MessagePack. An error has none
+_NO_MESSAGE: Final = StoredMessage(create_ms=0, expires_ms=0, header=b"", key=b"", tags=b"", reply=b"", payload=b"")
 
 
 class FeedFetch(msgspec.Struct, omit_defaults=True):
@@ -98,7 +99,7 @@ def _on_fetched(request: Request, body: FeedFetch, mailbox: Mailbox, failure: Mq
     elif request.event is not None:
         request.event.set_messages(messages)
     if body.asks_end:
-        messages = [Fetched(0, mailbox.visible_id, StoredMessage(0, 0, b"", b"", b"", b"", b""), 0)]
+        messages = [Fetched(0, mailbox.visible_id, _NO_MESSAGE, 0)]
     messages = shifted(messages, request.partition.clock.shift_ms)
     if isinstance(request, FeedRequest):
         request.found += messages

@@ -104,7 +104,7 @@ def offer_of(origin: Origin, request: Request, mailbox: Mailbox, item: SendItem)
     if _has_line_end(item.to):  # a message for a quarantine has the address in a header, and nobody looks for this mailbox
         raise error("INVALID_ADDRESS", reason="an address in sends contains a line end")
     address, author = split_token(item.to.encode())[0], request.author
-    offer = Offer(origin, mailbox, address, headers_block(item.headers), b"", item_payload(item), author, request)
+    offer = Offer(origin, mailbox, address, headers_block(item.headers), b"", item_payload(item), author=author, request=request)
     options = prepare(request.partition.mailboxes, offer)
     if options.task:
         task = new_secret()

@@ -85,7 +85,15 @@ class DiscoveryResponder:
         def on_failure(failure: Mq9Error) -> None:
             reply(_failed(request, failure))
 
-        rank = RankRequest(query, request.needed, request.depth, request.newest, frequencies, _vectors(request), request.user)
+        rank = RankRequest(
+            query,
+            needed=request.needed,
+            depth=request.depth,
+            newest=request.newest,
+            frequencies=frequencies,
+            vectors=_vectors(request),
+            user=request.user,
+        )
         self._shard.rank(rank, on_ranked, on_failure)
 
     def _change(self, request: wire.Discover, reply: Reply) -> None:

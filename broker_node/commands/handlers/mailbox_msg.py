@@ -22,7 +22,7 @@ def handle(request: Request) -> None:
     mailbox = partition.mailboxes.find(address, request.owner_hash)
     if address != address_in(request.command.scope, request.argument):  # the gate did not know that this mailbox exists
         admit_message(request, address)
-    offer = Offer(V1, mailbox, mailbox.address, request.header, b"", request.payload, request.author, request)
+    offer = Offer(V1, mailbox, mailbox.address, request.header, b"", request.payload, author=request.author, request=request)
     options = prepare(partition.mailboxes, offer)
     if priority:
         offer.options = replace(options, tier=tier_of(priority))

@@ -65,7 +65,7 @@ def handle(request: Request) -> None:
         else:
             _complete(request, mailbox, task, fence, (), ())
         return
-    ack = Ack(group.name, (msg_id,), SINGLE, outcome, delay_s, reason, fence, request.client.id, is_nack=True)
+    ack = Ack(group.name, (msg_id,), SINGLE, outcome, delay_s, reason, fence=fence, owner=request.client.id, is_nack=True)
     if outcome is Outcome.WORKING:
         ack = ack._replace(lease_ms=_lease_ms(group, fence, msg_id) or lease_ms(request, mailbox, None))
     if request.event is not None:

@@ -35,7 +35,9 @@ def handle(request: Request) -> None:
         partition.writer.send(mailbox, usual, partial(_on_stored, request))
         return
     origin = RELAYED if request.subject.startswith(FROM_PEER) else CLIENT
-    offer = Offer(origin, mailbox, mailbox.address, header, request.reply_to, request.payload, request.author, request)
+    offer = Offer(
+        origin, mailbox, mailbox.address, header, request.reply_to, request.payload, author=request.author, request=request
+    )
     options = prepare(mailboxes, offer)
     if options.task_group:
         if options.alternatives:

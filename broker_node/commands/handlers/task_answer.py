@@ -52,9 +52,8 @@ def handle(request: Request) -> None:
     header = _HEADER % (node.task, node.generation if is_open else 0, name.translate(_NO_DIGITS))
     payload = msgspec.json.encode(body.answer)
     for address in dict.fromkeys((mailbox.address, node.address)):
-        header = admit(
-            partition.mailboxes, Offer(_ORIGIN, mailbox, address, header, b"", payload, request.author, request)
-        ).header
+        offer = Offer(_ORIGIN, mailbox, address, header, b"", payload, author=request.author, request=request)
+        header = admit(partition.mailboxes, offer).header
     answer = Answer(node.address, node.task, header, payload, node_id != OWN_NODE)
     done = partial(_on_answered, request, task, answer)
 

@@ -48,7 +48,15 @@ def handle(request: Request) -> None:
     except (ValueError, RecursionError, msgspec.DecodeError):
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None
     search = Search(is_of_all=True, task_states=parse_states(body.state))
-    page = Page(cursor.page, request.prefix.encode(), TASK_FIND_MAILBOXES, True, request.client.id, request.account.name, search)
+    page = Page(
+        after=cursor.page,
+        prefix=request.prefix.encode(),
+        limit=TASK_FIND_MAILBOXES,
+        full=True,
+        owner=request.client.id,
+        account=request.account.name,
+        search=search,
+    )
     request.broker.cluster.list_public(page, _Finder(request, body, cursor).on_mailboxes)
 
 

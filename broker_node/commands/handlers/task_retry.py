@@ -118,7 +118,7 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
     old = first.message
     options = SendOptions(first.tier, ttl_ms=old.expires_ms and max(old.expires_ms - old.create_ms, 1), tags=old.tags)
     offer = Offer(
-        _ORIGIN, mailbox, mailbox.address, old.header, old.reply, old.payload, request.author, options=options,
+        _ORIGIN, mailbox, mailbox.address, old.header, old.reply, old.payload, author=request.author, options=options,
         is_owner=bool(request.owner_hash), link=link, files=tasks.store.files(mailbox, task, ObjectRow.FILE),
     )  # fmt: skip
     writer.accept(mailbox, admit(writer.mailboxes, offer))

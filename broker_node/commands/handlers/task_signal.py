@@ -71,7 +71,7 @@ def _store(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -
 def _check_content(request: Request, mailbox: Mailbox, task: Task, signal: Signal) -> None:
     """The content policy reads a plain signal like an answer, because it comes from outside and goes to a model."""
     if not is_sealed(_first_header(request, mailbox, task)):
-        offer = Offer(_ORIGIN, mailbox, mailbox.address, _HEADER, b"", signal.content, request.author, request)
+        offer = Offer(_ORIGIN, mailbox, mailbox.address, _HEADER, b"", signal.content, author=request.author, request=request)
         admit(request.partition.mailboxes, offer)
     elif is_sealed_value(signal.value):
         screen_values(request, mailbox, signal=signal.value)
