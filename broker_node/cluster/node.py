@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker_node.base.callbacks import Done
@@ -61,6 +61,26 @@ log = logging.getLogger("mq9.cluster")
 
 NOTICE_S: Final = 0.1  # brokers that stop at the same time learn of each other within this time
 SETTLE_S: Final = 1.0  # time for the last acknowledgements of replicas when a broker stops
+
+
+def _levels_of(document: str, stored: str) -> Iterator[tuple[int, str]]:
+    """The feature levels that an access document needs, each with the beginning of its error.
+
+    An older broker would reject the document, or ignore some lines. `stored` is the present one.
+    """
+    yield ACCESS_DOCUMENT, "access control needs"
+    lines = [read_line(line) for line in lines_of(document)]
+    kinds = {line.kind for line in lines}
+    if kinds & {"check", "pattern"}:
+        yield CONTENT_POLICY, "the content policy needs"
+    if kinds & {"trust", "require"}:
+        yield SIGNED_CARDS, "signed cards need"
+    if "tenant" in kinds or any(has_name_prefix(line.text) for line in lines):
+        yield TENANTS, "tenants, and grants such as $js.acme_*, need"
+    if any(line.kind == "tenant" and EXACT in line.words for line in lines):
+        yield EXACT_NAMES, f"{EXACT} needs"
+    if any(line.kind and line.comment not in stored for line in lines):
+        yield LINE_COMMENTS, "a comment at the end of a line needs"
 
 
 class ClusterEvents(Protocol):
@@ -311,21 +331,10 @@ class ClusterNode:
             log.warning("the access document of the cluster is not valid, the previous one stays in force: %s", failure.text)
 
     def _change_access(self, document: str, previous: bytes, done: Done) -> None:
-        if self.feature_level < ACCESS_DOCUMENT:
-            raise error("UNAVAILABLE", reason="access control needs the newest release on all brokers")
-        lines = [read_line(line) for line in lines_of(document)]
-        kinds = {line.kind for line in lines}
-        if self.feature_level < CONTENT_POLICY and kinds & {"check", "pattern"}:
-            raise error("UNAVAILABLE", reason="the content policy needs the newest release on all brokers")
-        if self.feature_level < SIGNED_CARDS and kinds & {"trust", "require"}:
-            raise error("UNAVAILABLE", reason="signed cards need the newest release on all brokers")
-        if self.feature_level < TENANTS and ("tenant" in kinds or any(has_name_prefix(line.text) for line in lines)):
-            raise error("UNAVAILABLE", reason="tenants, and grants such as $js.acme_*, need the newest release on all brokers")
-        if self.feature_level < EXACT_NAMES and any(line.kind == "tenant" and EXACT in line.words for line in lines):
-            raise error("UNAVAILABLE", reason=f"{EXACT} needs the newest release on all brokers")
         stored = self.session.config.access if self.session.config is not None else ""
-        if self.feature_level < LINE_COMMENTS and any(line.kind and line.comment not in stored for line in lines):
-            raise error("UNAVAILABLE", reason="a comment at the end of a line needs the newest release on all brokers")
+        for level, subject in _levels_of(document, stored):
+            if self.feature_level < level:
+                raise error("UNAVAILABLE", reason=f"{subject} the newest release on all brokers")
         change = meta.AccessChange(document=document, previous=previous)
         self.session.configure(meta.Configure(access=change), done)
 
@@ -473,7 +482,7 @@ class ClusterNode:
 
     def stats(self) -> dict[str, Any]:
         """For monitoring."""
-        session, replicator, keeper = self.session, self.replicator, self._broker.timekeeper
+        session, replicator, timekeeper = self.session, self.replicator, self._broker.timekeeper
         storing = [broker for broker in session.brokers.values() if not broker.without_storage]
         return {
             "node": self.node,
@@ -482,7 +491,7 @@ class ClusterNode:
             "lease": session.lease_lasts(),
             "reaches_meta": session.has_meta_lease(),
             "cut_off": self.isolation.is_isolated,
-            "clock_error_s": keeper.error_ms / 1000 if keeper is not None else 0.0,
+            "clock_error_s": timekeeper.error_ms / 1000 if timekeeper is not None else 0.0,
             "rev": session.rev,
             "without_storage": session.without_storage,
             "brokers": len(storing),

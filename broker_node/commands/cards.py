@@ -12,7 +12,7 @@ import msgspec
 from broker_node.commands.request import Request
 from broker_node.mailbox.writing.screening import grantees_of, record, rejection
 from broker_node.registry.flatten import STRINGS_MAX, cards_of, parse_object
-from broker_node.registry.requests import RESTRICTED, parse_agent
+from broker_node.registry.requests import RESTRICTED, AgentBody, parse_agent
 from mq9.cards.addresses import check_urls
 from mq9.limits import CARD_TEXTS_SCORED_MAX, INJECTION_CHARS_MAX
 from mq9.policy.checks import INJECTION, UNCHECKED, Action, Check, Finding, summary
@@ -34,18 +34,14 @@ def screened(request: Request, *, is_report: bool = False) -> bytes:
     checks = request.broker.access.checks
     if checks is None:
         return request.payload
-    body, place = parse_agent(request.payload), "the report" if is_report else "the card"
+    body = parse_agent(request.payload)
+    place = "the report" if is_report else "the card"
     # A report without a name can be for any agent that has this mailbox.
     lines = checks.lines_for_agent(body.name.encode(), is_any=is_report and not body.has_name)
-    lines = [check for check in lines if check.unless.isdisjoint(grantees_of(request.author))]
-    fields = {**body.fields, RESTRICTED: msgspec.json.decode(body.restricted or b"{}")}  # without the owner token
-    if isinstance(instance := fields.get("instance"), str) and len(instance) == _INSTANCE_CHARS:
-        del fields["instance"]  # the random id of a client can look like the number of a credit card
-    if is_report:
-        fields.pop("name", None)  # it has passed, and a heartbeat must not wait for the model
-    findings = [finding for check in lines for finding in check.find_in_text(msgspec.json.encode(fields), place)]
-    if all(each.action is Action.TAG for each in findings):
-        findings += _scores(request, [check for check in lines if INJECTION in check.actions], fields, place)
+    grantees = grantees_of(request.author)
+    lines = [check for check in lines if check.unless.isdisjoint(grantees)]
+    fields = _screened_fields(body, is_report=is_report)
+    findings = _findings(request, lines, fields, place)
     if rejected := [each for each in findings if each.action is not Action.TAG]:
         raise rejection(request, rejected)
     if not findings:
@@ -53,6 +49,27 @@ def screened(request: Request, *, is_report: bool = False) -> bytes:
     record(request, findings)
     tags = [f"policy:{kind}" for kind in summary(findings)]
     return msgspec.json.encode({**msgspec.json.decode(request.payload), "policy_tags": tags})
+
+
+def _screened_fields(body: AgentBody, *, is_report: bool) -> dict[str, Any]:
+    """What the content policy reads: also the restricted fields, but not the owner token."""
+    fields = {**body.fields, RESTRICTED: msgspec.json.decode(body.restricted or b"{}")}
+    instance = fields.get("instance")
+    if isinstance(instance, str) and len(instance) == _INSTANCE_CHARS:
+        del fields["instance"]  # the random id of a client can look like the number of a credit card
+    if is_report:
+        fields.pop("name", None)  # it has passed, and a heartbeat must not wait for the model
+    return fields
+
+
+def _findings(request: Request, lines: list[Check], fields: dict[str, Any], place: str) -> list[Finding]:
+    """The model is slow, so it reads only a text that no pattern rejects."""
+    text = msgspec.json.encode(fields) if lines else b""
+    findings = [finding for check in lines for finding in check.find_in_text(text, place)]
+    if any(each.action is not Action.TAG for each in findings):
+        return findings
+    for_model = [check for check in lines if INJECTION in check.actions]
+    return findings + _scores(request, for_model, fields, place)
 
 
 def _scores(request: Request, lines: list[Check], fields: dict[str, Any], place: str) -> list[Finding]:

@@ -18,7 +18,7 @@ from math import inf
 
 from broker_node.access.control import ClientAccess
 from broker_node.client import Client
-from broker_node.commands.request import Permission, Request, Route, Scope, address_in
+from broker_node.commands.request import Command, Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
 from broker_node.commands.sight import AGENTS, sight_of
 from broker_node.mailbox.model import QUEUE_PREFIX
@@ -65,35 +65,45 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
         return
     if command.scope is Scope.IN_BODY:
         _admit_create(request, access)
-        return
-    if command.scope is Scope.BROKER and command.grant_object == AGENTS:
+    elif command.scope is Scope.BROKER and command.grant_object == AGENTS:
         sight_of(access)  # a grant for some agents is enough
-        return
-    if request.prefix and command.name in ("MAILBOX.LS", "TASK.FIND"):  # they list only addresses with this prefix
+    elif request.prefix and command.name in ("MAILBOX.LS", "TASK.FIND"):  # they list only addresses with this prefix
         access.check(Permission.RECEIVE, f"{request.prefix}>".encode())
-        return
+    else:
+        _check_object(request, access, command.permission)
+
+
+def _check_object(request: Request, access: ClientAccess, needed: Permission) -> None:
+    """Check a command that addresses one mailbox, one agent, or one object of the broker."""
+    command, is_owner = request.command, bool(request.owner_hash)
     where = request.argument if command.scope is Scope.ADDRESS else _object(request)
-    decision = access.decide(command.permission, where, is_owner=bool(request.owner_hash))
-    is_permitted = decision.is_permitted
+    decision = access.decide(needed, where, is_owner=is_owner)
     if where.startswith(QUEUE_PREFIX):  # no grant opens the session of an MQTT client
-        raise access.forbidden(command.permission, where)
+        raise access.forbidden(needed, where)
+    is_permitted, granted = decision.is_permitted, needed
     if decision.is_conditional and command.name != "OBJECT.PUT":  # only its handler knows the size of the whole file
         is_permitted = access.is_message_permitted(decision, len(request.payload), _priority(request))
-    permission = command.permission
     if not is_permitted and command.is_for_receivers:
-        permission = Permission.RECEIVE
-        is_permitted = access.decide(permission, where, is_owner=bool(request.owner_hash)).is_permitted
+        granted = Permission.RECEIVE
+        is_permitted = access.decide(granted, where, is_owner=is_owner).is_permitted
     if not is_permitted:
-        raise access.forbidden(command.permission, where)
+        raise access.forbidden(needed, where)
     if command.is_long_poll:
-        request.may_reply = partial(_is_still_permitted, request.client, permission, where, is_owner=bool(request.owner_hash))
+        request.may_reply = partial(_is_still_permitted, request.client, granted, where, is_owner=is_owner)
     request.owner_hash = request.owner_hash or None  # a grant replaces the owner token
     if command.scope is Scope.AGENT:
         _check_level(request)
         request.owner_hash = None if _manages_mailbox(request, access) else b""
-    is_unique = command.is_long_poll or command.scope in (Scope.AGENT, Scope.ADDRESS_AND_ID)  # the decision, or the subject
-    if _is_final(decision) and not is_unique:
+    if _is_final(decision) and _is_reusable(command):
         access.remember(request.subject, Route(request.subject, command, request.argument, request.owner_hash))
+
+
+def _is_reusable(command: Command) -> bool:
+    """Whether the next request with the same subject can use the decision.
+
+    A long poll needs its own `may_reply`, an agent is named in the body, and a subject with an id is used once.
+    """
+    return not command.is_long_poll and command.scope not in (Scope.AGENT, Scope.ADDRESS_AND_ID)
 
 
 def admit_sends(access: ClientAccess, route: Route) -> None:

@@ -473,12 +473,29 @@ class BrokerSession:
 
     def _apply(self, delta: meta.Delta) -> None:
         """Apply a change to the view. A change that is older than the view comes from a meta node that lags, and is ignored."""
-        is_restored = delta.full and self.config is not None and bool(self.config.runs) and not self._is_behind(delta)
-        if delta.rev < self.rev and self._is_ours(delta) and not is_restored:
-            return
         if not self._is_ours(delta):
             self._is_elsewhere = True
             raise error("INVALID_REQUEST", reason="the meta service at these addresses now belongs to another cluster")
+        if self._is_outdated(delta):
+            return
+        news = self._store_view(delta)
+        if self._has_ended():
+            self._end_lease()  # the reply to the next heartbeat says so too, and the broker registers again
+        if delta.full or delta.HasField("config") or delta.brokers or delta.slots:
+            self._notify(self._events.on_view_changed, news)
+        self._lease.on_applied(self.rev)
+        self._update_lease()
+
+    def _is_outdated(self, delta: meta.Delta) -> bool:
+        """A restored meta service counts revisions again, so its full view can be newer with a lower number."""
+        if delta.rev >= self.rev:
+            return False
+        knows_restores = self.config is not None and bool(self.config.runs)
+        is_restored = delta.full and knows_restores and not self._is_behind(delta)
+        return not is_restored
+
+    def _store_view(self, delta: meta.Delta) -> meta.Delta:
+        """Change the view. Returns the change without the slots that stay as they are."""
         news = delta
         if delta.full:  # each broker that is removed causes this, which must not disturb the slots
             changed = [slot for slot in delta.slots if slot != self.slots.get(slot.slot)]
@@ -493,17 +510,16 @@ class BrokerSession:
             self.leaders = {number: slot.primary for number, slot in self.slots.items() if slot.primary}
             self._offset_reporter.hurry()
         self.rev = delta.rev
-        mine = self.brokers.get(self.node)
-        if mine is not None and self.incarnation and self._is_over(mine):
-            self._end_lease()  # the reply to the next heartbeat says so too, and the broker registers again
-        if delta.full or delta.HasField("config") or delta.brokers or delta.slots:
-            self._notify(self._events.on_view_changed, news)
-        self._lease.on_applied(self.rev)
-        self._update_lease()
+        return news
 
-    def _is_over(self, mine: meta.Broker) -> bool:
+    def _has_ended(self) -> bool:
         """Whether the view says that this session has ended."""
-        return mine.incarnation > self.incarnation or (mine.incarnation == self.incarnation and mine.state == meta.FENCED)
+        mine = self.brokers.get(self.node)
+        if mine is None or not self.incarnation:
+            return False
+        is_replaced = mine.incarnation > self.incarnation
+        is_fenced = mine.incarnation == self.incarnation and mine.state == meta.FENCED
+        return is_replaced or is_fenced
 
     def _is_ours(self, delta: meta.Delta) -> bool:
         return self.config is None or not delta.config.cluster_id or delta.config.cluster_id == self.config.cluster_id

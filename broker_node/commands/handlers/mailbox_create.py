@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
+from broker_node.base.callbacks import Done
 from broker_node.commands.agent_mailboxes import find_reservation
 from broker_node.commands.delivery_options import with_options
 from broker_node.commands.request import Request
@@ -56,9 +57,7 @@ def _create(
     _check_tenants(request, agent, mailbox, (address.decode(), body.dead_letter or ""))
     present = mailbox.definition if mailbox is not None else reservation
     if present is not None:
-        is_permitted = request.owner_hash is None  # by a grant, which replaces the owner token
-        if not (is_permitted or hmac.compare_digest(present.owner_hash, owner_hash)):
-            raise error("MAILBOX_EXISTS", name=address.decode())
+        _check_owner(request, address, present.owner_hash, owner_hash)
         owner_hash = present.owner_hash or owner_hash
     elif body.name is not None:  # earlier releases have stored agents with other addresses
         _check_new_address(request, body, address)
@@ -78,10 +77,26 @@ def _create(
         mailbox = partition.mailboxes.create(address, definition(), on_durable, account)
     elif is_new:
         partition.mailboxes.redefine(mailbox, definition(), on_durable)
-    elif not (body.exist_ok or request.is_v1) or (agent and mailbox.definition.agent not in ("", agent)):
+    else:
+        _open_existing(request, body, mailbox, on_durable)
+
+
+def _check_owner(request: Request, address: bytes, present_hash: bytes, owner_hash: bytes) -> None:
+    """Raise MAILBOX_EXISTS if the mailbox, or the reservation of an agent, belongs to another client."""
+    has_grant = request.owner_hash is None  # it replaces the owner token
+    if not (has_grant or hmac.compare_digest(present_hash, owner_hash)):
         raise error("MAILBOX_EXISTS", name=address.decode())
-    elif agent and not mailbox.definition.agent:
-        partition.mailboxes.redefine(mailbox, msgspec.structs.replace(mailbox.definition, agent=agent), on_durable)
+
+
+def _open_existing(request: Request, body: CreateRequest, mailbox: Mailbox, on_durable: Done) -> None:
+    """The mailbox stays as it is, except that it can get its first agent."""
+    agent, present = _agent(body), mailbox.definition
+    may_exist = body.exist_ok or request.is_v1
+    is_of_other_agent = agent and present.agent not in ("", agent)
+    if not may_exist or is_of_other_agent:
+        raise error("MAILBOX_EXISTS", name=mailbox.address.decode())
+    if agent and not present.agent:
+        request.partition.mailboxes.redefine(mailbox, msgspec.structs.replace(present, agent=agent), on_durable)
     elif mailbox.staged_ops:  # another client's CREATE may not be durable yet
         mailbox.backend.commit.then(on_durable)
     else:
