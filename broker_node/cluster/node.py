@@ -30,7 +30,6 @@ from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
 from broker_node.cluster.membership.shortages import Shortages
 from broker_node.cluster.membership.standstills import Standstills
-from broker_node.cluster.membership.view_check import ViewCheck
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
 from broker_node.cluster.routing import audit_relay
@@ -115,10 +114,8 @@ class ClusterNode:
         objects = broker.objects
         self.session = BrokerSession(
             settings, clock, disk_identity.disk_id(broker.store), broker.lag_reporter, self,
-            has_archive_problem=lambda: objects is not None and bool(objects.problem),
+            store=broker.store, has_archive_problem=lambda: objects is not None and bool(objects.problem),
         )  # fmt: skip
-        self.session.view_check = ViewCheck(settings.node_id, broker.store)
-        self.session.has_lost_data = broker.store.may_lack_commits
         if broker.timekeeper is not None and broker.timekeeper.is_continued:
             self.session.time.resume(broker.timekeeper.doubt_ms)
         self.peers = PeerLinks(settings, self._identity, clock, self, certificates=self.session.certificates)

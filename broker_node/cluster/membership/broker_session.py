@@ -37,6 +37,7 @@ from broker_node.cluster.membership.without_storage import check_cluster_level
 from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.tasks import uncancelled
 from broker_node.mailbox.reports.lag_reporter import LagReporter
+from broker_node.storage.interface import Store
 from mq9 import __version__
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, UnavailableError, error
@@ -70,7 +71,7 @@ class SessionEvents(Protocol):
 class BrokerSession:
     """The session of one broker. Everything except `_on_reply` runs on the event loop."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # the last two need keywords
         self,
         settings: Settings,
         clock: Clock,
@@ -78,9 +79,13 @@ class BrokerSession:
         lag_reporter: LagReporter,
         events: SessionEvents,
         *,
+        store: Store | None = None,
         has_archive_problem: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Raises INVALID_REQUEST for certificates that cannot be read. Heartbeats contain the result of `has_archive_problem`."""
+        """Raises INVALID_REQUEST for certificates that cannot be read.
+
+        `store` has the view that the broker knew before its start. Heartbeats contain the result of `has_archive_problem`.
+        """
         self.node = settings.node_id
         self.without_storage = not settings.weight
         self.incarnation = 0
@@ -100,14 +105,14 @@ class BrokerSession:
         self.on_floors_changed = self._offset_reporter.on_floors_changed
         self._lag_reporter = lag_reporter
         self._has_archive_problem = has_archive_problem
-        self.other_clusters: Callable[[], list[PeerStatus]] = list  # for heartbeats; the node replaces it if there are peers
+        self.other_clusters: Callable[[], list[PeerStatus]] = list  # for heartbeats; federation replaces it
         self._events = events
         self._settings = settings
         self._clock = clock
         self.time = ClusterTime(clock)
         self._disk_id = b"" if self.without_storage else disk_id  # without one, a restart need not wait for the old session
-        self.has_lost_data = False  # the next registration says that the disk has lost commits
-        self.view_check = ViewCheck(self.node)  # the node replaces it with one that knows the disk
+        self.has_lost_data = store is not None and store.may_lack_commits  # the next registration says so
+        self.view_check = ViewCheck(self.node, store)
         self._heartbeat_s = 0.0
         self._registered_s = float("-inf")
         self._lease = Lease(clock.monotonic_s)
