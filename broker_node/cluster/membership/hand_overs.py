@@ -121,7 +121,10 @@ class HandOvers:
             self._stage(partition, jobs[leader], is_quiet=all(are_quiet))
         first, last = min(leader.shard.start for leader in served), max(leader.shard[-1] for leader in served)
         log.info("slots %d-%d: changing from %d to %d shards", first, last, len(served), len(planned.cuts) + 1)
-        reshaping = Reshaping(self._slots, list(served), planned.cuts, is_patient=is_overdue)
+        await self._finish(Reshaping(self._slots, list(served), planned.cuts, is_patient=is_overdue))
+
+    async def _finish(self, reshaping: Reshaping) -> None:
+        """Run the steps of a split or a merge, and repeat its request until the meta service replies."""
         while not reshaping.is_over:
             await asyncio.sleep(POLL_S)
             if (request := reshaping.step()) is not None:

@@ -156,23 +156,25 @@ class Readiness:
             return 0
         config, node, slots = self._config, self._view.node, self._view.slots.values()
         places = places_of(self._view.brokers.values())
-        enough = min(config.min_in_sync + 1, config.replication_factor)
-        lacking = [
-            slot
-            for slot in (slots if node in places else ())
-            if node not in (*slot.replicas, *slot.isr) and (self._is_new or len(slot.replicas) < enough)
-        ]
+        lacking = [slot for slot in slots if self._may_get(slot)] if node in places else []
         if lacking and not self._plan.targets:
             self._plan = plan_shards(config, places, slots)
-        coming = [
-            slot
-            for slot in lacking
-            if node in slot.adding or (node in self._plan.targets[slot.slot].replicas and not self._plan.is_optional)
-        ]
+        coming = [slot for slot in lacking if node in slot.adding or self._is_planned(slot)]
         self._has_share = not coming
         # The same conditions as in meta_service/controller.py. The broker does not wait for a move that cannot start.
         may_move = config.rebalance and all(len(slot.isr) >= min(config.min_in_sync, len(slot.replicas)) for slot in slots)
         return sum(node in slot.adding or (may_move and self._has_brokers(slot)) for slot in coming if slot.primary)
+
+    def _may_get(self, slot: meta.Slot) -> bool:
+        """Whether this broker lacks the slot, and would wait for it."""
+        if self._view.node in (*slot.replicas, *slot.isr):
+            return False
+        enough = min(self._config.min_in_sync + 1, self._config.replication_factor)
+        return self._is_new or len(slot.replicas) < enough
+
+    def _is_planned(self, slot: meta.Slot) -> bool:
+        """Whether the meta service must move a replica of the slot to this broker."""
+        return self._view.node in self._plan.targets[slot.slot].replicas and not self._plan.is_optional
 
     def _has_brokers(self, slot: meta.Slot) -> bool:
         """Whether the brokers run that the move of a slot needs: its new replicas, and for a split also the present ones."""

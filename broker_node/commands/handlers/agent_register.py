@@ -31,16 +31,23 @@ def _presenter(request: Request) -> str:
     return request.author.name if request.author is not None else OPERATOR_NAME
 
 
-def _verify(request: Request, payload: bytes, *, may_wait: bool) -> bool:
-    """Register the agent, or raise an error. Returns False if the card needs a key that a signer may have published."""
+def _mailbox_of(request: Request, body: AgentBody) -> str:
+    """The address that a signature must cover. Raises FORBIDDEN if it would put the agent into another tenant."""
     broker, trust = request.broker, request.broker.access.trust
-    body = parse_agent(payload)
-    check_addresses(body.fields)
     current = broker.registry.mailbox_of(body.name) if trust.policy.signers else None
     mailbox = body.address(broker.settings.naming, current[1] if current is not None else "")
     names = broker.access.names_of(broker.access.tenant_at(mailbox))
     if names.is_exact and mailbox == hashed_address(body.name):  # other tenants can have such agents from earlier releases
         check_agent(body.name, (names.tenant,))
+    return mailbox
+
+
+def _verify(request: Request, payload: bytes, *, may_wait: bool) -> bool:
+    """Register the agent, or raise an error. Returns False if the card needs a key that a signer may have published."""
+    broker, trust = request.broker, request.broker.access.trust
+    body = parse_agent(payload)
+    check_addresses(body.fields)
+    mailbox = _mailbox_of(request, body)
     agent = broker.registry.table.by_name.get(body.name)
     result = trust.verify(body.fields, body.name, mailbox, _presenter(request), agent.signing_keys if agent is not None else ())
     signers = trust.signers_of(result.proofs)

@@ -74,6 +74,15 @@ def handle(request: Request) -> None:
     partition.fetcher.fetch(mailbox, params, on_fetched)
 
 
+def _check_fence(partition: Partition, config: FetchConfig, group: str) -> None:
+    if config.fence and not group:
+        raise error("INVALID_REQUEST", reason="fence needs group_name, because only a group leases messages")
+    if config.lasting and (not config.fence or config.window):
+        raise error("INVALID_REQUEST", reason="lasting needs fence, and no window")
+    if config.fence:
+        partition.check_tasks()
+
+
 def _params(partition: Partition, request: Request, body: FetchRequest, mailbox: Mailbox) -> FetchParams:
     config = body.config or _NO_CONFIG
     group = body.group_name or ""
@@ -85,12 +94,8 @@ def _params(partition: Partition, request: Request, body: FetchRequest, mailbox:
     wait_ms = bounded("max_wait_ms", none_if_unset(config.max_wait_ms), limits.FETCH_WAIT_MS_DEFAULT, 0, limits.FETCH_WAIT_MS_MAX)
     if wait_ms >= 1000:
         wait_ms -= limits.FETCH_EARLY_REPLY_MS
-    if config.fence and not group:
-        raise error("INVALID_REQUEST", reason="fence needs group_name, because only a group leases messages")
-    if config.lasting and (not config.fence or config.window):
-        raise error("INVALID_REQUEST", reason="lasting needs fence, and no window")
-    if config.fence:
-        partition.check_tasks()
+    _check_fence(partition, config, group)
+    needs_request_key = config.fence or config.window or mailbox.definition.key_limit
     return FetchParams(
         owner=request.client.id,
         group=group,
@@ -102,7 +107,7 @@ def _params(partition: Partition, request: Request, body: FetchRequest, mailbox:
         tags=tag_list(body.tags),
         lease_ms=lease_ms(request, mailbox, config.ack_wait_ms),
         keep_leases=config.hold is True,
-        request=request_key(request.reply_to) if config.fence or config.window or mailbox.definition.key_limit else b"",
+        request=request_key(request.reply_to) if needs_request_key else b"",
         fence=partition.next_fence() if config.fence else 0,
         account=request.account.name,
         reply_to=request.reply_to,

@@ -45,6 +45,17 @@ def handle(request: Request) -> None:
         _commit(request, body, mailbox, task, (), ())
 
 
+def _link_of(request: Request, mailbox: Mailbox, task: bytes, update: TaskUpdate) -> tuple[Link | None, bytes]:
+    """The object of an update, and for a result its beginning. Without a result, it belongs to the snapshot or the last step."""
+    is_progress = update.snapshot or update.steps
+    if update.result or not is_progress:
+        return link_of_result(request, mailbox, task, update.result)
+    if not request.header:
+        return None, b""
+    value = update.snapshot or bytes(update.steps[-1].value)
+    return link_of_snapshot(request, mailbox, task, value), b""
+
+
 def _commit(
     request: Request,
     body: TaskUpdateRequest,
@@ -64,12 +75,7 @@ def _commit(
         update.traceback = screen_reason(request, mailbox, short_traceback(body.traceback))
     if body.steps is not None or body.wait is not None:
         _add_steps_and_wait(request, body, update)
-    beginning = b""
-    if update.result or not (update.snapshot or update.steps):
-        update.link, beginning = link_of_result(request, mailbox, task, update.result)
-    elif request.header:
-        value = update.snapshot or (bytes(update.steps[-1].value) if update.steps else b"")
-        update.link = link_of_snapshot(request, mailbox, task, value)
+    update.link, beginning = _link_of(request, mailbox, task, update)
     if request.broker.access.checks is not None:
         screen_with_files(request, mailbox, update, beginning, beginnings)
         _screen(request, mailbox, update)
