@@ -1,8 +1,8 @@
 """The gate: decides which mailboxes a request of a client may use. Without access control, everybody may use all of them.
 
-    authorize       the mailbox in the subject, and every other one that gets a message because of the request: as a session, as
-                    an alternative, or in `sends`
-    admit_message   a mailbox that the handler has found only now
+    authorize           the mailbox in the subject, and every other one that gets a message because of the request: as a
+                        session, as an alternative, or in `sends`
+    authorize_message   a mailbox that the handler has found only now
 
 mailbox/writing/admission.py knows which grants the options of a message need. On the broker that leads the mailbox, it then
 decides about the content, and about messages that follow when the client may have disconnected.
@@ -42,7 +42,7 @@ def authorize(request: Request, *, is_known: bool = False) -> None:
     access = request.client.access
     if access is not None:
         if not is_known:
-            _admit_command(request, access)
+            _check_command(request, access)
         if request.header and request.command.permission is Permission.SEND and needs_grants(request.header):
             address, route = address_in(request.command.scope, request.argument), request.broker.route(request.subject)
             check_send(access, address, request.header, len(request.payload), is_owner=bool(route.owner_hash))
@@ -53,18 +53,18 @@ def authorize(request: Request, *, is_known: bool = False) -> None:
     request.is_admitted = True
 
 
-def admit_message(request: Request, address: bytes) -> None:
+def authorize_message(request: Request, address: bytes) -> None:
     """Raise FORBIDDEN if the client may not send the message of the request to this mailbox."""
     if request.client.access is not None:
         request.client.access.check_message(address, len(request.payload), priority_in(request.header))
 
 
-def _admit_command(request: Request, access: ClientAccess) -> None:
+def _check_command(request: Request, access: ClientAccess) -> None:
     command = request.command
     if command.permission is None:
         return
     if command.scope is Scope.IN_BODY:
-        _admit_create(request, access)
+        _check_create(request, access)
     elif command.scope is Scope.BROKER and command.grant_object == AGENTS:
         sight_of(access)  # a grant for some agents is enough
     elif request.prefix and command.name in ("MAILBOX.LS", "TASK.FIND"):  # they list only addresses with this prefix
@@ -106,7 +106,7 @@ def _is_reusable(command: Command) -> bool:
     return not command.is_long_poll and command.scope not in (Scope.AGENT, Scope.ADDRESS_AND_ID)
 
 
-def admit_sends(access: ClientAccess, route: Route) -> None:
+def remember_sends(access: ClientAccess, route: Route) -> None:
     """If the client may always send messages with this subject, add it to `access.routes`. Otherwise, `authorize` decides."""
     decision = access.decide(Permission.SEND, route.argument, is_owner=bool(route.owner_hash))
     if decision.is_permitted and _is_final(decision) and not route.argument.startswith(QUEUE_PREFIX):
@@ -137,7 +137,7 @@ def _object(request: Request) -> bytes:
     return command.grant_object or address_in(command.scope, request.argument)
 
 
-def _admit_create(request: Request, access: ClientAccess) -> None:
+def _check_create(request: Request, access: ClientAccess) -> None:
     """Check a CREATE. delivery_options.py decides about its dead letters."""
     body = decode(create_decoder, request.payload)
     where = request.command.grant_object if body.name is None else public_address(body.name).encode()

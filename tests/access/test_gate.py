@@ -175,7 +175,7 @@ PLACES: Final = {
     "broker_node/features/webhooks/webhooks.py": "reads no message; `Stops.permits` before each call",
     "broker_node/monitor/pages.py": "shows counters",
     "broker_node/partition.py": "the list of public mailboxes",
-    "broker_node/commands/handlers/mailbox_msg.py": "`admit_message`",
+    "broker_node/commands/handlers/mailbox_msg.py": "`authorize_message`",
     "broker_node/v1/push_dispatcher.py": "the session decides about subscriptions",
     "broker_node/v1/wire.py": "`may_receive`",
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from broker_node.commands.gate import admit_message
+from broker_node.commands.gate import authorize_message
 from broker_node.commands.handlers.msg_send import store
 from broker_node.commands.quarantine import admit_or_hold
 from broker_node.commands.request import Request, address_in
@@ -21,7 +21,7 @@ def handle(request: Request) -> None:
     address, priority = split_address(partition.mailboxes, request.client, request.argument)
     mailbox = partition.mailboxes.find(address, request.owner_hash)
     if address != address_in(request.command.scope, request.argument):  # the gate did not know that this mailbox exists
-        admit_message(request, address)
+        authorize_message(request, address)
     offer = Offer(V1, mailbox, mailbox.address, request.header, b"", request.payload, author=request.author, request=request)
     options = prepare(partition.mailboxes, offer)
     if priority:
