@@ -26,6 +26,7 @@ from mq9.policy.kinds import FILE_KINDS, TEXT_KINDS
 from mq9.policy.tables import with_open_tables
 from mq9.protocol import headers
 from mq9.protocol.address import check_address
+from mq9.protocol.headers import is_sealed, lines
 
 INJECTION: Final = "injection"
 UNCHECKED: Final = "unchecked"  # the model has not read the message
@@ -36,10 +37,9 @@ _ADDRESSES_CACHED: Final = 16_384
 _SPACED_SIGN: Final = re.compile(r" ?([=,]) ?")
 _is_kind_name: Final = re.compile(r"[a-z][a-z0-9-]{0,39}").fullmatch
 # Ids, addresses with owner tokens and traces are not written by people. The first line of the block is no header.
-_TECHNICAL_LINES: Final = re.compile(
-    rb"(?i)\A[^\r]*|\r\n(?:mq9-(?:msg-id|task|session|alternatives|sealed)|nats-msg-id|traceparent|tracestate)[ \t]*:[^\r\n]*"
+_TECHNICAL_LINES: Final = lines(
+    "mq9-msg-id", "mq9-task", "mq9-session", "mq9-alternatives", "mq9-sealed", "nats-msg-id", "traceparent", "tracestate"
 )
-_has_sealed_header: Final = re.compile(rb"(?i)\r\nmq9-sealed[ \t]*:").search
 _is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
 _SEALED_START: Final = b"\4"  # a point of the curve, see docs/decisions/0040-sealed-messages.md
 
@@ -85,7 +85,10 @@ class Check:
         is_sealed = is_sealed_message(header, payload)
         findings = self.find_in_text(payload, "the payload", is_sealed=is_sealed)
         if header and self.detector and not headers.ONLY_MSG_ID.fullmatch(header):
-            findings += self.find_in_text(with_open_tables(_TECHNICAL_LINES.sub(b"", header)), "the headers")
+            # `without` would also remove the text after a single CR or LF, which the policy must see.
+            status_line = header.partition(b"\r")[0]
+            text = _TECHNICAL_LINES.sub(b"", header.removeprefix(status_line))
+            findings += self.find_in_text(with_open_tables(text), "the headers")
         for kind in self.actions:
             if kind in FILE_KINDS and FILE_KINDS[kind](payload):
                 findings += self.found(kind)
@@ -116,7 +119,7 @@ class Check:
 
 def is_sealed_message(header: bytes, payload: bytes) -> bool:
     """Whether the message has the form of an encrypted one."""
-    return payload.startswith(_SEALED_START) and _has_sealed_header(header) is not None
+    return payload.startswith(_SEALED_START) and is_sealed(header)
 
 
 def is_sealed_value(value: bytes) -> bool:

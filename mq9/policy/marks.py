@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
-from typing import Final
 
 from mq9.errors import error
 from mq9.limits import TAGS_MAX
 from mq9.policy.checks import Finding, describe
-from mq9.protocol.headers import dead_letter_header, with_lines, without_lines
-
-_TAG_LINES: Final = re.compile(rb"(?i)\r\nmq9-tags[ \t]*:[^\r\n]*")
+from mq9.protocol.headers import dead_letter_header, with_lines, without
 
 
 def tagged(header: bytes, tags: bytes, findings: Iterable[Finding]) -> tuple[bytes, bytes]:
@@ -20,7 +16,7 @@ def tagged(header: bytes, tags: bytes, findings: Iterable[Finding]) -> tuple[byt
     if len(names) > TAGS_MAX:
         raise error("INVALID_HEADER", name="mq9-tags", reason=f"more than {TAGS_MAX} tags with those of the content policy")
     tags = b",".join(names)
-    return with_lines(without_lines(header, _TAG_LINES), b"mq9-tags: %b\r\n" % tags), tags
+    return with_lines(without(header, "mq9-tags"), b"mq9-tags: %b\r\n" % tags), tags
 
 
 def quarantine_header(header: bytes, address: bytes, sender: str, findings: Iterable[Finding]) -> bytes:

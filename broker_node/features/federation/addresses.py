@@ -20,12 +20,14 @@ from mq9.limits import HEADERS_BYTES_MAX
 from mq9.peers import ClusterNames
 from mq9.protocol.address import check_public_address
 from mq9.protocol.broker_headers import TASK_LINES
-from mq9.protocol.headers import SendOptions, header_dict, with_lines, without_lines
+from mq9.protocol.headers import SendOptions, header_dict, lines, with_lines, with_values, without_lines
+from mq9.protocol.options import Trait, headers_with
 from mq9.protocol.requests import SendItem, decode, sends_decoder
 
 _WITH_CLUSTER: Final = re.compile(rb"([^~]*)(~[^~@]*)?@([a-z0-9-]+)(~[^~@]*)?").fullmatch
-_ADDRESS_LINES: Final = re.compile(rb"(?i)(\r\nmq9-(session|alternatives|to)[ \t]*:[ \t]*)([^\r\n]*)")
-_COPY_LINES: Final = re.compile(rb"\r\n(mq9-(?:to|original-id): [!-}]+)(?=\r\n)")
+_RECIPIENTS: Final = headers_with(Trait.RECIPIENTS)
+_COPY_LINES: Final = lines("mq9-to", "mq9-original-id")
+_is_public: Final = re.compile(rb"[!-}]+").fullmatch  # one word without an owner token
 _BROKER_LINES_BYTES: Final = 2048  # what brokers can add to the headers of a client
 _objects: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
@@ -74,12 +76,10 @@ def _normalized_item(names: ClusterNames, item: SendItem) -> SendItem:
 def _normalized_header(names: ClusterNames, header: bytes, peer: bytes) -> bytes:
     """`peer`: the cluster that gets the message; empty for this one."""
 
-    def normalize(line: re.Match[bytes]) -> bytes:
-        if line[2].lower() == b"to":
-            return line[0]
-        return line[1] + b",".join([normalized(names, each.strip()) for each in line[3].split(b",")])
+    def normalize(_name: bytes, addresses: bytes) -> bytes:
+        return b",".join([normalized(names, each.strip()) for each in addresses.split(b",")])
 
-    header = _ADDRESS_LINES.sub(normalize, header)
+    header = with_values(header, _RECIPIENTS, normalize)
     options = CLIENT.parse(header)
     check_alternatives(names, options, peer)
     if names.peer_of(options.session):
@@ -96,12 +96,11 @@ def check_alternatives(names: ClusterNames, options: SendOptions, peer: bytes) -
 def leaving_header(names: ClusterNames, header: bytes) -> bytes:
     """A `cleaned` block whose addresses have the same meaning in another cluster."""
 
-    def qualify(line: re.Match[bytes]) -> bytes:
-        address = line[3].rstrip(b" \t")
-        is_local = address and line[2].lower() != b"alternatives" and not names.peer_of(address)
-        return b"%b%b@%b" % (line[1], address, names.own) if is_local else line[0]
+    def qualify(name: bytes, address: bytes) -> bytes:
+        is_local = address and name != b"mq9-alternatives" and not names.peer_of(address)
+        return b"%b@%b" % (address, names.own) if is_local else address
 
-    return _ADDRESS_LINES.sub(qualify, header)
+    return with_values(header, (*_RECIPIENTS, "mq9-to"), qualify)
 
 
 def arriving_header(names: ClusterNames, header: bytes, sender: str, peer: str) -> tuple[bytes, bool]:
@@ -116,7 +115,9 @@ def arriving_header(names: ClusterNames, header: bytes, sender: str, peer: str) 
         is_block = header.startswith(b"NATS/1.0") and header.endswith(b"\r\n\r\n")
         if not is_block or len(header) > HEADERS_BYTES_MAX + _BROKER_LINES_BYTES:
             raise error("INVALID_REQUEST", reason="the header block is not valid, or too large")
-        copy_lines = b"".join([line + b"\r\n" for line in _COPY_LINES.findall(header)])
+        copy_lines = b"".join(
+            [b"%b: %b\r\n" % (name.lower(), text) for name, text in _COPY_LINES.findall(header) if _is_public(text)]
+        )
         header = without_lines(foreign_header(header), TASK_LINES)
         header = _normalized_header(names, header, b"") if b"@" in header else header
     return with_lines(header, copy_lines + f"mq9-from: {sender}@{peer}\r\n".encode()), bool(copy_lines)

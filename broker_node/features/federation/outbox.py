@@ -59,7 +59,7 @@ from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import FEDERATION
 from mq9.limits import PARCEL_BYTES, PARCEL_MESSAGES_MAX, PEER_QUEUE_BYTES, PEER_RETRY_S_MAX
 from mq9.peers import ClusterNames
-from mq9.protocol.headers import SendOptions, dead_letter_header, with_lines
+from mq9.protocol.headers import SendOptions, dead_letter_header, has, with_lines
 
 log = logging.getLogger("mq9.peers")
 
@@ -70,7 +70,6 @@ _ROWS: Final = 1000  # in one read of many
 _EXPIRED: Final = "TIMEOUT: the peer has not confirmed the message within --peer-keep-s"
 _REFUSED_TOGETHER: Final = 100  # in one commit
 _ADDRESS: Final = re.compile(r"\$peers\.\S+")  # the status of a peer names no mailbox
-_has_tags: Final = re.compile(rb"(?i)\r\nmq9-tags[ \t]*:").search
 _queues: Final = msgspec.msgpack.Decoder(QueueRow)
 _messages: Final = msgspec.msgpack.Decoder(Waiting)
 _receipts: Final = msgspec.msgpack.Decoder(Receipt)
@@ -207,7 +206,7 @@ class Outbox:
             self._last = max(self._last, first)
         self._last += 1
         address, header = transfer.address, leaving_header(self._names, transfer.header)
-        if transfer.tags and not _has_tags(header):
+        if transfer.tags and not has(header, "mq9-tags"):
             header = with_lines(header, b"mq9-tags: %b\r\n" % transfer.tags)
         has_users = self.partition.mailboxes.access.has_grants()  # without them, an account is an IP address
         sender = transfer.account if has_users and transfer.account else ANONYMOUS.principal.name

@@ -7,7 +7,6 @@ urgent ones overtake them. Each delivery is a lease of the connection.
 from __future__ import annotations
 
 import itertools
-import re
 import secrets
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -27,7 +26,7 @@ from broker_node.protocols.amqp.wire.messages import delivery_of
 from broker_node.protocols.amqp.wire.properties import read_table, write_properties, write_table
 from mq9.errors import Mq9Error, NotFound
 from mq9.limits import AMQP_RETRY_S, AMQP_RUN_MAX, AMQP_UNACKED_MAX
-from mq9.protocol.headers import TASK_START, task_in
+from mq9.protocol.headers import task_in, value
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
 
 _TIMEOUT: Final = "x-consumer-timeout"
 _ACCEPTED: Final = (_TIMEOUT, "x-cancel-on-ha-failover")  # a consumer continues under a new leader
-_TASK: Final = re.compile(re.escape(TASK_START) + rb"([\w-]{1,64})\r\nmq9-attempt: (\d{1,9})")
 
 
 class Deliveries:
@@ -266,10 +264,11 @@ class Deliveries:
             count = {b"x-delivery-count": b"l" + (item.deliveries - 1).to_bytes(8)}
             values[b"headers"] = write_table(read_table(values.get(b"headers", b"")) | count)
         key = ""
-        if task := _TASK.match(item.message.header):
+        task = task_in(item.message.header)
+        if task and (attempt := value(item.message.header, "mq9-attempt")):
             key = (RESULT_PREFIX if consumer.acknowledges else ONLY_RESULT_PREFIX) + secrets.token_hex(8)
-            values = {b"correlation-id": task[1], **values, b"reply-to": key.encode()}
-            self._connection.attempts[key] = Attempt(b"%b.%b" % (consumer.source.address, task[1]), int(task[2]))
+            values = {b"correlation-id": task, **values, b"reply-to": key.encode()}
+            self._connection.attempts[key] = Attempt(b"%b.%b" % (consumer.source.address, task), int(attempt))
         return target, write_properties(values), key
 
     def close(self) -> None:

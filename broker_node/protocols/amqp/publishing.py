@@ -12,13 +12,15 @@ from pamqp.commands import Basic
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
 from broker_node.protocols.amqp.replies import ANSWER_PREFIX, DIRECT_PREFIX, REPLY_QUEUE, permitted_reply, send_direct
 from broker_node.protocols.amqp.routing.model import is_overflow
-from broker_node.protocols.amqp.tasks import RESULT_PREFIX, AwaitedTask, opens_task, send_answer, store_result
+from broker_node.protocols.amqp.tasks import RESULT_PREFIX, AwaitedTask, send_answer, store_result
 from broker_node.protocols.amqp.wire.codec import Content, Target, ack_frame, method_frame
 from broker_node.protocols.amqp.wire.messages import header_of, more_keys_in
 from broker_node.protocols.amqp.wire.properties import Values, read_properties
 from mq9.errors import Mq9Error, RequestError
 from mq9.limits import AMQP_RUN_MAX
 from mq9.nats.frames import Publish
+from mq9.protocol.headers import value
+from mq9.protocol.options import NEW_TASK
 
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.channel import Channel
@@ -65,7 +67,7 @@ class Publisher:
             values = self._values(content)
             self._properties, self._header = content.properties, header_of(content.target, values)
             self._reply = permitted_reply(self._channel.connection, values)
-            are_calls = b"reply-to" in values and opens_task(self._header) is not None
+            are_calls = b"reply-to" in values and value(self._header, "mq9-task") == NEW_TASK
             way = content.target, are_calls, more_keys_in(values)
             if run is None or (run.target, run.are_calls, run.more_keys) != way or run.count >= AMQP_RUN_MAX:
                 self.flush()

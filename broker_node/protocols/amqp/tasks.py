@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 RESULT_PREFIX: Final = "amq.mq9.result."
 ONLY_RESULT_PREFIX: Final = RESULT_PREFIX + "only."  # the consumer does not acknowledge, so its first result ends the task
-opens_task: Final = re.compile(rb"(?i)\nmq9-task: new\r").search
 _wants_questions: Final = re.compile(rb"(?i)\ntask-questions: true\r").search
 _UNTIL_END: Final = {"after": 1 << 32, "limit": 0, "max_wait_ms": FETCH_WAIT_MS_MAX}
 

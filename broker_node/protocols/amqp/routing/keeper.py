@@ -6,7 +6,6 @@ fetches it. So the keeper knows the room of the consumers, and no limit applies 
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_node.base.timers import Timer
@@ -22,6 +21,7 @@ from broker_node.protocols.amqp.routing.sizes import BodySizes
 from broker_node.storage.layout import TIERS
 from mq9.errors import error
 from mq9.limits import AMQP_ROOM_S, UNACKED_PER_GROUP_MAX
+from mq9.protocol.headers import lines
 from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _ROOM_MS: Final = round(1000 * AMQP_ROOM_S)
 _NO_LIMIT: Final = 1 << 63
-_has_ttl: Final = re.compile(rb"(?i)9-ttl").search
+_has_ttl: Final = lines("mq9-ttl").search
 
 
 class _Room(NamedTuple):

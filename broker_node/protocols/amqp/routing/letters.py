@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from base64 import b64decode, b64encode
 from collections import deque
 from contextlib import suppress
@@ -31,7 +30,7 @@ from broker_node.storage.records import message_size
 from mq9.errors import Mq9Error, error
 from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_COPIES_MAX
 from mq9.protocol.address import split_token
-from mq9.protocol.headers import SendOptions, dead_letter_header, header_dict, task_in, with_lines, without_lines
+from mq9.protocol.headers import SendOptions, dead_letter_header, header_dict, task_in, with_lines, without
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
@@ -42,8 +41,14 @@ log = logging.getLogger("mq9.amqp")
 STEP: Final = 128  # messages that are removed in one turn
 _RETRY_S: Final = 1.0
 _DEATHS_MAX: Final = 16  # entries of x-death
-_REPLACED: Final = re.compile(
-    rb"(?i)\r\n(?:amqp-(?:exchange|routing-key|expiration|headers)|mq9-(?:ttl|delay|dead-letter-[a-z-]*))[ \t]*:[^\r\n]*"
+_REPLACED: Final = (
+    "amqp-exchange",
+    "amqp-routing-key",
+    "amqp-expiration",
+    "amqp-headers",
+    "mq9-ttl",
+    "mq9-delay",
+    "mq9-dead-letter-*",
 )
 
 
@@ -131,7 +136,7 @@ class Letters:
     ) -> list[Transfer]:
         mailboxes, mailbox, message = self._partition.mailboxes, self._mailbox, item.message
         keys, lines, passed = with_death(message.header, declared, reason, self._partition.clock.real_ms() // 1000)
-        header = without_lines(message.header, _REPLACED)
+        header = without(message.header, *_REPLACED)
         envelope = Envelope(keys[0], tuple(keys[1:]), with_lines(header, lines))
         if envelope not in routes:
             routes[envelope] = await self._route(declared, envelope)

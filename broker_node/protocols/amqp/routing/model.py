@@ -18,7 +18,7 @@ from mq9.access.principal import Author
 from mq9.access.tenants import Names
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import with_lines, without_lines
+from mq9.protocol.headers import with_lines, without
 
 T = TypeVar("T")
 
@@ -33,7 +33,6 @@ _ESCAPED: Final = re.compile(r"[\x00-\x20\x7f*>~%]|\A[$.]|\.(?=\.|\Z)")
 _TOKEN: Final = re.compile(rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MIN},{limits.OWNER_TOKEN_CHARS_MAX}}}\Z")
 priority_in: Final = re.compile(rb"\r\namqp-priority: ([1-9][0-9]{0,2})\r").search
 expires_soon: Final = re.compile(rb"\r\namqp-expiration: [0-9]{1,3}\r").search
-_TIER_LINES: Final = re.compile(rb"(?i)\r\nmq9-priority:[^\r\n]*")
 _MS_MAX: Final = 3650 * 86_400_000  # same as RabbitMQ; Celery has a queue for delays of four years
 _HINTS: Final = ("x-queue-master-locator", "x-queue-leader-locator")  # Spring sends one; the slot decides
 _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with their values; None: a name
@@ -222,7 +221,7 @@ def scaled(header: bytes, max_priority: int) -> bytes:
     """The header block with the tier for this `Declared.max_priority`."""
     if not (max_priority and (found := priority_in(header))):
         return header
-    share, header = int(found[1]) / max_priority, without_lines(header, _TIER_LINES)
+    share, header = int(found[1]) / max_priority, without(header, "mq9-priority")
     return header if share < 0.5 else with_lines(header, b"mq9-priority: %b\r\n" % (b"urgent" if share < 0.9 else b"critical"))
 
 

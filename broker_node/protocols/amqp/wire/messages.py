@@ -22,6 +22,7 @@ from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.wire.codec import Target
 from broker_node.protocols.amqp.wire.properties import NAMES, NUMBERS, Values, read_table, text_entry, texts_in, write_table
 from mq9.limits import TTL_S_MAX
+from mq9.protocol.broker_headers import looks_like_own_bytes
 from mq9.protocol.headers import with_lines
 from mq9.protocol.priority import CRITICAL, URGENT
 
@@ -32,7 +33,6 @@ _KEPT: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _LINES: Final = re.compile(rb"\r\n([!-9;-~]{1,255})[ \t]*:([^\r\n]*)")
 _is_name: Final = re.compile(rb"(?i)(?!amqp-|mqtt-|nats-)[a-z0-9!#$%&'*+.^_`|~-]+").fullmatch
 _has_control: Final = re.compile(rb"[\x00-\x1f\x7f]").search
-_is_option: Final = re.compile(rb"(?i)[^!-~]*mq9-").match
 _HIDDEN: Final = (b"mq9-msg-id", b"mq9-ttl")  # they must not apply again if the consumer publishes the same headers
 
 
@@ -72,7 +72,7 @@ def _table_lines(table: bytes) -> list[bytes]:
         text = _text_of(value) if _is_name(name) else None
         if text is not None:
             lines.append(b"%b: %b\r\n" % (name, text))
-        if _is_option(name):  # it can contain an owner token, which the broker removes only from the line
+        if looks_like_own_bytes(name):  # it can contain an owner token, which the broker removes only from the line
             if text is None:
                 raise AmqpError(Code.PRECONDITION_FAILED, "a header that begins with mq9- needs one line of text, or a number")
         elif text is None or value != text_entry(text.strip()):
@@ -116,7 +116,7 @@ def delivery_of(header: bytes, tier: int, queue: str) -> tuple[Target, Values]:
 
 def _exact_entries(text: bytes) -> Values:
     try:
-        return {name: value for name, value in read_table(b64decode(text)).items() if not _is_option(name)}
+        return {name: value for name, value in read_table(b64decode(text)).items() if not looks_like_own_bytes(name)}
     except (ValueError, AmqpError):
         return {}
 

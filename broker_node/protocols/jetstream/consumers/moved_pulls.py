@@ -16,12 +16,13 @@ from broker_node.access.control import ClientAccess
 from broker_node.base.subjects import JS_API_PREFIX
 from broker_node.pubsub.sublist import Subscription
 from mq9.nats.frames import Publish
+from mq9.protocol.headers import value
 
 MOVED: Final = b"NATS/1.0 409 Leadership Change\r\n"
 
 _PENDING: Final = b"Nats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n"
-# It must match the whole header. A republished message has other lines too, so no publisher can cause a request.
-_WITH_REST: Final = re.compile(re.escape(MOVED + _PENDING).replace(b"%d", rb"\d+") + rb"mq9-pull: (\S+) ([^\r\n]+)\r\n\r\n")
+# It must match all lines before mq9-pull. A republished message has other lines too, so no publisher can cause a request.
+_is_status: Final = re.compile(re.escape(MOVED + _PENDING).replace(b"%d", rb"\d+")).fullmatch
 
 
 def moved_status(messages: int, size_bytes: int, names: str = "", rest: bytes = b"") -> bytes:
@@ -32,11 +33,15 @@ def moved_status(messages: int, size_bytes: int, names: str = "", rest: bytes = 
 
 def next_request(to: bytes, header: bytes, sub: Subscription, access: ClientAccess | None) -> Publish | None:
     """The request that replaces this status for a subscription. None: the subscription gets the status."""
-    found, inbox = _WITH_REST.fullmatch(header), to.rpartition(b".")[0]
-    is_own = sub.subject == to or (b"." in inbox and sub.subject.rpartition(b".")[0] == inbox)  # others only observe
-    if found is None or not is_own:
+    pull = value(header, "mq9-pull")
+    names, _, rest = pull.partition(b" ")
+    if not rest or not _is_status(header.removesuffix(b"mq9-pull: %b\r\n\r\n" % pull)):
         return None
-    user = found[2].partition(b'"mq9_user":')[2]  # the last field; an older broker does not write it
+    inbox = to.rpartition(b".")[0]
+    is_own = sub.subject == to or (b"." in inbox and sub.subject.rpartition(b".")[0] == inbox)  # others only observe
+    if not is_own:
+        return None
+    user = rest.partition(b'"mq9_user":')[2]  # the last field; an older broker does not write it
     if user and (access is None or user != msgspec.json.encode(access.author.name) + b"}"):
         return None
-    return Publish(JS_API_PREFIX + b"CONSUMER.MSG.NEXT." + found[1], to, b"", found[2])
+    return Publish(JS_API_PREFIX + b"CONSUMER.MSG.NEXT." + names, to, b"", rest)

@@ -22,6 +22,7 @@ from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_SUBJECT_BYTES_MAX
 from mq9.nats.subjects import matches
+from mq9.protocol import headers
 from mq9.protocol.broker_headers import SOURCE_LINES
 from mq9.protocol.headers import SendOptions, with_lines, without_lines
 from mq9.protocol.message import StoredMessage
@@ -29,9 +30,9 @@ from mq9.protocol.message import StoredMessage
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
-_PASSED: Final = re.compile(rb"\r\nmq9-copied-from:([^\r\n]*)")
-_TAGS: Final = re.compile(rb"\r\nmq9-tags:([^\r\n]*)")
-_OF_ORIGIN: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|mq9-copied-from:)[^\r\n]*")
+_PASSED: Final = headers.lines("mq9-copied-from")
+_TAGS: Final = headers.lines("mq9-tags")
+_OF_ORIGIN: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-)[^\r\n]*")
 
 # copies.py checks that the author of the stream may read the origin.
 COPY: Final = Origin(name="a copy of a stream", permits=None, grant=None, policy="passed on", is_clean=True)
@@ -91,7 +92,7 @@ class CopyWriter:
         offer = Offer(COPY, stream.mailbox, stream.mailbox.address, header, b"", original.payload)
         offer.came_from = STREAM_PREFIX + self._origin
         if header and (tags := _TAGS.findall(header)):
-            offer.options = SendOptions(tags=b",".join(map(bytes.strip, tags)))
+            offer.options = SendOptions(tags=b",".join([text.strip() for _, text in tags]))
         try:
             new = admit(stream.partition.mailboxes, offer)
         except Mq9Error:  # the metrics count it; to wait would stop all later messages
@@ -100,12 +101,12 @@ class CopyWriter:
             return new
         if stream.partition.mailboxes.access.has_grants():
             new = replace(new, header=without_wide_rollup(original.subject, new.header))
-        passed = b" ".join(_PASSED.findall(new.header)).split()
+        passed = b" ".join([names for _, names in _PASSED.findall(new.header)]).split()
         if stream.name.encode() in passed or self._origin in passed or len(passed) >= STREAM_COPY_HOPS_MAX:
             return None
         lines = self._source_line % (original.seq, original.subject)
         lines += b"mq9-copied-from: %b\r\n" % b" ".join([*passed, self._origin])
-        header = without_lines(without_lines(new.header, _OF_ORIGIN), SOURCE_LINES)
+        header = SOURCE_LINES.sub(b"", _PASSED.sub(b"", without_lines(new.header, _OF_ORIGIN)))
         return replace(new, header=with_lines(header, lines))
 
     def _message(self, original: Original, subject: bytes, new: NewMessage, ttl: bytes) -> StoredMessage:

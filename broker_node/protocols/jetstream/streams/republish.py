@@ -15,6 +15,7 @@ from broker_node.protocols.jetstream.streams.stream_writer import Step
 from broker_node.pubsub.publisher import Terms
 from mq9.limits import STREAM_COPY_HOPS_MAX
 from mq9.nats.frames import Publish
+from mq9.protocol import headers
 from mq9.protocol.headers import with_lines, without_lines
 
 if TYPE_CHECKING:
@@ -23,8 +24,8 @@ if TYPE_CHECKING:
 REPUBLISHING: Final = Activity("republish")
 
 _WAITING_BYTES: Final = 1024  # the objects around a message
-_PASSED: Final = re.compile(rb"\r\nmq9-republished-by:([^\r\n]*)")
-_OF_FIRST_STREAM: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|(?i:Nats-Schedule)|mq9-republished-by:)[^\r\n]*")
+_PASSED: Final = headers.lines("mq9-republished-by")
+_OF_FIRST_STREAM: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|(?i:Nats-Schedule))[^\r\n]*")
 
 
 class Republisher:
@@ -64,11 +65,12 @@ def memory_of(message: Publish) -> int:
 
 def passed_in(header: bytes) -> list[bytes]:
     """The streams that have passed a message on."""
-    return b" ".join(_PASSED.findall(header)).split()
+    return b" ".join([names for _, names in _PASSED.findall(header)]).split()
 
 
 def for_next_stream(header: bytes, path: Sequence[bytes]) -> bytes:
     """The headers with which a stream stores what these streams have republished. Empty: they could pass it on without end."""
     if path[-1] in path[:-1] or len(path) > STREAM_COPY_HOPS_MAX:
         return b""
-    return with_lines(without_lines(header, _OF_FIRST_STREAM), b"mq9-republished-by: %b\r\n" % b" ".join(path))
+    header = _PASSED.sub(b"", without_lines(header, _OF_FIRST_STREAM))
+    return with_lines(header, b"mq9-republished-by: %b\r\n" % b" ".join(path))

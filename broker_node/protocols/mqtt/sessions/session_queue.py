@@ -6,7 +6,6 @@ space, and then the line `mqtt-filter: PATTERN`, in hexadecimal.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
@@ -29,6 +28,7 @@ from mq9.access.principal import Author
 from mq9.errors import Forbidden, Mq9Error, StorageError, error
 from mq9.limits import DEDUP_WINDOW_S_MIN, HEADERS_BYTES_MAX, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
 from mq9.nats.frames import Publish as Message
+from mq9.protocol.broker_headers import other_own_lines
 from mq9.protocol.headers import NO_OPTIONS, SendOptions, without_lines
 from mq9.protocol.priority import NORMAL
 
@@ -37,8 +37,7 @@ if TYPE_CHECKING:
 
 _START: Final = b"NATS/1.0\r\nmqtt-copy: "
 _FILTER: Final = b"mqtt-filter: "
-_OPTION_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-(?!(?:priority|ttl|sealed):)[^\r\n]*")
-_has_options: Final = re.compile(rb"(?i)mq9-|mqtt-expires-at").search
+_OPTION_LINES: Final = other_own_lines("priority", "ttl", "sealed")
 _STEP: Final = 250  # messages that are read together
 _STEP_BYTES: Final = 1024 * 1024
 
@@ -71,7 +70,7 @@ def is_only_live(reply: bytes, header: bytes) -> bool:
 def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
     """A copy for no queue yet. Of the options of a SEND, only the priority and the time to live apply."""
     header, options = message.header, NO_OPTIONS
-    if header not in BARE_FLAGS and _has_options(header):
+    if header not in BARE_FLAGS and (b"mq9-" in (lowered := header.lower()) or b"mqtt-expires-at" in lowered):
         options = CLIENT.parse(b"NATS/1.0\r\n%b\r\n" % queue_options(header, now_ms))
         header = without_lines(header, _OPTION_LINES)
     lines = header.partition(b"\r\n")[2] or b"\r\n"

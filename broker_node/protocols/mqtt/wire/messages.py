@@ -27,7 +27,7 @@ from broker_node.protocols.mqtt.wire.topics import to_subject, to_topic
 from mq9.errors import error
 from mq9.limits import HEADERS_BYTES_MAX, MQTT_PACKET_ITEMS_MAX, TTL_S_MAX
 from mq9.nats.frames import Publish as Message
-from mq9.protocol import broker_headers
+from mq9.protocol import broker_headers, headers
 from mq9.protocol.duration import header_milliseconds
 
 Pairs = tuple[tuple[str, str], ...]
@@ -47,12 +47,11 @@ _KEPT: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _LINES: Final = re.compile(rb"\r\n([^: \t\r\n]+)[ \t]*:([^\r\n]*)")
 _QOS: Final = re.compile(rb"(?i)\r\nmqtt-qos[ \t]*:[ \t]*([012])")
 _is_retained: Final = re.compile(rb"(?i)\r\nmqtt-retain[ \t]*:[ \t]*1").search
-_OPTIONS: Final = re.compile(rb"(?i)\r\n(mq9-priority|mq9-ttl|mqtt-expires-at)[ \t]*:([^\r\n]*)")
+_EXPIRES_AT: Final = headers.lines("mqtt-expires-at")
 _is_name: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+").fullmatch
 _has_control: Final = re.compile(r"[\x00-\x1f\x7f]").search
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ufdd0-\ufdef\ufffe\uffff]")  # clients may close the connection for these
 _is_time: Final = re.compile(rb"\d{1,15}").fullmatch
-_looks_like_option: Final = re.compile(r"(?i)[^!-~]*mq9-").match
 _RESERVED: Final = ("mqtt-", "nats-", "mq9-")
 _TOPIC_OPTIONS: Final = ("mq9-priority", "mq9-ttl")
 _PAIRS: Final = msgspec.json.Decoder(tuple[tuple[str, str], ...])
@@ -140,7 +139,7 @@ def flags_in(header: bytes) -> tuple[int, bool]:
 
 def queue_options(header: bytes, now_ms: int) -> bytes:
     """The lines `mq9-priority` and `mq9-ttl` for the copy of a message in the queue of a session. They are always valid."""
-    values = {name.lower(): value.strip() for name, value in reversed(_OPTIONS.findall(header))}
+    values = headers.values(header, "mq9-priority", "mq9-ttl", "mqtt-expires-at")
     priority, expires_at = values.get(b"mq9-priority", b""), values.get(b"mqtt-expires-at", b"")
     lifetimes_ms = [int(expires_at) - now_ms] if _is_time(expires_at) else []
     seconds, _, fraction = values.get(b"mq9-ttl", b"").partition(b".")
@@ -186,7 +185,7 @@ def packet_of(
 
 def last_valid_ms(header: bytes, now_ms: int) -> int:
     """The present time, or the earlier one at which the message has expired."""
-    times = [value.strip() for name, value in _OPTIONS.findall(header) if name.lower() == b"mqtt-expires-at"]
+    times = [value.strip() for _, value in _EXPIRES_AT.findall(header)]
     return min([now_ms, *map(int, filter(_is_time, times))])
 
 
@@ -234,7 +233,7 @@ def _user_properties(lines: list[tuple[bytes, bytes]], exact: bytes | None, *, o
 
 def _is_forged(name: str, *, of_mailbox: bool) -> bool:
     """Whether a client could take this property of a sender for a header that the broker has written or checked."""
-    return bool(_looks_like_option(name) and (of_mailbox or broker_headers.LINES.match(f"\r\n{name}:".encode())))
+    return bool(broker_headers.looks_like_own(name) and (of_mailbox or broker_headers.LINES.match(f"\r\n{name}:".encode())))
 
 
 def _exact_pairs(text: bytes) -> Pairs | None:
