@@ -14,6 +14,7 @@ import msgspec
 from broker_node.base.callbacks import ignore_result
 from broker_node.features.agent_protocols.deputy import Deputy, Json, Queue, once
 from mq9.errors import Mq9Error
+from mq9.protocol.task_states import ENDED
 
 if TYPE_CHECKING:
     from broker_node.features.agent_protocols.worker import Worker
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
 GROUP: Final = "default"  # as in the clients, so that an agent that moves to mq9 continues where it was
 LEASE_MS: Final = 15_000
 WAIT_MS: Final = 60_000
-ENDED: Final = ("completed", "failed", "rejected", "canceled")
 _PART_CHARS: Final = 10_000  # fits into a part of live output also if JSON needs six bytes for each
 _PARTS_PER_REQUEST: Final = 100
 _PASS_ON_S: Final = 0.25

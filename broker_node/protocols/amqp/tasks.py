@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from pamqp.commands import Basic
 
-from broker_node.mailbox.tasks.task_store import ENDED, TaskState
 from broker_node.port import Sent, failure_in
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure, amqp_error
 from broker_node.protocols.amqp.replies import Asked, answer_queue, asked_in, permitted_reply
@@ -21,6 +20,7 @@ from mq9.errors import Mq9Error, NotFound, TaskChanged, TaskEnded, error
 from mq9.limits import AMQP_AWAITED_TASKS_MAX, AMQP_RETRY_S, FETCH_WAIT_MS_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.priority import NORMAL
+from mq9.protocol.task_states import ENDED, TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Callable

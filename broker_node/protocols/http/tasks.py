@@ -15,8 +15,8 @@ from broker_node.protocols.http.shapes import Wait, error_body
 from mq9.errors import Mq9Error, error
 from mq9.limits import ALTERNATIVES_MAX, FETCH_WAIT_MS_MAX, HTTP_HEARTBEAT_MS
 from mq9.protocol.address import public_address
+from mq9.protocol.task_states import ENDED
 
-_ENDED: Final = ("completed", "failed", "rejected", "canceled")
 _END: Final = "end"
 _EVENT_ID: Final = re.compile(r"([0-9])-([0-9]{1,9})-((?:[0-9]{1,16}(?:\.[0-9]{1,16}){1,3})?)")  # moves, generation, cursor
 _LINE_ENDS: Final = b"\r\n"  # in JSON, they are only spaces
@@ -84,7 +84,7 @@ async def read_task(caller: HttpCaller, query: Wait) -> bytes:
         if task.moved_to:
             moves, after = _move(caller, task, moves), 0
             task, _ = await _get(caller, questions_mark=mark)
-        elif has_news or task.state in _ENDED or left_ms <= 0:
+        elif has_news or task.state in ENDED or left_ms <= 0:
             first = after or max(0, task.generation - _EVENTS_SHOWN)
             task, reply = await _get(caller, _EVENTS_SHOWN, after=first, questions_mark="", why=True)
             if not task.moved_to:
@@ -124,7 +124,7 @@ class _Stream:
                 task, reply = await _get(self._caller)
                 if task.moved_to:
                     self._moves, self._generation, self._cursor = _move(self._caller, task, self._moves), 0, ""
-                elif task.state in _ENDED:  # else it runs again
+                elif task.state in ENDED:  # else it runs again
                     await self._write([self._event(_END, with_address(self._caller, reply))])
                     break
         except* Mq9Error as failures:
@@ -139,7 +139,7 @@ class _Stream:
         while True:
             task, _ = await _get(self._caller, _EVENTS_SHOWN, after=self._generation, max_wait_ms=HTTP_HEARTBEAT_MS)
             await self._write([self._next(each) for each in task.events] or [b":\n\n"])
-            if (task.moved_to or task.state in _ENDED) and (self._generation >= task.generation or not task.events):
+            if (task.moved_to or task.state in ENDED) and (self._generation >= task.generation or not task.events):
                 return
 
     async def _send_output(self) -> None:

@@ -14,7 +14,7 @@ import msgspec
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.features.agent_protocols.a2a_mqtt import wire
-from broker_node.features.agent_protocols.attempt import ENDED, Attempt, Failure
+from broker_node.features.agent_protocols.attempt import Attempt, Failure
 from broker_node.features.agent_protocols.deputy import Json, Queue, as_text, subscription_of
 from broker_node.features.agent_protocols.worker import Worker
 from broker_node.port import Port
@@ -22,6 +22,7 @@ from broker_node.pubsub.publisher import Terms
 from broker_node.registry.flatten import card_of
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish
+from mq9.protocol.task_states import ASKING, ENDED
 
 _FIRST_REPLY_S: Final = 15  # these three are the defaults of the profile
 _IDLE_S: Final = 30
@@ -137,7 +138,7 @@ class Call:
 
     async def run(self) -> object:
         status = await self._exchange(self._attempt.text)
-        while status.name in wire.QUESTIONS:
+        while status.name in ASKING:
             status = await self._exchange(await self._attempt.ask(as_text(status.value), status.name) or "")
         self._has_ended = True
         if status.name != "completed":  # an agent that stops cancels its tasks
@@ -165,7 +166,7 @@ class Call:
                 self._artifacts.setdefault(artifact.artifact_id, []).extend(artifact.parts)
                 if update.append or not update.last_chunk:
                     await self._attempt.output(as_text(wire.value_of(artifact.parts)))
-            if update.status.name in (*ENDED, *wire.QUESTIONS):
+            if update.status.name in (*ENDED, *ASKING):
                 return update.status
             await self._attempt.output(as_text(update.status.value))
             reply = await self._replies.get(_IDLE_S) or await self._request("GetTask", {"id": self._task})

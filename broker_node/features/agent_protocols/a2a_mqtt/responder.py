@@ -23,6 +23,7 @@ from mq9.errors import CapacityError, Mq9Error
 from mq9.limits import GENERATED_ADDRESS_CHARS
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines
+from mq9.protocol.task_states import ASKING
 
 _is_uuid: Final = re.compile(r"(?i)[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}").fullmatch
 _NAMES: Final = {wire.UNAVAILABLE: "responder_unavailable", wire.TRANSPORT: "transport_protocol_error"}
@@ -177,7 +178,7 @@ class Responder(Caller):
             items = await self.read()
             if not items and not self.has_ended:  # a requester gives up after 30 silent seconds
                 task = await self.outcome()
-                if task.get("questions") or task["state"] in wire.QUESTIONS:  # the request has repeated an earlier answer
+                if task.get("questions") or task["state"] in ASKING:  # the request has repeated an earlier answer
                     break
                 self._event("statusUpdate", status=wire.status_of("submitted" if _is_new(task) else "working"))
         task = await self._as_task()
@@ -191,14 +192,14 @@ class Responder(Caller):
         status, result = wire.status_of(state, task.get("reason") or ""), task.get("result")
         if task.get("questions"):
             status = self._question(task["questions"][0])
-        elif state in wire.QUESTIONS:  # the leader of the task has an earlier release
+        elif state in ASKING:  # the leader of the task has an earlier release
             items = (await self._follow("STREAM", {"questions": True}))["parts"]
             status = next((self._question(item["value"]) for item in items if item["kind"] == "question"), status)
         artifacts = [] if result is None else [{"artifactId": "result", "parts": wire.parts_of(result)}]
         if self._is_executor and isinstance(result, dict):
             update = wire.update_in(result)
             artifacts = msgspec.to_builtins(update.artifacts or [])
-            if state in wire.QUESTIONS or not task.get("questions"):  # else a subtask asks
+            if state in ASKING or not task.get("questions"):  # else a subtask asks
                 status = wire.status_of(state, update.status.value or task.get("reason") or "")
         return {"id": self._id, "contextId": self._context, "status": status, "artifacts": artifacts}
 

@@ -22,7 +22,6 @@ DISCOVERY: Final = b"$a2a.v1.discovery."
 REQUEST: Final = b"$a2a.v1.request."
 REPLY: Final = b"$a2a.v1.reply."
 CORRELATION: Final = b"mqtt-correlation-data"
-QUESTIONS: Final = ("input-required", "auth-required")
 
 # The error codes of JSON-RPC, of A2A, and of the profile.
 PARSE_ERROR, INVALID_REQUEST, UNKNOWN_METHOD, INVALID_PARAMS, INTERNAL = -32700, -32600, -32601, -32602, -32603
