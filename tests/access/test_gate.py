@@ -146,7 +146,7 @@ PLACES: Final = {
     "broker_node/features/federation/inbox.py": "`admit` for the user of the peer",
     "broker_node/features/federation/outbox.py": "refused.PEER gets messages that have passed the gate for $peers.PEER.ADDRESS",
     "broker_node/protocols/amqp/routing/exchanges.py": "`require` for the exchange, and `admit` for each copy",
-    "broker_node/protocols/amqp/routing/letters.py": "`admit`, with the rights of the author of the queue",
+    "broker_node/protocols/amqp/routing/dead_letters.py": "`admit`, with the rights of the author of the queue",
     "broker_node/protocols/amqp/routing/queues.py": "`require` decides about each request of a client",
     "broker_node/protocols/jetstream/api/stream_api.py": "grants.py decides about the stream",
     "broker_node/protocols/jetstream/streams/streams.py": "loads the streams; grants.py decides about a new one",

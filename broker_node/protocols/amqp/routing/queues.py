@@ -9,17 +9,16 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.coroutines import gather, spawn, wait
 from broker_node.commands.request import Request
+from broker_node.group_queue import GroupQueue
 from broker_node.mailbox.model import NEVER_MS, UNTIL_ACKED, Definition, Mailbox
-from broker_node.mailbox.reading.group_store import FetchParams
-from broker_node.mailbox.reading.waiting import count_waiting, first_waiting
 from broker_node.partition import Partition
 from broker_node.partition_part import PartitionPart
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
+from broker_node.protocols.amqp.routing.dead_letters import STEP, DeadLetters, letter_needs
 from broker_node.protocols.amqp.routing.exchanges import Exchanges
-from broker_node.protocols.amqp.routing.keeper import QueueKeeper
-from broker_node.protocols.amqp.routing.letters import STEP, discard, letter_needs
 from broker_node.protocols.amqp.routing.model import GROUP, Ask, Binding, Declared, Opened, declared_in, need, refused, require
+from broker_node.protocols.amqp.routing.queue_rules import QueueRules, needs_rules
 from broker_node.storage.layout import TIERS, ExpiryKind, pack_u64
 from broker_node.tenant_state import Owner, State, owned_mailboxes
 from mq9.errors import error
@@ -29,7 +28,6 @@ from mq9.shares import has_room
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.routing.requests import RoutingExtension
 
-_KEPT: Final = ("x-message-ttl", "x-max-length", "x-max-length-bytes", "x-dead-letter-exchange")
 _MESSAGES_ALARM_MS: Final = 2000  # a new leader looks at the messages of such a queue after this time
 _NO_KEY: Final = "." * 256  # longer than each key of a binding
 
@@ -52,13 +50,18 @@ class Queues(PartitionPart):
 
     def on_active(self, mailbox: Mailbox) -> None:
         if mailbox.definition.attached:
-            self._keep(mailbox, declared_in(mailbox.definition))
+            self._add_rules(mailbox, declared_in(mailbox.definition))
 
-    def _keep(self, mailbox: Mailbox, declared: Declared) -> None:
-        if declared.has_short_lives or any(name in _KEPT for name in declared.options or ()):
-            keeper = QueueKeeper(self, mailbox, declared)
-            self.partition.mailboxes.keep(mailbox, keeper)
-            keeper.plan(0)
+    def _queue(self, mailbox: Mailbox) -> GroupQueue:
+        return GroupQueue(self.partition, mailbox, GROUP)
+
+    def _add_rules(self, mailbox: Mailbox, declared: Declared) -> None:
+        if needs_rules(declared):
+            queue = self._queue(mailbox)
+            dead_letters = DeadLetters(queue, self.port, self.extension.without_stale)
+            rules = QueueRules(queue, declared, dead_letters, self.set_alarm)
+            self.partition.mailboxes.keep(mailbox, rules)
+            rules.plan(0)
 
     def on_removed(self, mailbox: Mailbox) -> None:
         if mailbox.definition.attached:
@@ -77,7 +80,7 @@ class Queues(PartitionPart):
         due_ms = self._expires_ms(mailbox, declared)
         if declared.owner or (declared.consumers and (declared.get("auto_delete") or declared.get("x-expires"))):
             due_ms = min(due_ms, now_ms + 1000 * AMQP_OWNER_WAIT_S)
-        if isinstance(mailbox.keeper, QueueKeeper) and mailbox.messages:
+        if isinstance(mailbox.keeper, QueueRules) and mailbox.messages:
             due_ms = min(due_ms, max(now_ms + _MESSAGES_ALARM_MS, mailbox.keeper.idle_until_ms))
         due_ms, old_ms = max(due_ms, now_ms + 1), self._alarms_ms.get(mailbox.id, 0)
         if due_ms < NEVER_MS and not now_ms < old_ms <= due_ms:
@@ -106,10 +109,10 @@ class Queues(PartitionPart):
             return
         if declared.get("x-expires"):
             self._used_ms[mailbox.id] = self.partition.clock.wall_ms()
-        if isinstance(mailbox.keeper, QueueKeeper):
+        if isinstance(mailbox.keeper, QueueRules):
             mailbox.keeper.declared = declared
         elif declared.has_short_lives:
-            self._keep(mailbox, declared)
+            self._add_rules(mailbox, declared)
         self.set_alarm(mailbox, declared)
         if declared != old:
             mailboxes.update(mailbox, model.with_declared(mailbox.definition, declared), ignore_result)
@@ -144,7 +147,7 @@ class Queues(PartitionPart):
             self._save(mailbox, declared)
         elif self._expires_ms(mailbox, declared) <= self.partition.clock.wall_ms():
             mailboxes.retire(mailbox)
-        if isinstance(mailbox.keeper, QueueKeeper):
+        if isinstance(mailbox.keeper, QueueRules):
             mailbox.keeper.trim()
         if mailbox.is_removed:
             await self._commit(mailbox)
@@ -169,7 +172,7 @@ class Queues(PartitionPart):
         if mailbox.backend.next_expiry_ms <= self.partition.clock.wall_ms():
             self.partition.expire_now(mailbox.backend)
             mailbox.backend.commit.then(ignore_result)
-        return count_waiting(self.partition.groups, mailbox, GROUP)
+        return self._queue(mailbox).count()
 
     async def declare(self, request: Request, ask: Ask) -> tuple[int, int]:
         """Returns the numbers of messages and consumers. After MAILBOX_NOT_FOUND, the core creates the mailbox of an agent."""
@@ -207,7 +210,7 @@ class Queues(PartitionPart):
             mailbox = self.partition.mailboxes.create(
                 request.argument, model.with_declared(plain, declared), done, request.account
             )
-            self.partition.groups.create_group(mailbox, None, FetchParams(0, GROUP))  # other groups must not empty it
+            self._queue(mailbox).create_group()  # other groups must not empty it
             self._save(mailbox, declared)
 
     async def open(self, request: Request, ask: Ask) -> Opened | int:
@@ -266,13 +269,15 @@ class Queues(PartitionPart):
     async def purge(self, request: Request, ask: Ask) -> tuple[int, int]:
         """Remove some ready messages. Returns their number, and `until_id` for the next request; 0 at the end."""
         mailbox, _ = await self._find(request, ask, "manage")
+        queue = self._queue(mailbox)
         removed: list[bool] = []
         until_id = ask.until_id or mailbox.visible_id
         for tier in range(TIERS):
-            while len(removed) < STEP and (first := first_waiting(self.partition.groups, mailbox, GROUP, tier)):
-                if first[1].msg_id > until_id:
+            while len(removed) < STEP and (first := queue.first(tier)):
+                _, delivery = first
+                if delivery.msg_id > until_id:
                     break
-                removed.append(discard(self.partition, mailbox, first[1], "purged"))
+                removed.append(queue.discard(delivery, "purged"))
         await self._commit(mailbox)
         return sum(removed), until_id if len(removed) == STEP else 0
 
@@ -309,8 +314,16 @@ class Queues(PartitionPart):
         declared.birth = declared.birth or secrets.token_hex(8)
         self._save(mailbox, declared)
         await self._commit(mailbox)
-        rules = declared.get("x-overflow") == "reject-publish", declared.max_priority, ask.arguments
-        binding = Binding(mailbox.address, declared.birth, ask.keys[0], request.author, request.account.name, *rules)
+        binding = Binding(
+            queue=mailbox.address,
+            birth=declared.birth,
+            key=ask.keys[0],
+            author=request.author,
+            account=request.account.name,
+            is_limited=declared.get("x-overflow") == "reject-publish",
+            max_priority=declared.max_priority,
+            arguments=ask.arguments,
+        )
         await model.call(self.port, "ADD", exchange, Ask(ask.exchange, binding=binding), object)
         if mailbox.is_removed:
             await self._unbind_all(mailbox)

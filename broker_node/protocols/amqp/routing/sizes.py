@@ -9,11 +9,8 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
-from broker_node.mailbox.model import Mailbox
+from broker_node.group_queue import GroupQueue
 from broker_node.mailbox.reading.delivery import Delivery
-from broker_node.mailbox.reading.waiting import returned_to
-from broker_node.partition import Partition
-from broker_node.protocols.amqp.routing.model import GROUP
 from broker_node.storage.layout import TIERS
 from mq9.protocol.message import StoredMessage
 
@@ -23,8 +20,9 @@ _ROWS: Final = 1000  # of each tier in one call, for example after a restart
 class BodySizes:
     """Those of one queue."""
 
-    def __init__(self, partition: Partition, mailbox: Mailbox) -> None:
-        self._partition, self._mailbox = partition, mailbox
+    def __init__(self, queue: GroupQueue) -> None:
+        self._queue = queue
+        self._mailbox = queue.mailbox
         self.is_complete = True  # the last count has seen all messages
         self._unread: list[deque[tuple[int, int]]] = [deque() for _ in range(TIERS)]  # ids and sizes, by tier
         self._unread_bytes = 0
@@ -43,11 +41,10 @@ class BodySizes:
 
     def waiting_bytes(self) -> int:
         """Without staged messages."""
-        group = self._partition.groups.find(self._mailbox, GROUP)
         self.is_complete = True
         for tier in range(TIERS):
-            self._follow(tier, group.tiers[tier].last_delivered_id if group is not None else 0)
-        self._returned = {each.msg_id: self._size_of(each) for each in (returned_to(group) if group is not None else ())}
+            self._follow(tier, self._queue.reached_id(tier))
+        self._returned = {each.msg_id: self._size_of(each) for each in self._queue.returned()}
         return self._unread_bytes + sum(self._returned.values())
 
     def _follow(self, tier: int, reached_id: int) -> None:
@@ -55,7 +52,8 @@ class BodySizes:
         unread = self._unread[tier]
         while unread and unread[0][0] <= reached_id:
             self._unread_bytes -= unread.popleft()[1]
-        rows = list(islice(self._partition.reader.tier(self._mailbox, tier, max(reached_id, self._known_ids[tier])), _ROWS))
+        after_id = max(reached_id, self._known_ids[tier])
+        rows = list(islice(self._queue.partition.reader.tier(self._mailbox, tier, after_id), _ROWS))
         for msg_id, _, message, _ in rows:
             self._known_ids[tier] = msg_id
             if isinstance(message, StoredMessage):
@@ -66,5 +64,5 @@ class BodySizes:
     def _size_of(self, delivery: Delivery) -> int:
         if (size := self._returned.get(delivery.msg_id)) is not None:
             return size
-        message = self._partition.reader.read(self._mailbox, delivery.tier, delivery.msg_id, self._partition.clock.wall_ms())
+        message = self._queue.read(delivery)
         return len(message.payload) if message is not None else 0

@@ -1,0 +1,85 @@
+"""The credit of the consumers of a queue: how many more messages they take now.
+
+RabbitMQ passes a message to a consumer with credit before the message enters the queue, so no limit of the queue applies to it.
+Here a message is stored first, and the consumer fetches it a moment later. To give the same results, each FETCH tells the
+credit of its consumer, and queue_rules.py leaves so many messages alone.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from broker_node.group_queue import GroupQueue
+from mq9.limits import AMQP_ROOM_S
+
+VALID_MS: Final = round(1000 * AMQP_ROOM_S)  # so long may a consumer need for its next FETCH
+
+_Consumer = tuple[int, int]  # the id of its connection, and the number of its feed
+
+
+class _Grant(NamedTuple):
+    messages: int
+    until_ms: int  # or as long as the FETCH of the consumer waits
+
+
+class Credit:
+    """That of all consumers of one queue."""
+
+    def __init__(self, queue: GroupQueue) -> None:
+        self._queue = queue
+        self._mailbox = queue.mailbox
+        self._now_ms = queue.partition.clock.wall_ms
+        self._grants: dict[_Consumer, _Grant] = {}
+        self._seen_id = queue.mailbox.visible_id
+        self._covered_ids = range(0)  # of the latest messages that have arrived while a consumer had credit for them
+
+    @property
+    def has_consumers(self) -> bool:
+        """Whether a consumer has told a credit, which may have ended."""
+        return bool(self._grants)
+
+    def grant(self, consumer: _Consumer, messages: int) -> None:
+        """Replace the credit of a consumer."""
+        self._grants[consumer] = _Grant(messages, self._now_ms() + VALID_MS)
+
+    def revoke(self, consumer: _Consumer) -> bool:
+        """Returns whether the consumer had credit."""
+        return self._grants.pop(consumer, None) is not None
+
+    def total(self) -> int:
+        """How many more messages the consumers take."""
+        now_ms = self._now_ms()
+        if any(each.until_ms <= now_ms for each in self._grants.values()):
+            self._expire(now_ms)
+        return sum(each.messages for each in self._grants.values())
+
+    def _expire(self, now_ms: int) -> None:
+        """A consumer that has failed must not suspend the limits. A consumer whose FETCH still waits is alive."""
+        fetching = {(poll.params.owner, poll.params.feed) for poll in self._mailbox.long_polls}
+        for consumer, grant in list(self._grants.items()):
+            if consumer in fetching:
+                self.grant(consumer, grant.messages)
+            elif grant.until_ms <= now_ms:
+                del self._grants[consumer]
+
+    def queue_length(self) -> int:
+        """The length that RabbitMQ would count: the waiting messages without credit. Negative: so much credit is left."""
+        credit = self.total()
+        if self._mailbox.messages < credit:
+            return self._mailbox.messages - credit  # this saves the exact count, which can read rows
+        return self._queue.count() - credit
+
+    def on_arrival(self) -> None:
+        """Note the new messages for which a consumer has credit."""
+        first_id = self._seen_id + 1
+        self._seen_id = self._mailbox.last_id
+        if first_id > self._seen_id or not self._grants:
+            return
+        stop_id = self._seen_id + 1 - max(self.queue_length(), 0)
+        if first_id < stop_id:
+            is_adjacent = self._covered_ids.stop == first_id
+            self._covered_ids = range(self._covered_ids.start if is_adjacent else first_id, stop_id)
+
+    def covers(self, msg_id: int) -> bool:
+        """Whether RabbitMQ would have passed this message to a consumer at once, and a consumer can still take it."""
+        return msg_id in self._covered_ids and self.total() > 0

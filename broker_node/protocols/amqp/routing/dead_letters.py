@@ -1,0 +1,210 @@
+"""The messages that a queue gives up: they are deleted, or move to its exchange for dead letters."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from enum import StrEnum
+from itertools import islice
+from typing import Final, NamedTuple
+
+from broker_node.access.control import Need
+from broker_node.base.coroutines import spawn
+from broker_node.group_queue import GroupQueue
+from broker_node.mailbox.model import Transfer
+from broker_node.mailbox.reading.delivery import Delivery
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.writing.admission import DEAD_LETTER, Offer, admit, stored_options
+from broker_node.mailbox.writing.dead_letters import MOVES
+from broker_node.port import Port
+from broker_node.protocols.amqp.errors import AmqpError
+from broker_node.protocols.amqp.routing import model
+from broker_node.protocols.amqp.routing.deaths import record_death
+from broker_node.protocols.amqp.routing.exchanges import check_queues
+from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared, need
+from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
+from mq9.errors import Mq9Error, error
+from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_COPIES_MAX
+from mq9.protocol.address import split_token
+from mq9.protocol.headers import SendOptions, dead_letter_header, with_lines, without
+from mq9.protocol.message import Fetched
+
+log = logging.getLogger("mq9.amqp")
+
+STEP: Final = 128  # messages that are removed in one turn
+_RETRY_S: Final = 1.0
+_REPLACED: Final = (
+    "amqp-exchange",
+    "amqp-routing-key",
+    "amqp-expiration",
+    "amqp-headers",
+    "mq9-ttl",
+    "mq9-delay",
+    "mq9-dead-letter-*",
+)
+
+
+# Removes the bindings of queues that no longer exist from the routes of an exchange.
+WithoutStale = Callable[[bytes, list[list[Binding]]], Awaitable[list[list[Binding]]]]
+_Routes = dict[Envelope, list[Binding]]
+
+
+class Reason(StrEnum):
+    """Why a queue drops a message, as in x-death."""
+
+    EXPIRED = "expired"
+    MAX_LENGTH = "maxlen"
+    REJECTED = "rejected"
+    DELIVERY_LIMIT = "delivery_limit"
+
+
+class _Letter(NamedTuple):
+    group: Group
+    delivery: Delivery
+    reason: Reason
+
+
+class DeadLetters:
+    """Those of one queue. A letter stays unacknowledged until the commit that has its copies, so a crash loses none."""
+
+    def __init__(self, queue: GroupQueue, port: Port, without_stale: WithoutStale) -> None:
+        self._queue = queue
+        self._partition = queue.partition
+        self._mailbox = queue.mailbox
+        self._port = port
+        self._without_stale = without_stale
+        self._exchange: str | None = model.declared_in(queue.mailbox.definition).get("x-dead-letter-exchange")
+        self._letters: deque[_Letter] = deque()
+
+    def __len__(self) -> int:
+        return len(self._letters)
+
+    def add(self, group: Group, delivery: Delivery, reason: Reason) -> None:
+        """Take a message from its consumers now, and move it in a later turn."""
+        self._queue.withhold(group, delivery)
+        self._letters.append(_Letter(group, delivery, reason))
+        if len(self._letters) == 1:
+            self._continue(None)
+
+    def _continue(self, failure: object) -> None:
+        if self._letters:
+            due_s = self._partition.clock.monotonic_s() + (_RETRY_S if failure else 0)
+            self._partition.timers.at(due_s, lambda: spawn(self._move(), self._continue))
+
+    def _read(self, letter: _Letter) -> Fetched | None:
+        """None: the message was removed in another way."""
+        delivery = letter.delivery
+        if not self._queue.is_withheld(letter.group, delivery):
+            return None
+        message = self._queue.read(delivery)
+        return message and Fetched(delivery.tier, delivery.msg_id, message, delivery.count)
+
+    async def _move(self) -> None:
+        """Move the first letters in their order. After an error, all of them wait for the next attempt."""
+        copies_by_letter = await self._prepare()
+        addresses = [copy.address for copies in copies_by_letter for copy in copies]
+        failures = await check_queues(self._partition, self._mailbox, addresses, "")
+        for failure in failures.values():
+            if failure.code != "MAILBOX_NOT_FOUND":  # a queue that does not exist just gets no copy
+                raise failure
+        for copies in copies_by_letter:
+            self._stage(self._letters[0], [each for each in copies if each.address not in failures])
+            self._letters.popleft()
+
+    async def _prepare(self) -> list[list[Transfer]]:
+        """The copies of each of the first letters, as many as one commit can have."""
+        declared = model.declared_in(self._mailbox.definition)
+        routes: _Routes = {}
+        copies_by_letter: list[list[Transfer]] = []
+        count = size_bytes = 0
+        for letter in list(islice(self._letters, STEP)):
+            item = None if self._exchange is None else self._read(letter)
+            copies = [] if item is None else await self._copies(item, letter.reason.value, declared, routes)
+            copies_by_letter.append(copies)
+            count += len(copies)
+            size_bytes += sum(len(each.payload) for each in copies)
+            if count >= AMQP_COPIES_MAX or size_bytes >= AMQP_COPIES_BYTES_MAX:
+                break
+        return copies_by_letter
+
+    def _stage(self, letter: _Letter, copies: list[Transfer]) -> None:
+        """Store the copies, and remove the letter with the same commit."""
+        partition, mailbox = self._partition, self._mailbox
+        group, delivery, reason = letter
+        with mailbox.backend.commit.atomic():
+            item = self._read(letter)  # again, because the search for its queues has taken time
+            if item is not None and item.msg_id not in mailbox.staged_deletions:
+                for copy in [partition.transfers.hold(mailbox, each) for each in copies]:
+                    partition.transfers.stage(mailbox, copy)
+            is_from_consumer = reason in (Reason.REJECTED, Reason.DELIVERY_LIMIT)
+            if item is not None and is_from_consumer:  # only its group has given it up
+                partition.dead_letters.stage_removal(mailbox, group, delivery, item)
+            elif self._queue.is_withheld(group, delivery):
+                self._queue.discard(delivery, reason.value)
+
+    async def _copies(self, item: Fetched, reason: str, declared: Declared, routes: _Routes) -> list[Transfer]:
+        """One for each queue that gets the letter. `routes` has the results for the earlier letters of this step."""
+        mailboxes, mailbox, message = self._partition.mailboxes, self._mailbox, item.message
+        death = record_death(message.header, declared, reason, self._partition.clock.real_ms() // 1000)
+        header = without(message.header, *_REPLACED)
+        envelope = Envelope(death.keys[0], tuple(death.keys[1:]), with_lines(header, death.lines))
+        if envelope not in routes:
+            routes[envelope] = await self._route(declared, envelope)
+            self._partition.check_open()
+        circle = {model.queue_address(declared.names, name) for name in death.passed_queues}
+        bindings = [each for each in routes[envelope] if each.queue not in circle]
+        needs = [*letter_needs(mailbox.address, declared), *(need("send", each.queue) for each in bindings)]
+        if not mailboxes.stops.permits(MOVES, mailbox.address, "amqp", declared.author, needs):
+            raise error("FORBIDDEN", reason="a grant for dead letters is missing")
+        header = dead_letter_header(header, mailbox.address, reason, item.deliveries, item.msg_id, death.lines)
+        link = mailboxes.large_objects.of_message(mailbox, item.msg_id)
+
+        def offer(binding: Binding) -> Offer:
+            own = model.scaled(header, binding.max_priority)
+            options = SendOptions(item.tier if own is header else stored_options(own).tier, tags=message.tags)
+            return Offer(
+                DEAD_LETTER,
+                mailbox,
+                binding.queue,
+                header=own,
+                reply=message.reply,
+                payload=message.payload,
+                author=declared.author,
+                options=options,
+                link=link,
+            )
+
+        try:
+            model.check_copies(len(bindings), len(message.payload))
+            return [admit(mailboxes, offer(each)).transfer() for each in bindings]
+        except (Mq9Error, AmqpError) as failure:
+            if failure.code == "LIMIT_EXCEEDED":  # the rate of a grant
+                raise
+            log.warning("a dead letter of mailbox id %d is dropped: %s", mailbox.id, failure.code)
+            return []
+
+    async def _route(self, declared: Declared, envelope: Envelope) -> list[Binding]:
+        if not self._exchange:
+            names = dict.fromkeys((envelope.key, *envelope.more_keys))
+            queues = [split_token(model.queue_address(declared.names, name))[0] for name in names]
+            if not model.priority_in(envelope.header):
+                return [Binding(each) for each in queues]
+            return [Binding(each, max_priority=await model.call(self._port, "SCALE", each, Ask(), int)) for each in queues]
+        address = model.exchange_address(declared.names, self._exchange)
+        try:
+            routes = await find_queues(self._port, address, Ask(self._exchange), [envelope])
+        except AmqpError:
+            return []  # the exchange does not exist
+        return (await self._without_stale(address, routes))[0]
+
+
+def letter_needs(address: bytes, declared: Declared) -> list[Need]:
+    """The rights of the author of a queue with dead letters, as far as its arguments tell them."""
+    exchange, key = declared.get("x-dead-letter-exchange"), declared.get("x-dead-letter-routing-key")
+    needs = [] if exchange is None else [need("receive", address)]
+    if exchange:
+        needs.append(need("publish", model.exchange_address(declared.names, exchange)))
+    elif key is not None:
+        needs.append(need("send", model.queue_address(declared.names, key)))
+    return needs
