@@ -87,6 +87,16 @@ class HeldNames:
             batch.delete(Table.AGENT, hold_key(key))
             self._remove(key)
 
+    def stage_end(self, batch: Batch, key: bytes, new: Hold | None, may_release: Callable[[Hold], bool]) -> None:
+        """An agent is unregistered. `new` comes from `hold_for`. An earlier hold stays, unless the client releases the name."""
+        hold = self.get(key) or new
+        if hold is None:
+            return
+        if may_release(hold):
+            self.stage_release(batch, key)
+        elif hold is new:
+            self.stage(batch, key, hold)
+
     def add(self, key: bytes, hold: Hold, now_ms: int) -> None:
         """The store has this row."""
         self._remove(key)

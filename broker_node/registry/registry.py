@@ -341,11 +341,7 @@ class Registry:
         commit = self._commit_for(agent.key)
         current = self._current(agent.name)
         new_hold = self.held.hold_for(current, now_ms) if current is not None else None
-        hold = self.held.get(agent.key) or new_hold
-        if hold is not None and is_release and is_owner(hold, body, client):
-            self.held.stage_release(commit.batch, agent.key)
-        elif hold is not None and hold is new_hold:
-            self.held.stage(commit.batch, agent.key, hold)
+        self.held.stage_end(commit.batch, agent.key, new_hold, lambda hold: is_release and is_owner(hold, body, client))
         agent.is_unregistering = True  # its pending registrations receive a reply, but do not become active
         stage_removal(commit.batch, agent.key, agent.revision if pending is None else pending.registration.revision)
         self._staged[agent.name] = None

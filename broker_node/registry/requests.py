@@ -247,6 +247,10 @@ def _decode_object(payload: bytes) -> dict[str, Any]:
         raise error("INVALID_REQUEST", reason=f"the body is not JSON: {failure}"[:300]) from None
 
 
+def _stripped(text: str | None) -> str:
+    return (text or "").strip()
+
+
 def parse_discover(payload: bytes, sight: Sight = PUBLIC) -> DiscoverParams:
     """Parse the body of a DISCOVER; an empty body means `{}`.
 
@@ -256,8 +260,8 @@ def parse_discover(payload: bytes, sight: Sight = PUBLIC) -> DiscoverParams:
     for field in ("text", "semantic"):
         if len(getattr(body, field) or "") > QUERY_TEXT_CHARS_MAX:
             raise error("INVALID_REQUEST", reason=f"{field} is longer than {QUERY_TEXT_CHARS_MAX} characters")
-    semantic, text = (body.semantic or "").strip(), (body.text or "").strip()
-    name, prefix = (body.name or "").strip(), (body.prefix or "").strip()
+    semantic, text = _stripped(body.semantic), _stripped(body.text)
+    name, prefix = _stripped(body.name), _stripped(body.prefix)
     if name.endswith("*"):
         name, prefix = "", name[:-1]
     if body.check_grant and not all(rule.is_for_mailboxes or rule.permits(name) for rule in sight.rules):
@@ -279,11 +283,11 @@ def parse_discover(payload: bytes, sight: Sight = PUBLIC) -> DiscoverParams:
         statuses=_words("status", body.status),
         name=name,
         prefix=prefix,
-        state=(body.state or "").strip().lower(),
+        state=_stripped(body.state).lower(),
         version=str(body.version).strip() if body.version is not None else "",
         min_score=body.min_score,
         explain=bool(body.explain),
-        owner=(body.owner or "").strip(),
+        owner=_stripped(body.owner),
         verified=bool(body.verified),
         sight=sight,
     )

@@ -230,15 +230,8 @@ class ScheduleStore:
         self, mailbox: Mailbox, name: bytes, old: Schedule | None, new: Schedule | None, message: ScheduledMessage | None = None
     ) -> None:
         """Stage a new schedule, a change or a removal. `old` comes from `find`. Without `message`, the schedule keeps its own."""
-        backend, prefix = mailbox.backend, pack_u64(mailbox.id)
-        payloads = {prefix + _SCHEDULE + name: msgspec.msgpack.encode(new) if new is not None else None}
-        if message is not None or new is None:
-            payloads[prefix + _MESSAGE + name] = msgspec.msgpack.encode(message) if message is not None else None
-        had, has = ({"", each.account} if each is not None else set() for each in (old, new))
-        for account in had ^ has:
-            count = self.count(mailbox, account) + (1 if account in has else -1)
-            payloads[_count_key(mailbox, account)] = pack_u64(count) if count > 0 else None
-        rows = {key: seal(key, payload) if payload is not None else None for key, payload in payloads.items()}
+        backend = mailbox.backend
+        rows = self._rows_after(mailbox, name, old, new, message)
         before = {key: self._row(mailbox.backend, key) for key in rows}
         changed = [key for key, row in rows.items() if row != before[key]]
         if not changed:
@@ -256,6 +249,25 @@ class ScheduleStore:
         if not mailbox.is_state_dirty:
             backend.mark_dirty(mailbox)
         mailbox.after_commit(self._on_committed, mailbox, changed, name, new)
+
+    def _rows_after(
+        self, mailbox: Mailbox, name: bytes, old: Schedule | None, new: Schedule | None, message: ScheduledMessage | None
+    ) -> dict[bytes, bytes | None]:
+        """The rows that `change` may write; None stands for a deletion."""
+        prefix = pack_u64(mailbox.id)
+        payloads: dict[bytes, bytes | None] = {}
+        payloads[prefix + _SCHEDULE + name] = None if new is None else msgspec.msgpack.encode(new)
+        if message is not None:
+            payloads[prefix + _MESSAGE + name] = msgspec.msgpack.encode(message)
+        elif new is None:
+            payloads[prefix + _MESSAGE + name] = None
+        # A schedule counts for its account, and for the whole mailbox, which has the empty name.
+        old_accounts = set() if old is None else {"", old.account}
+        new_accounts = set() if new is None else {"", new.account}
+        for account in old_accounts ^ new_accounts:
+            count = self.count(mailbox, account) + (1 if account in new_accounts else -1)
+            payloads[_count_key(mailbox, account)] = pack_u64(count) if count > 0 else None
+        return {key: None if payload is None else seal(key, payload) for key, payload in payloads.items()}
 
     def _on_committed(
         self, failure: Mq9Error | None, mailbox: Mailbox, keys: list[bytes], name: bytes, new: Schedule | None

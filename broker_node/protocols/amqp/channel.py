@@ -53,13 +53,11 @@ class Channel:
             self.fail(failure, item if isinstance(item, Frame) else Basic.Ack if isinstance(item, Ack) else Basic.Publish)
 
     def _on_method(self, method: Any) -> None:
-        if getattr(method, "queue", None) == "" and (not isinstance(method, Queue.Declare) or method.passive):
+        if _means_latest_queue(method):
             self._use_latest_queue(method)
         match method:
             case Basic.Nack() | Basic.Reject():
-                outcome = Outcome.RETRY if method.requeue else Outcome.DEAD
-                is_multiple = getattr(method, "multiple", False)
-                (self.transaction or self.unacked).settle(method.delivery_tag or 0, outcome, is_multiple=is_multiple)
+                self._reject(method)
             case Basic.Get():
                 self.deliveries.get(method)
             case Basic.Consume():
@@ -81,6 +79,11 @@ class Channel:
                 self.reply(method, 1)
             case _:
                 self._route(method)
+
+    def _reject(self, method: Basic.Nack | Basic.Reject) -> None:
+        outcome = Outcome.RETRY if method.requeue else Outcome.DEAD
+        is_multiple = getattr(method, "multiple", False)
+        (self.transaction or self.unacked).settle(method.delivery_tag or 0, outcome, is_multiple=is_multiple)
 
     def _on_mode(self, method: Frame) -> None:
         """A channel has confirms, or transactions."""
@@ -176,3 +179,10 @@ class Channel:
             self.transaction = None
         self.deliveries.close()
         self.unacked.close()
+
+
+def _means_latest_queue(method: Any) -> bool:
+    """An empty name stands for the queue that the channel has declared last. In a declaration, it asks for a new name."""
+    if getattr(method, "queue", None) != "":
+        return False
+    return not isinstance(method, Queue.Declare) or bool(method.passive)

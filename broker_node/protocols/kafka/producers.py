@@ -255,31 +255,37 @@ class _Append:
 
     def _step(self, batch: Batch, start: int, all_messages: list[Publish]) -> None:
         """Stage the next messages until one is refused: a later one must not overtake it."""
-        (partition, mailbox), port, address = self._open(), self._client.port, self._client.address_of(self._topic)
+        partition, mailbox = self._open()
+        address = self._client.address_of(self._topic)
         last_id, is_stream = mailbox.last_id, address.startswith(STREAM_PREFIX)
         sequence = self._sequence(partition, mailbox, batch) if batch.producer >= 0 else None
         if not start and batch.length > 1 and not is_stream:
             self._make_room(partition, mailbox, all_messages, sequence)
         messages = all_messages[start : start + KAFKA_STEP_RECORDS]
         if sequence is not None:
-            lines = (_ID_LINES[is_stream] % sequence.record_id(index) for index in range(start, start + len(messages)))
-            messages = [
-                Publish(m.subject, b"", with_lines(m.header, line), m.payload) for m, line in zip(messages, lines, strict=True)
-            ]
+            messages = _with_ids(messages, start, sequence, _ID_LINES[is_stream])
+        self._hand_on(mailbox, address, messages, start)
+        if is_stream and not start and mailbox.last_id == last_id + len(messages):
+            self._offset = last_id + 1
+        may_continue = self._failure is None or (self._failure.retryable and mailbox.backend.is_writable)
+        if sequence is not None and may_continue:
+            self._pending += 1
+            sequence.advance(start if self._failure else start + len(messages), partial(self._on_result, -1))
+
+    def _hand_on(self, mailbox: Mailbox, address: bytes, messages: list[Publish], start: int) -> None:
+        """Give the messages to the port: together if none can be refused alone, and otherwise one by one."""
+        is_stream = address.startswith(STREAM_PREFIX)
         sends = [(message, partial(self._on_result, index)) for index, message in enumerate(messages, start)]
-        for run in [sends] if not is_stream and self._is_run(mailbox, messages) else ([each] for each in sends):
+        is_run = not is_stream and self._is_run(mailbox, messages)
+        runs = [sends] if is_run else [[each] for each in sends]
+        for run in runs:
             self._pending += len(run)
             if is_stream:
                 self._publish(*run[0])
             else:
-                port.send(address, run)
+                self._client.port.send(address, run)
             if self._failure is not None:
-                break
-        if is_stream and not start and mailbox.last_id == last_id + len(messages):
-            self._offset = last_id + 1
-        if sequence is not None and (self._failure is None or (self._failure.retryable and mailbox.backend.is_writable)):
-            self._pending += 1
-            sequence.advance(start if self._failure else start + len(messages), partial(self._on_result, -1))
+                return
 
     def _make_room(self, partition: Partition, mailbox: Mailbox, messages: list[Publish], sequence: Sequence | None) -> None:
         if self._has_options or (sequence is not None and sequence.is_repeated):
@@ -324,6 +330,14 @@ class _Append:
         self._pending -= 1
         if not self._pending:
             self._has_results.set()
+
+
+def _with_ids(messages: list[Publish], start: int, sequence: Sequence, id_line: bytes) -> list[Publish]:
+    """With these ids, a repeated batch stores no record twice. `start`: the index of the first message in its batch."""
+    return [
+        Publish(each.subject, b"", with_lines(each.header, id_line % sequence.record_id(index)), each.payload)
+        for index, each in enumerate(messages, start)
+    ]
 
 
 def _with_subject(record: Record, subjects: list[bytes]) -> tuple[bytes, Record]:

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from broker_node.access.control import ClientAccess
@@ -46,6 +47,9 @@ if TYPE_CHECKING:
 NO_ROOM: Final = "the client, or the broker, has too many subscriptions"
 
 _sids: Final = itertools.count(1)  # the monitoring shows them, and a filter can contain a secret
+
+
+_qos_of: Final = attrgetter("qos")
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -245,27 +249,45 @@ class Subscriptions:
         """A live message, once for each subscription that matches."""
         assert isinstance(sub, _Live)
         subs = [sub] if sub.queue or len(self._by_pattern) == 1 else self._matching(subject)
-        if not subs or subs[0] is not sub or (self._checked is not self._link.caller.access and not self._may_read(subject)):
+        if not subs or subs[0] is not sub:
+            return  # the first subscription delivers the message for all
+        if self._checked is not self._link.caller.access and not self._may_read(subject):
             return
-        is_persistent, stored = self._session.is_persistent, self._session.filters
-        if is_persistent and not sub.queue:  # until a change is stored, the former filters fill the queue
-            filters = [stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored]
+        is_persistent = self._session.is_persistent
+        if is_persistent or self.own:
+            filters = self._filters_for(subs, header)
         else:
             filters = [each.wanted for each in subs]
-        if self.own and id(header) in self.own:
-            filters = [wanted for wanted in filters if not wanted.no_local]
         packet = self._converter.packet_of(subject, reply, header, payload) if filters else None
         if packet is None or self._is_closed:
             return
         if packet.retain:
             self.retained.on_live(subject)
-        qos = min(packet.qos, filters[0].qos if len(filters) == 1 else max([wanted.qos for wanted in filters]))
-        if not is_persistent or (not qos and is_urgent(header)):
+        qos = min(packet.qos, filters[0].qos if len(filters) == 1 else max(map(_qos_of, filters)))
+        if is_persistent:
+            self._send_in_order(sub, packet, qos, filters, Message(subject, reply, header, payload))
+        else:
             self._outbox.send_live(_for_filters(packet, qos, filters))
-        elif not qos or is_only_live(reply, header):
+
+    def _filters_for(self, subs: list[_Live], header: bytes) -> list[Filter]:
+        """The filters that want a message. A message of the client itself has a header that `own` knows."""
+        if self._session.is_persistent and not subs[0].queue:  # until a change is stored, the former filters fill the queue
+            stored = self._session.filters
+            filters = [stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored]
+        else:
+            filters = [each.wanted for each in subs]
+        if id(header) in self.own:
+            filters = [wanted for wanted in filters if not wanted.no_local]
+        return filters
+
+    def _send_in_order(self, sub: _Live, packet: Publish, qos: int, filters: list[Filter], message: Message) -> None:
+        """A persistent session gets most messages from its queue. Then the live one only reserves their place in the order."""
+        if not qos and is_urgent(message.header):
+            self._outbox.send_live(_for_filters(packet, qos, filters))
+        elif not qos or is_only_live(message.reply, message.header):
             self.order.send(_for_filters(packet, qos, filters))
         elif sub.queue:
-            self._keep(_for_filters(packet, qos, filters), Message(subject, reply, header, payload), sub.wanted)
+            self._keep(_for_filters(packet, qos, filters), message, sub.wanted)
         else:
             self.order.expect(packet)
 

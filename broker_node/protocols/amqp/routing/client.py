@@ -79,6 +79,17 @@ def _for_all(count: int, done: Routed) -> Routed:
     return on_result
 
 
+def _direct_queue(has_copies: bool, routed: tuple[_Publication, list[Binding]]) -> Binding | None:
+    """The queue that gets the message with an ordinary SEND. None: the message takes the way for several queues."""
+    publication, bindings = routed
+    if len(bindings) != 1:
+        return None
+    # A change of the way waits for a commit, so plain messages go with those for several queues.
+    if has_copies and not bindings[0].is_limited and b"9-" not in publication.message.header:
+        return None
+    return bindings[0]
+
+
 def _flags(method: Frame) -> model.Options:
     return {name: True for name in _FLAGS if getattr(method, name, False)}
 
@@ -298,24 +309,43 @@ class Routing:
 
     async def _publish(self, exchange: str) -> None:
         """Take the first publications. If their queues cannot be found, all of them get the error."""
-        run: list[_Publication] = []
-        size = 0
-        for step in islice(self._steps, AMQP_RUN_MAX):
-            if isinstance(step, _Job) or step.exchange != exchange or size >= PAYLOAD_BYTES_MAX:
-                break
-            run.append(step)
-            size += len(step.message.header) + len(step.message.payload)
+        run = self._next_run(exchange)
         try:
             routes = await self._route(exchange, run)
         except (Mq9Error, AmqpError) as failure:
             for _ in run:
                 self._take().done(failure)
             return
-        routed, size = list[tuple[_Publication, list[Binding]]](), 0
+        routed = self._take_routed(run, routes)
+        has_copies = bool(exchange) and any(len(bindings) > 1 for _, bindings in routed)
+        for binding, same in groupby(routed, partial(_direct_queue, has_copies)):
+            if binding is not None:
+                self._send(exchange, binding, [(each.message, each.done) for each, _ in same])
+            elif exchange:
+                await self._store(exchange, list(same))
+            else:
+                self._send_copies(same)
+
+    def _next_run(self, exchange: str) -> list[_Publication]:
+        """The first steps, while they are publications to this exchange."""
+        run: list[_Publication] = []
+        size_bytes = 0
+        for step in islice(self._steps, AMQP_RUN_MAX):
+            if isinstance(step, _Job) or step.exchange != exchange or size_bytes >= PAYLOAD_BYTES_MAX:
+                break
+            run.append(step)
+            size_bytes += len(step.message.header) + len(step.message.payload)
+        return run
+
+    def _take_routed(self, run: list[_Publication], routes: list[list[Binding]]) -> list[tuple[_Publication, list[Binding]]]:
+        """Take as many publications as one commit can have. Those that the client may not send get their error."""
+        routed: list[tuple[_Publication, list[Binding]]] = []
+        size_bytes = 0
         for each, bindings in zip(run, routes, strict=False):
-            size += len(bindings) * len(each.message.payload)
-            is_alone = len(bindings) > 1 and any(binding.is_limited for binding in bindings)
-            if routed and (is_alone or size > AMQP_COPIES_BYTES_MAX):
+            size_bytes += len(bindings) * len(each.message.payload)
+            # A commit checks the room of its queues once, so it can have only one copy for a queue with a limit.
+            must_be_first = len(bindings) > 1 and any(binding.is_limited for binding in bindings)
+            if routed and (must_be_first or size_bytes > AMQP_COPIES_BYTES_MAX):
                 break
             self._take()
             try:
@@ -323,23 +353,7 @@ class Routing:
                 routed.append((each, bindings))
             except (Mq9Error, AmqpError) as failure:
                 each.done(failure)
-        has_copies = any(len(bindings) > 1 for _, bindings in routed)
-
-        def only_queue(item: tuple[_Publication, list[Binding]]) -> Binding | None:
-            """A change of the way waits for a commit, so plain messages go with those for several queues."""
-            each, bindings = item
-            is_direct = len(bindings) == 1 and (
-                not (has_copies and exchange) or bindings[0].is_limited or b"9-" in each.message.header
-            )
-            return bindings[0] if is_direct else None
-
-        for binding, same in groupby(routed, only_queue):
-            if binding is None and exchange:
-                await self._store(exchange, list(same))
-            elif binding is None:
-                self._send_copies(same)
-            else:
-                self._send(exchange, binding, [(each.message, each.done) for each, _ in same])
+        return routed
 
     async def _route(self, exchange: str, run: list[_Publication]) -> list[list[Binding]]:
         if any(each.more_keys for each in run):

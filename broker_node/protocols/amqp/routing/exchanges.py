@@ -22,7 +22,7 @@ from broker_node.port import Port
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.matching import Bindings, check_mode
-from broker_node.protocols.amqp.routing.model import ALTERNATE, Ask, Binding, Declared, Texts, need, refused, require
+from broker_node.protocols.amqp.routing.model import ALTERNATE, Ask, Binding, Copies, Declared, Texts, need, refused, require
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import AMQP_BINDINGS_MAX, AMQP_COPIES_MAX, AMQP_MATCH_STEPS_MAX, AMQP_QUEUE_USERS_MAX
 from mq9.protocol.headers import SendOptions, with_lines
@@ -33,6 +33,10 @@ COPY: Final = Origin(name="a message for several queues", permits=("delay",), gr
 _REMOVED_MAX: Final = 256  # bindings in one commit, so that other clients wait only milliseconds
 _LOADED_MAX: Final = 500  # bindings in one turn
 _TABLES_MAX: Final = 1024  # of one partition in memory
+_GONE: Final = "MAILBOX_NOT_FOUND"
+_FULL: Final = "MAILBOX_FULL"
+
+_Result = bool | tuple[str, str]  # whether a queue has the message, or the code and the text of its error
 
 
 async def check_queues(partition: Partition, source: Mailbox, queues: Iterable[bytes], account: str) -> dict[bytes, Mq9Error]:
@@ -233,42 +237,69 @@ class Exchanges:
                 break
         return routes
 
-    async def store(self, request: Request, ask: Ask) -> list[bool | tuple[str, str]]:
-        """Store each message in all its queues that have room, or in none. Each result is an error, or whether it has one."""
-        partition, transfers = self._partition, self._partition.transfers
+    async def store(self, request: Request, ask: Ask) -> list[_Result]:
+        """Store each message in all its queues that have room, or in none."""
+        partition = self._partition
         mailbox, _ = await self._find(request, ask)
-        queues = (binding.queue for each in ask.messages for binding in each.bindings)
-        failures = await check_queues(partition, mailbox, queues, request.author.name if request.author else "")
-        gone = {queue for queue, failure in failures.items() if failure.code == "MAILBOX_NOT_FOUND"}
-        full = {queue for queue, failure in failures.items() if failure.code == "MAILBOX_FULL"}
+        bindings = [binding for each in ask.messages for binding in each.bindings]
+        account = request.author.name if request.author else ""
+        failures = await check_queues(partition, mailbox, [each.queue for each in bindings], account)
         admitted: list[NewMessage] = []
-        results: list[bool | tuple[str, str]] = []
-        for each in ask.messages:
-            rest = each.reply, each.payload, request.author, request
-            offers = [
-                Offer(COPY, mailbox, binding.queue, model.scaled(each.header, binding.max_priority), *rest)
-                for binding in each.bindings
-                if binding.queue not in gone and binding.queue not in full
-            ]
-            failure = next((failures[offer.address] for offer in offers if offer.address in failures), None)
-            try:
-                admitted += await wait(admit_then, request, offers) if offers and failure is None else []
-            except NotLoaded:
-                raise  # the broker repeats the request
-            except Mq9Error as refusal:
-                failure = refusal
-            failure = failure or next((failures[binding.queue] for binding in each.bindings if binding.queue in full), None)
-            if failure is not None and request.event is not None:
+        results: list[_Result] = []
+        for message in ask.messages:
+            copies, failure = await _make_copies(request, mailbox, message, failures)
+            admitted += copies
+            if failure is None:
+                results.append(any(binding.queue not in failures for binding in message.bindings))
+                continue
+            results.append((failure.code, failure.text))
+            if request.event is not None:
                 request.event.result = failure.code  # each stored copy has an event of its own
-            results.append(bool(offers) if failure is None else (failure.code, failure.text))
         partition.check_open()
-        with mailbox.backend.commit.atomic():
-            for message in admitted:
-                transfers.stage(mailbox, message.transfer())
-        await self._commit(mailbox)
-        # A later message for one queue takes the direct way, and must not overtake these.
-        slots = set() if transfers.is_closed else {transfers.other_slot(mailbox, each.address) for each in admitted}
-        await gather([partial(transfers.after_arrival, mailbox, slot) for slot in slots if slot is not None])
-        for binding in {binding for each in ask.messages for binding in each.bindings if binding.queue in gone}:
+        await self._transfer(mailbox, admitted)
+        gone = {queue for queue, failure in failures.items() if failure.code == _GONE}
+        for binding in {each for each in bindings if each.queue in gone}:
             self._forget(binding.source or mailbox.address, binding)
         return results
+
+    async def _transfer(self, mailbox: Mailbox, copies: list[NewMessage]) -> None:
+        """Returns when the copies have arrived. A later message for one queue goes directly, and must not overtake them."""
+        transfers = self._partition.transfers
+        with mailbox.backend.commit.atomic():
+            for copy in copies:
+                transfers.stage(mailbox, copy.transfer())
+        await self._commit(mailbox)
+        if not transfers.is_closed:
+            slots = {transfers.other_slot(mailbox, each.address) for each in copies}
+            await gather([partial(transfers.after_arrival, mailbox, slot) for slot in slots if slot is not None])
+
+
+async def _make_copies(
+    request: Request, exchange: Mailbox, message: Copies, failures: dict[bytes, Mq9Error]
+) -> tuple[list[NewMessage], Mq9Error | None]:
+    """The copies to store, and the error for the publisher. As in RabbitMQ, a full queue does not stop the other copies."""
+    own_failures = [failures[each.queue] for each in message.bindings if each.queue in failures]
+    for failure in own_failures:
+        if failure.code not in (_GONE, _FULL):
+            return [], failure
+    offers = [
+        Offer(
+            COPY,
+            exchange,
+            binding.queue,
+            header=model.scaled(message.header, binding.max_priority),
+            reply=message.reply,
+            payload=message.payload,
+            author=request.author,
+            request=request,
+        )
+        for binding in message.bindings
+        if binding.queue not in failures
+    ]
+    try:
+        copies = await wait(admit_then, request, offers) if offers else []
+    except NotLoaded:
+        raise  # the broker repeats the request
+    except Mq9Error as refusal:
+        return [], refusal
+    return copies, next((each for each in own_failures if each.code == _FULL), None)

@@ -43,7 +43,7 @@ class StreamEntrance:
             if self._republishing.held_bytes.used > _BACKLOG_BYTES:
                 self._slow_down(client.id, self._directory.account_of(stream.decode()))
         else:
-            self._broker.on_request(client, routes.resolve(message.subject, message.payload), message, self._admit)
+            self._broker.on_request(client, routes.resolve(message.subject, message.payload), message, self._authorize)
 
     def _slow_down(self, client_id: int, account: str) -> None:
         """Read nothing from a publisher while much republishing of this account waits. At the limit, all clients would wait."""
@@ -60,9 +60,9 @@ class StreamEntrance:
         if client_id not in slowed:
             check()
 
-    def _admit(self, request: Request) -> None:
+    def _authorize(self, request: Request) -> None:
         self._directory.requests += request.subject.startswith(JS_API_PREFIX)
-        grants.admit(request)
+        grants.authorize(request)
         self._broker.core.announce()  # the leader of the stream must know where the client expects its messages
 
     def publish_own(self, message: Publish, terms: Terms) -> None:

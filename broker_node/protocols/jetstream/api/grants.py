@@ -33,15 +33,22 @@ class _NewConsumer(msgspec.Struct):
     config: _Target | None = None
 
 
-def admit(request: Request) -> None:
+def authorize(request: Request) -> None:
     """Raise an error if the client may not do this. The session has checked the grant `publish` of a publication."""
     access, permission, name = request.client.access, request.command.permission, name_of(request)
-    if not (name == "STREAM.PURGE" and _may_clear_topics(request)):
+    clears_topics = name == "STREAM.PURGE" and _may_clear_topics(request)
+    if not clears_topics:
         _check_name(request.argument.removeprefix(STREAM_PREFIX).decode())
     if access is not None and permission is not None:
         is_visible = name in _ALSO_FOR_MANAGERS and _may_see(access, request.argument)
         if not (is_visible or access.decide(permission, request.argument).is_permitted):
             raise error("FORBIDDEN", reason=f"{access.author.name} may not {permission} {request.argument.decode()}")
+    _check_subjects(request, name)
+
+
+def _check_subjects(request: Request, name: str) -> None:
+    """Some requests make the broker publish to subjects, or store them. The client needs the grants for these too."""
+    access = request.client.access
     if name == "CONSUMER.MSG.NEXT" or (name == "ACK" and request.payload.startswith(ACK_AND_PULL)):
         check_target(request, request.reply_to)
     elif name in {"CONSUMER.CREATE", "CONSUMER.DURABLE.CREATE"}:

@@ -145,7 +145,6 @@ def parse_config(fields: dict[str, Any], stream_limits: dict[str, int], *, is_pe
         enforce((is_broken, 10157, f"pedantic mode: {reason}") for is_broken, reason in _corrections(config, stream_limits))
     for name in _NOT_NEGATIVE:
         setattr(config, name, max(getattr(config, name), 0))
-    has_acks = config.ack_policy != "none"
     if config.deliver_policy == "undefined":
         config.deliver_policy = "all"
     if not config.deliver_subject:
@@ -153,11 +152,7 @@ def parse_config(fields: dict[str, Any], stream_limits: dict[str, int], *, is_pe
     config.priority_policy = config.priority_policy or "none"
     if config.priority_policy == "pinned_client" and config.priority_timeout <= 0:
         config.priority_timeout = 120 * SECOND_NS
-    config.max_deliver = config.max_deliver if config.max_deliver > 0 else -1
-    config.ack_wait = config.backoff[0] if config.backoff else config.ack_wait or (30 * SECOND_NS if has_acks else 0)
-    config.max_ack_pending = max(config.max_ack_pending, -1)
-    if has_acks or not config.deliver_subject:  # a push consumer without acknowledgements may not have this limit
-        config.max_ack_pending = config.max_ack_pending or stream_limits.get("max_ack_pending") or 1000 * has_acks
+    _set_ack_defaults(config, stream_limits)
     config.inactive_threshold = config.inactive_threshold or stream_limits.get("inactive_threshold") or 0
     if not config.durable_name:
         config.inactive_threshold = config.inactive_threshold or 5 * SECOND_NS
@@ -165,6 +160,22 @@ def parse_config(fields: dict[str, Any], stream_limits: dict[str, int], *, is_pe
     parse_time_ms(config.pause_until)
     parse_time_ms(config.opt_start_time)
     return config
+
+
+def _set_ack_defaults(config: ConsumerConfig, stream_limits: dict[str, int]) -> None:
+    """The values are those of nats-server; -1 means no limit."""
+    has_acks = config.ack_policy != "none"
+    if config.max_deliver <= 0:
+        config.max_deliver = -1
+    if config.backoff:
+        config.ack_wait = config.backoff[0]
+    elif has_acks and not config.ack_wait:
+        config.ack_wait = 30 * SECOND_NS
+    config.max_ack_pending = max(config.max_ack_pending, -1)
+    may_have_limit = has_acks or not config.deliver_subject  # a push consumer without acknowledgements may not
+    if may_have_limit and not config.max_ack_pending:
+        default = 1000 if has_acks else 0
+        config.max_ack_pending = stream_limits.get("max_ack_pending") or default
 
 
 def _corrections(config: ConsumerConfig, stream_limits: dict[str, int]) -> Iterator[tuple[object, str]]:

@@ -29,6 +29,7 @@ from mq9.limits import CONSUMER_WAITING_MAX
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
 
+_NO_CLAIM: Final = Claim("", 0, 0, 0, "")
 _ENDED: Final = b"NATS/1.0 %b\r\nNats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n\r\n"
 _RANKED_MAX: Final = 512  # requests of a consumer with priorities: each message may have to examine all
 _STEP_REQUESTS: Final = 128  # that one step ends
@@ -54,6 +55,9 @@ class _Body(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     group: str | None = None
     priority: Number | None = None
     mq9_user: str | None = None  # see moved_pulls.py
+
+    def claim(self) -> Claim:
+        return Claim(self.group or "", self.min_pending or 0, self.min_ack_pending or 0, self.priority or 0, self.id or "")
 
 
 _bodies: Final = msgspec.json.Decoder(_Body)
@@ -183,32 +187,21 @@ class Pull:
         except JetStreamError as failure:
             self._send_status(to, status(f"400 Bad Request - {' '.join(failure.text.split())}"))
             return
-        claim = Claim(body.group or "", body.min_pending or 0, body.min_ack_pending or 0, body.priority or 0, body.id or "")
+        claim = body.claim()
         if refusal := self.priorities.refusal(claim) or self._refusal(body) or self._make_room(account):
             if not (body.idle_heartbeat and refusal == _NO_ROOM):  # this client would repeat its request at once
                 self._send_status(to, status(refusal))
             return
-        request = _Request(
-            to=to,
-            messages=max(body.batch or 1, 1),
-            size=max(body.max_bytes or 0, 0),
-            is_no_wait=bool(body.no_wait),
-            expires_s=now_s + body.expires / SECOND_NS if body.expires else inf,
-            heartbeat_s=max(body.idle_heartbeat / SECOND_NS, _HEARTBEAT_S_MIN) if body.idle_heartbeat else inf,
-            sent_s=now_s,
-            claim=claim if consumer.config.priority_groups else Claim("", 0, 0, 0, ""),
-            body=body,
-            account=account,
-            permit=None
-            if author is None
-            else DeliveryPermit(consumer, PULL_REQUEST, f"{consumer.name} {next(_numbers)}", author, to),
-        )
+        request = self._new_request(to, body, claim, account, now_s)
+        if author is not None:
+            request.permit = DeliveryPermit(consumer, PULL_REQUEST, f"{consumer.name} {next(_numbers)}", author, to)
         self.priorities.on_request(claim, now_s)
         if to in self._absent:  # the client has returned, and asks again by itself
             self._end_absence(self._absent[to])
         self._open(request)
         changes = consumer.owner.changes
-        if changes.is_behind and (request.is_no_wait or request.expires_s <= now_s) and changes.waiting < CONSUMER_WAITING_MAX:
+        ends_at_once = request.is_no_wait or request.expires_s <= now_s
+        if changes.is_behind and ends_at_once and changes.waiting < CONSUMER_WAITING_MAX:
             changes.then(partial(self._serve, request))  # it must not end without the messages that were stored before it
         else:
             self._serve(request)
@@ -231,20 +224,42 @@ class Pull:
         self._subjects[request.to] = self._subjects.get(request.to, 0) + 1
         self._outlet.watch(request.to, self._consumer.wake)
 
+    def _new_request(self, to: bytes, body: _Body, claim: Claim, account: str, now_s: float) -> _Request:
+        return _Request(
+            to=to,
+            messages=max(body.batch or 1, 1),
+            size=max(body.max_bytes or 0, 0),
+            is_no_wait=bool(body.no_wait),
+            expires_s=now_s + body.expires / SECOND_NS if body.expires else inf,
+            heartbeat_s=max(body.idle_heartbeat / SECOND_NS, _HEARTBEAT_S_MIN) if body.idle_heartbeat else inf,
+            sent_s=now_s,
+            claim=claim if self._consumer.config.priority_groups else _NO_CLAIM,
+            body=body,
+            account=account,
+            permit=None,
+        )
+
     def _refusal(self, body: _Body) -> str:
         """The status for a request that is wrong, or that would only wait in vain."""
-        consumer, config = self._consumer, self._consumer.config
-        if (body.idle_heartbeat or 0) > 0 and 2 * (body.idle_heartbeat or 0) > (body.expires or 0):
+        config = self._consumer.config
+        heartbeat_ns = body.idle_heartbeat or 0
+        expires_ns = body.expires or 0
+        if heartbeat_ns > 0 and 2 * heartbeat_ns > expires_ns:
             return "400 Bad Request - heartbeat value too large"
-        if (body.idle_heartbeat or 0) < 0:
+        if heartbeat_ns < 0:
             return "400 Bad Request - heartbeat value is negative"
         if 0 < config.max_batch < (body.batch or 0):
             return f"409 Exceeded MaxRequestBatch of {config.max_batch}"
-        if 0 < config.max_expires < (body.expires or 0):
+        if 0 < config.max_expires < expires_ns:
             return f"409 Exceeded MaxRequestExpires of {_duration(config.max_expires)}"
         if 0 < config.max_bytes < (body.max_bytes or 0):
             return f"409 Exceeded MaxRequestMaxBytes of {config.max_bytes}"
-        if body.no_wait and consumer.is_filled and not consumer.owner.changes.is_behind:
+        return self._refusal_without_wait(body) if body.no_wait else ""
+
+    def _refusal_without_wait(self, body: _Body) -> str:
+        consumer = self._consumer
+        knows_its_messages = consumer.is_filled and not consumer.owner.changes.is_behind
+        if knows_its_messages:
             if not consumer.available and not body.expires:
                 return "404 No Messages"
             if self.has_client() and 0 < consumer.available < self._wanted and not consumer.stopped:

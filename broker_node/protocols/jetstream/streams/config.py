@@ -317,6 +317,11 @@ def _set_defaults(config: StreamConfig, *, is_pedantic: bool) -> None:
     config.consumer_limits = {key: value for key, value in config.consumer_limits.items() if value}
     if config.persist_mode == "default":
         config.persist_mode = ""
+    _allow_needed_features(config, is_pedantic=is_pedantic)
+
+
+def _allow_needed_features(config: StreamConfig, *, is_pedantic: bool) -> None:
+    """Schedules and delete markers need other features. The stream gets them, unless the client is pedantic."""
     if config.allow_msg_schedules and not config.allow_rollup_hdrs:
         _require((is_pedantic, "message scheduling cannot be set if roll-ups are disabled"))
         config.allow_rollup_hdrs, config.deny_purge = True, False

@@ -73,12 +73,23 @@ def _is_name(name: str) -> bool:
 
 
 def _check_source(source: Source, codes: _Codes) -> None:
-    word, patterns, consumer = codes.word, source.patterns, source.consumer
+    word = codes.word
     if source.domain or any((source.external or {}).values()):
         raise JetStreamError(500, 10052, f"mq9 does not support an external {word}: it has no accounts and no domains")
     source.external = source.domain = None
     if not _is_name(source.name):
         raise JetStreamError(400, codes.name, f"{word.removesuffix('e')}ed stream name is invalid")
+    _check_subjects(source, codes)
+    if (consumer := source.consumer) is not None:
+        to = consumer.deliver_subject.encode()
+        has_own_start = source.opt_start_seq or source.opt_start_time  # the consumer decides this, and the filter
+        is_valid_consumer = _is_name(consumer.name) and is_valid(to) and is_literal(to)
+        if has_own_start or source.filter_subject or not is_valid_consumer:
+            raise JetStreamError(400, codes.consumer, f"stream {word} consumer config is invalid")
+
+
+def _check_subjects(source: Source, codes: _Codes) -> None:
+    word, patterns = codes.word, source.patterns
     if source.filter_subject and source.subject_transforms:
         text = f"{word} with multiple subject transforms cannot also have a single subject filter"
         raise JetStreamError(400, codes.two_filters, text)
@@ -95,10 +106,6 @@ def _check_source(source: Source, codes: _Codes) -> None:
         source.transforms()
     except ValueError as failure:
         raise JetStreamError(400, codes.destination, f"{word} transform: {failure}") from None
-    if consumer is not None:
-        to, has_own = consumer.deliver_subject.encode(), source.opt_start_seq or source.opt_start_time or source.filter_subject
-        if has_own or not (_is_name(consumer.name) and is_valid(to) and is_literal(to)):
-            raise JetStreamError(400, codes.consumer, f"stream {word} consumer config is invalid")
 
 
 def wrong_retention(name: str, retention: str) -> JetStreamError:

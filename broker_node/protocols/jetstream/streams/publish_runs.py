@@ -35,25 +35,23 @@ _ONLY_ID: Final = re.compile(re.escape(_BEFORE_ID) + rb"([!-}]{1,256})\r\n\r\n")
 
 def store(stream: Stream, run: list[Publish], done: Stored) -> int:
     """Stage the first messages, whose subjects the stream accepts. Returns how many, and calls `done` after their commit."""
-    if not _is_plain(stream) or b".$FI" in b"".join([each.reply for each in run]):  # it ends a reply subject of fast ingest
+    if not _is_plain(stream) or _has_fast_ingest(run):
         return 0
     headers = [each.header for each in run if each.header]
-    joined = b"".join(headers)
-    if len(joined) > HEADERS_BYTES_MAX and max(map(len, headers)) > HEADERS_BYTES_MAX:
+    joined = b"".join(headers)  # so that one search examines all messages
+    lowered = joined.lower()
+    if _has_unusual_header(headers, joined, lowered):
         return 0
     config, writer, commit = stream.config, stream.writer, stream.mailbox.backend.commit
     size = sum([len(each.subject) + len(each.payload) for each in run]) + len(joined) + len(run) * PLAIN_RECORD_BYTES
     size = writer.size_of_records(len(run), size, len(headers))
     is_over = 0 < config.max_msgs < stream.mailbox.messages + len(run) or 0 < config.max_bytes < writer.size_bytes + size
-    if is_over and (config.discard == "new" or config.max_msgs_per_subject > 0 or _LAST in joined):
-        return 0  # the result depends on the order of additions and removals
-    lowered, has_status = joined.lower(), joined.count(b"NATS/1.0") > joined.count(b"NATS/1.0\r\n")
-    if b"mq9-" in lowered or has_status or not _has_room(stream, run, size):
+    if (is_over and _depends_on_order(stream, joined)) or not _has_room(stream, run, size):
         return 0
     create_ms, change = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms), RunWriter(stream)
     options = _Options(stream, create_ms) if b"nats-" in lowered else None
     with commit.atomic():
-        count = change.stage(run, create_ms, options.admit if options is not None else None)
+        count = change.stage(run, create_ms, options.accept if options is not None else None)
         if not count:
             return 0
         writer.last_msg_id = options.last_id if options is not None else b""
@@ -93,6 +91,22 @@ def _is_plain(stream: Stream) -> bool:
     return not (config.sealed or config.no_ack or config.republish or stream.transform is not None)
 
 
+def _has_fast_ingest(run: list[Publish]) -> bool:
+    return b".$FI" in b"".join([each.reply for each in run])  # the end of its reply subjects
+
+
+def _has_unusual_header(headers: list[bytes], joined: bytes, lowered: bytes) -> bool:
+    """Such a message needs the checks of a single publication."""
+    has_long_header = len(joined) > HEADERS_BYTES_MAX and max(map(len, headers)) > HEADERS_BYTES_MAX
+    has_status = joined.count(b"NATS/1.0") > joined.count(b"NATS/1.0\r\n")
+    return has_long_header or has_status or b"mq9-" in lowered
+
+
+def _depends_on_order(stream: Stream, headers: bytes) -> bool:
+    """Whether a full stream must remove messages between those of a run, and not after the last one."""
+    return stream.config.discard == "new" or stream.config.max_msgs_per_subject > 0 or _LAST in headers
+
+
 def _has_room(stream: Stream, run: list[Publish], size: int) -> bool:
     config, backend, account = stream.config, stream.mailbox.backend, stream.mailbox.definition.account
     if not backend.is_writable or account in stream.partition.writer.full_accounts or not backend.has_room(account, size):
@@ -111,7 +125,7 @@ class _Options:
         self._keeps_ids = bool(stream.config.duplicate_window)
         self.last_id = b""
 
-    def admit(self, message: StoredMessage, seq: int, last: int) -> bool:
+    def accept(self, message: StoredMessage, seq: int, last: int) -> bool:
         header = message.header
         if header.startswith(_BEFORE_ID) and header.count(b"\r") == header.count(b"\n") == 3:  # it has no other line
             msg_id = header[len(_BEFORE_ID) :].strip()

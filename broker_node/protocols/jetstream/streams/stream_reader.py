@@ -167,13 +167,7 @@ class StreamReader:
         if after >= last or limit <= 0:
             return [], after
         limit, bytes_max = min(limit, STREAM_STEP_ROWS), min(bytes_max, STREAM_STEP_BYTES)
-        subjects = None if wanted.is_all or last - after <= _FEW_SUBJECTS else self._few_subjects(wanted)
-        if subjects is None:
-            rows = limit if wanted.is_all else STREAM_STEP_ROWS
-            seqs = self.seqs_after(after, rows) if last - after > 1 else [last]
-        else:
-            rows = limit
-            seqs = list(islice(heapq.merge(*(self.seqs_of(subject, after, limit) for subject in subjects)), limit))
+        seqs, is_complete = self._candidates(after, last, wanted, limit)
         found: list[Entry] = []
         read_bytes = 0
         for seq, known in zip_longest(seqs, self.read_many(seqs, _AHEAD_BYTES) if len(seqs) >= _ROWS_AT_ONCE else ()):
@@ -186,9 +180,21 @@ class StreamReader:
                 bytes_max -= size
             if len(found) == limit or (found and bytes_max <= 0) or read_bytes >= STREAM_STEP_BYTES:
                 return found, seq
-        if len(seqs) < rows:
+        if is_complete:
             return found, last
         return found, seqs[-1] if found else self._before_next(wanted, seqs[-1])
+
+    def _candidates(self, after: int, last: int, wanted: Filter, limit: int) -> tuple[list[int], bool]:
+        """The next sequences that can match, and whether no later one can."""
+        is_index_faster = not wanted.is_all and last - after > _FEW_SUBJECTS
+        subjects = self._few_subjects(wanted) if is_index_faster else None
+        if subjects is not None:
+            merged = heapq.merge(*(self.seqs_of(subject, after, limit) for subject in subjects))
+            seqs = list(islice(merged, limit))
+            return seqs, len(seqs) < limit
+        rows = limit if wanted.is_all else STREAM_STEP_ROWS
+        seqs = self.seqs_after(after, rows) if last - after > 1 else [last]
+        return seqs, len(seqs) < rows
 
     def _before_next(self, wanted: Filter, after: int) -> int:
         """Skip the messages that do not match, if one step in the index can tell."""
