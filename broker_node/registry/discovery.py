@@ -107,7 +107,14 @@ class Discovery:
         if params.has_filter or 2 * self._table.available_among(visible) < len(self._table if visible is None else visible):
             only = [agent.doc for agent in self._table.matching(params, self._clock.wall_ms(), visible)]
         query = SearchQuery(
-            params.query, params.mode, request.depth, only, request.frequencies, request.vectors, params.min_score, params.explain
+            text=params.query,
+            mode=params.mode,
+            depth=request.depth,
+            only=only,
+            frequencies=request.frequencies,
+            vectors=request.vectors,
+            min_score=params.min_score,
+            explain=params.explain,
         )
         query.visible = None if visible is None else list(visible.values())
         self._submit(query, request, on_ranked, on_failure)
@@ -153,7 +160,15 @@ class Discovery:
     def _ranking(
         self, hits: list[tuple[Agent, float]], mode: str, total: int, *, complete: bool, partial: bool = False
     ) -> Ranking[Agent]:
-        return Ranking(hits, complete, total, mode, self._clock.wall_ms(), self._table.newest_order, partial)
+        return Ranking(
+            hits=hits,
+            complete=complete,
+            total=total,
+            mode=mode,
+            made_ms=self._clock.wall_ms(),
+            newest=self._table.newest_order,
+            partial=partial,
+        )
 
     def _reply(self, params: DiscoverParams, ranking: Ranking[Agent]) -> bytes:
         now_ms = self._clock.wall_ms()

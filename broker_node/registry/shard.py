@@ -97,7 +97,17 @@ class RegistryShard:
             if request.newest:
                 hits = [hit for hit in hits if hit[0].order <= request.newest]
             covered = frozenset(slot for slot, load_id in slots.items() if registry.slots.get(slot) == load_id)
-            done(ShardRanking(hits, ranking.complete, ranking.total, ranking.mode, ranking.newest, ranking.partial, covered))
+            done(
+                ShardRanking(
+                    hits=hits,
+                    complete=ranking.complete,
+                    total=ranking.total,
+                    mode=ranking.mode,
+                    newest=ranking.newest,
+                    loading=ranking.partial,
+                    slots=covered,
+                )
+            )
 
         deeper = replace(request, needed=request.needed + newer, depth=request.depth + newer)
         registry.discovery.rank(deeper, on_ranked, on_failure)

@@ -234,7 +234,15 @@ class Checks:
             actions.setdefault(UNCHECKED, Action.TAG)
         if wrong := [who for who in unless if not is_name(who.removeprefix("group:"))]:
             raise ValueError(f"unless={wrong[0]}: write the name of a user, or group:NAME")
-        self._checks[tokens] = Check(text, tokens, actions, _quarantine(into, actions), unless, detector, for_rest)
+        self._checks[tokens] = Check(
+            text=text,
+            where=tokens,
+            actions=actions,
+            into=_quarantine(into, actions),
+            unless=unless,
+            detector=detector,
+            for_rest=for_rest,
+        )
 
     def _action(self, kind: str, word: str) -> Action:
         known = (*KINDS, *self._patterns)

@@ -77,7 +77,16 @@ class RemoteCommands:
     def _send(self, request: Request) -> None:
         """Reply: `{error, msg_id: -1, duplicate?}`, when the outbox has the message; for a task, that of the peer."""
         source = stand_in(request.partition.durable, request.argument)
-        offer = Offer(TO_PEER, source, source.address, request.header, b"", request.payload, request.author, request)
+        offer = Offer(
+            TO_PEER,
+            source,
+            source.address,
+            header=request.header,
+            reply=b"",
+            payload=request.payload,
+            author=request.author,
+            request=request,
+        )
         options = prepare(request.partition.mailboxes, offer)
         check_alternatives(self._names, options, self._names.peer_of(request.argument))
         message = admit_or_hold(request, offer)

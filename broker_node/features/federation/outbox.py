@@ -216,7 +216,15 @@ class Outbox:
         key = queue_key(slot, address)
         queue = self.queues.get(key) or self._open(key, QueueRow(address, sizes={account: 0}))
         message = Waiting(
-            self._streams[slot], now_ms, expires_ms, account, sender, address, header, transfer.payload, transfer.author
+            stream=self._streams[slot],
+            created_ms=now_ms,
+            expires_ms=expires_ms,
+            account=account,
+            sender=sender,
+            address=address,
+            header=header,
+            payload=transfer.payload,
+            author=transfer.author,
         )
         queue.add(self._last, message)
 

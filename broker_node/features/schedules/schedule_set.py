@@ -116,7 +116,17 @@ def _admit_message(request: Request, mailbox: Mailbox, item: MessageItem) -> Sch
     """The message, if the client could send it now. Each run checks the grants and the content again."""
     header, payload = _parse_headers(item.headers or {}), item_payload(SendItem("", item.payload, item.encoding))
     author, is_owner = request.author, bool(request.owner_hash)
-    offer = Offer(SCHEDULE, mailbox, mailbox.address, header, b"", payload, author, request, is_owner=is_owner)
+    offer = Offer(
+        SCHEDULE,
+        mailbox,
+        mailbox.address,
+        header=header,
+        reply=b"",
+        payload=payload,
+        author=author,
+        request=request,
+        is_owner=is_owner,
+    )
     return ScheduledMessage(admit(request.partition.mailboxes, offer).header, payload, author, is_owner)
 
 

@@ -397,7 +397,9 @@ class Schedules(PartitionPart):
             raise results[0]
 
     def _send(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int, done: ReplyDone) -> None:
-        offer = Offer(RUN, mailbox, mailbox.address, message.header, b"", message.payload, message.author)
+        offer = Offer(
+            RUN, mailbox, mailbox.address, header=message.header, reply=b"", payload=message.payload, author=message.author
+        )
         offer.is_owner = message.is_owner
         new = admit(self._mailboxes, offer)
         header = with_lines(new.header, b"mq9-schedule: %b\r\nmq9-due: %d\r\nmq9-scheduled: true\r\n" % (name, due_ms))

@@ -79,7 +79,16 @@ class Deliveries:
 
     def _new_consumer(self, method: Basic.Consume | Basic.Get, tag: str, number: int, source: Source) -> Consumer:
         reader = self._connection.caller.reader(source.address, source.group, is_own=source.is_own)
-        return Consumer(tag, method.queue, source, reader, number, self._prefetch, not method.no_ack, source.opened.timeout_ms)
+        return Consumer(
+            tag=tag,
+            queue=method.queue,
+            source=source,
+            reader=reader,
+            number=number,
+            prefetch=self._prefetch,
+            acknowledges=not method.no_ack,
+            timeout_ms=source.opened.timeout_ms,
+        )
 
     def _on_opened(self, method: Basic.Consume, tag: str, number: int, timeout_ms: int, source: Source) -> None:
         if not (self._channel.is_open and self._connection.take_place()):

@@ -49,7 +49,13 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
         outlet.streams = IntoStreams(outlet, directory, broker.access, entrance.store_copy)
         self._host = broker.parts.add(
             StreamHost(
-                directory, outlet, entrance.publish_own, broker.core.has_subscribers, entrance.is_wanted, steps, republishing
+                directory=directory,
+                outlet=outlet,
+                publish=entrance.publish_own,
+                has_subscribers=broker.core.has_subscribers,
+                is_wanted=entrance.is_wanted,
+                steps=steps,
+                republishing=republishing,
             )
         )
         self._deliveries: RemoteDeliveries | None = None

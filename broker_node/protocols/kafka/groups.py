@@ -95,7 +95,15 @@ class Group:
             self.is_joining = self.is_new = True
             self.deadline_s = self.now_s() + KAFKA_FIRST_JOIN_S
         if member is None:
-            member = Member("mq9-" + secrets.token_hex(16), owner, 0, 0, {}, 0, request.instance or "")
+            member = Member(
+                id="mq9-" + secrets.token_hex(16),
+                owner=owner,
+                session_s=0,
+                rebalance_s=0,
+                protocols={},
+                deadline_s=0,
+                instance=request.instance or "",
+            )
             if former is not None:
                 leader = self._replace(former, member)
             self.members[member.id] = member

@@ -18,7 +18,9 @@ from mq9.protocol.message import StoredMessage
 # The records count for the rate limits when they are sent.
 _TO_MAILBOX: Final = Origin(name="a SEND", permits=ALL_USES, grant="send", policy=None, is_counted=True, is_for_source=True)
 _TO_STREAM: Final = Origin(name="a publication", permits=None, grant="publish", policy=None, is_counted=True, is_clean=True)
-_EMPTY_BYTES: Final = message_size(StoredMessage(0, 0, b"", b"", b"", b"", b""))
+_EMPTY_BYTES: Final = message_size(
+    StoredMessage(create_ms=0, expires_ms=0, header=b"", key=b"", tags=b"", reply=b"", payload=b"")
+)
 
 
 def check_grants(
@@ -27,7 +29,7 @@ def check_grants(
     """Raise an Mq9Error unless the options and the grants permit each record."""
     origin = _TO_STREAM if mailbox.definition.stream else _TO_MAILBOX
     for each in messages:
-        offer = Offer(origin, mailbox, mailbox.address, each.header, b"", each.payload, author)
+        offer = Offer(origin, mailbox, mailbox.address, header=each.header, reply=b"", payload=each.payload, author=author)
         offer.subject, offer.is_owner = each.subject, is_owner
         prepare(partition.mailboxes, offer)
 

@@ -45,4 +45,14 @@ class Screening:
 
     def _offer(self, mailbox: Mailbox, message: Publish) -> Offer:
         options = CLIENT.parse(message.header) if message.header and mailbox.stream is None else NO_OPTIONS
-        return Offer(CLIENT, mailbox, mailbox.address, message.header, b"", message.payload, self.author, self, options)
+        return Offer(
+            CLIENT,
+            mailbox,
+            mailbox.address,
+            header=message.header,
+            reply=b"",
+            payload=message.payload,
+            author=self.author,
+            request=self,
+            options=options,
+        )

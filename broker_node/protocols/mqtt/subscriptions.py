@@ -345,5 +345,13 @@ class Subscriptions:
 def _for_filters(packet: Publish, qos: int, filters: Sequence[Filter]) -> Publish:
     retain = packet.retain and any(wanted.retain_as_published for wanted in filters)
     if len(filters) == 1 and not filters[0].subscription_id:
-        return Publish(packet.topic, packet.payload, qos, retain, False, 0, packet.properties)
+        return Publish(
+            topic=packet.topic,
+            payload=packet.payload,
+            qos=qos,
+            retain=retain,
+            is_duplicate=False,
+            packet_id=0,
+            properties=packet.properties,
+        )
     return with_delivery(packet, qos, retain=retain, subscription_ids=[wanted.subscription_id for wanted in filters])

@@ -128,7 +128,7 @@ class Run:
         lasts = sorted({heard.messages[seq]: seq for seq in seqs}.values())
         try:
             assert (stream.messages, stream.subjects) == (len(heard.messages), len(set(heard.messages.values())))
-            assert stream.first_seq == min(heard.messages, default=stream.last_seq + 1)
+            assert stream.first_seq() == min(heard.messages, default=stream.last_seq + 1)
             assert [seq for seq, _ in stream.read_after(after, wanted, 5)[0]] == later[:5]
             assert result_of(stream.count(wanted, after)) == len(later)
             assert sorted(head.last for heads in stream.heads(wanted) for head in heads) == lasts

@@ -227,7 +227,7 @@ def on_reset(request: Request, call: Call) -> None:
     consumers.check_control(old, request.author)
     config = old.config
     if seq:
-        is_early = config.opt_start_time and consumers.stream.first_seq <= consumers.start_after(config) >= seq
+        is_early = config.opt_start_time and consumers.stream.first_seq() <= consumers.start_after(config) >= seq
         for is_broken, reason in (
             (config.deliver_policy not in ("all", "by_start_sequence", "by_start_time"), "not allowed"),
             (seq < config.opt_start_seq, "below start seq"),

@@ -43,7 +43,16 @@ def publish(request: Request, call: Call) -> None:
     origin, header = _REPUBLISHED if reply == REPUBLISHED else PUBLICATION, request.header and without_status(request.header)
     if origin is _REPUBLISHED and request.broker.access.has_grants():
         header = without_wide_rollup(subject, header)
-    offer = Offer(origin, stream.mailbox, request.argument, header, b"", request.payload, request.author, request)
+    offer = Offer(
+        origin,
+        stream.mailbox,
+        request.argument,
+        header=header,
+        reply=b"",
+        payload=request.payload,
+        author=request.author,
+        request=request,
+    )
     message = admit(request.partition.mailboxes, offer)
     header = message.header
     if stream.config.no_ack and reply not in (ALWAYS_ANSWERED, REPUBLISHED):

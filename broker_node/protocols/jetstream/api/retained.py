@@ -108,7 +108,14 @@ def _retain(request: Request, call: Call) -> None:
         return
     stream = _stream(request)
     offer = Offer(
-        _RETAINED, stream.mailbox, stream.mailbox.address, request.header, b"", request.payload, request.author, request
+        _RETAINED,
+        stream.mailbox,
+        stream.mailbox.address,
+        header=request.header,
+        reply=b"",
+        payload=request.payload,
+        author=request.author,
+        request=request,
     )
     new = admit(request.partition.mailboxes, offer)
     message = stream.record_of(subject, replace(new, header=with_account(new.header, request.account.name)), int(ttl_s))

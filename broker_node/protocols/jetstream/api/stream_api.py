@@ -144,7 +144,7 @@ def _subjects(stream: Stream, asked: _Info) -> Generator[int, None, tuple[dict[s
 def _deleted(stream: Stream) -> Generator[int, None, list[int]]:
     """A scan whose result is the missing sequences after the first message."""
     deleted: list[int] = []
-    previous, last = stream.first_seq, stream.last_seq
+    previous, last = stream.first_seq(), stream.last_seq
     count = min(last - previous + 1 - stream.messages, STREAM_INFO_ENTRIES_MAX)
     while previous < last and len(deleted) < count:
         for seq in stream.seqs_after(previous, STREAM_STEP_ROWS) or [last + 1]:

@@ -25,10 +25,10 @@ _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
 
 def fill_all(backlog: Sequences, stream: Stream, wanted: Filter, after: int) -> Work:
     """Add the messages after a sequence that match the filter."""
-    after, last = max(after, stream.first_seq - 1), stream.last_seq
+    after, last = max(after, stream.first_seq() - 1), stream.last_seq
     if after >= last:
         return
-    if wanted.is_all and stream.messages == last - stream.first_seq + 1:
+    if wanted.is_all and stream.messages == last - stream.first_seq() + 1:
         backlog.add_range(after + 1, last)
     elif wanted.is_all:
         for keys in _keys(stream, Table.MESSAGE, *tier_range(stream.mailbox.id, NORMAL, after, last)):

@@ -99,7 +99,7 @@ class Consumers:
     def _open(self) -> Work:
         try:
             self._unloaded, self._headless = dict.fromkeys(self.store.names()), set(self.store.numbers())
-            self.changes.purged = self.stream.first_seq - 1
+            self.changes.purged = self.stream.first_seq() - 1
         except StorageError as failure:
             self._on_damaged(failure)
         yield from self._load_rest()
@@ -241,7 +241,7 @@ class Consumers:
         start = config.opt_start_seq
         if config.opt_start_time:
             start = stream.seq_at(stored_ms(stream.partition.clock, config.start_ms))
-        return max(start, stream.first_seq, 1) - 1
+        return max(start, stream.first_seq(), 1) - 1
 
     def _stream_rules(self, config: ConsumerConfig) -> Iterator[Rule]:
         stream, target = self.stream.config, config.deliver_subject.encode()

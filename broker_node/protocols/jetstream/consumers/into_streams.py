@@ -55,7 +55,10 @@ class IntoStreams:
         if not (stream := self.stream_of(to)) or not reply.startswith(JS_ACK_PREFIX):
             return False
         _, _, origin, _, _, seq, _, time_ns, _ = reply.split(b".")
-        stored, time = StoredMessage(0, 0, header, b"", b"", subject, payload), timestamp(int(time_ns) // MILLISECOND_NS)
+        stored, time = (
+            StoredMessage(create_ms=0, expires_ms=0, header=header, key=b"", tags=b"", reply=subject, payload=payload),
+            timestamp(int(time_ns) // MILLISECOND_NS),
+        )
         if header := for_next_stream(with_place(stored, origin.decode(), int(seq), time, b""), [*passed_in(header), origin]):
             size = memory_of(copy := Publish(to, subject, header, payload))
             self._unconfirmed[to] += size

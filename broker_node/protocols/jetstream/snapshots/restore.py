@@ -174,7 +174,16 @@ class Restore(Exchange):
         if len(saved.payload) > stream.partition.settings.max_payload:
             raise restore_failed(f"message {saved.seq} is larger than --max-payload")
         check_message(stream, subject, header, saved.payload, {})
-        offer = Offer(self._origin, mailbox, mailbox.address, header, b"", saved.payload, self.author, subject=subject)
+        offer = Offer(
+            self._origin,
+            mailbox,
+            mailbox.address,
+            header=header,
+            reply=b"",
+            payload=saved.payload,
+            author=self.author,
+            subject=subject,
+        )
         new = admit(stream.partition.mailboxes, offer)
         if is_marker(header) and not is_marker(new.header):  # otherwise an expired key would return with an empty value
             new = replace(new, header=with_lines(new.header, b"KV-Operation: PURGE\r\n"))

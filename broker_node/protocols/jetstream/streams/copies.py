@@ -193,7 +193,15 @@ class Copier:
         consumer = source.consumer.name if source.consumer is not None else ""
         may_wait = self._replied_s is not None and self._failure is None
         read = Read(
-            source.name, created_ms, position, source.patterns, start_seq, start_ms, consumer, may_wait, self._stream.account
+            origin=source.name,
+            created_ms=created_ms,
+            position=position,
+            patterns=source.patterns,
+            start_seq=start_seq,
+            start_ms=start_ms,
+            consumer=consumer,
+            may_wait=may_wait,
+            account=self._stream.account,
         )
         body, done = msgspec.msgpack.encode(read), partial(self._on_reply, read)
         if partition.shard is None:

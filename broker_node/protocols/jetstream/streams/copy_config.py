@@ -36,8 +36,12 @@ class _Codes(NamedTuple):
     consumer: int
 
 
-_MIRROR: Final = _Codes("mirror", 10142, 10150, 10151, 10154, 10152, 10213)
-_SOURCE: Final = _Codes("source", 10141, 10144, 10145, 10146, 10147, 10215)
+_MIRROR: Final = _Codes(
+    word="mirror", name=10142, two_filters=10150, filter=10151, destination=10154, overlap=10152, consumer=10213
+)
+_SOURCE: Final = _Codes(
+    word="source", name=10141, two_filters=10144, filter=10145, destination=10146, overlap=10147, consumer=10215
+)
 _NOT_IN_MIRRORS: Final = (
     ("first_seq", 10143, "have first sequence configured"),
     ("subjects", 10034, "contain subjects"),

@@ -358,7 +358,9 @@ class Scheduler:
         source = options.get(b"Nats-Schedule-Source")
         content = ((source and stream.writer.find(stream.writer.head(source)[0])) or entry).message
         header, payload = without_lines(content.header, _ORDER_LINES), content.payload
-        offer = Offer(RUN, stream.mailbox, stream.mailbox.address, header, b"", payload, author, subject=target)
+        offer = Offer(
+            RUN, stream.mailbox, stream.mailbox.address, header=header, reply=b"", payload=payload, author=author, subject=target
+        )
         new = admit(self._partition.mailboxes, offer)
         following = timestamp(due_ms).encode() if due_ms else b"purge"
         orders = {b"Nats-Scheduler": entry.message.reply, b"Nats-Schedule-Next": following}

@@ -121,7 +121,7 @@ class Stream(StreamReader):
     def info(self) -> dict[str, Any]:
         """The body of STREAM.INFO."""
         mailbox, last, settings = self.mailbox, self.last_seq, self.partition.settings
-        first = self.first_seq if last else 0
+        first = self.first_seq() if last else 0
         oldest = self.read(first)
         state = {
             "messages": self.messages,
@@ -152,7 +152,15 @@ class Stream(StreamReader):
         """The next message, for `StreamWriter.add`."""
         now_ms = self.partition.clock.wall_ms()
         expires_ms = now_ms + 1000 * ttl_s if ttl_s > 0 else 0
-        return StoredMessage(max(now_ms, self.mailbox.last_ms), expires_ms, message.header, b"", b"", subject, message.payload)
+        return StoredMessage(
+            create_ms=max(now_ms, self.mailbox.last_ms),
+            expires_ms=expires_ms,
+            header=message.header,
+            key=b"",
+            tags=b"",
+            reply=subject,
+            payload=message.payload,
+        )
 
     def remove(self, seqs: Iterable[int], done: Done = ignore_result) -> None:
         """Remove those of these messages that exist. Listeners get their events after the commit."""

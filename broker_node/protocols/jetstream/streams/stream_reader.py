@@ -82,7 +82,6 @@ class StreamReader:
         """The last sequence that a message got, also if it is removed."""
         return self.mailbox.visible_id
 
-    @property
     def first_seq(self) -> int:
         """The sequence of the first message. Without messages, that of the next one."""
         seqs = self.seqs_after(self._floor, 1) if self.messages else []
@@ -109,7 +108,7 @@ class StreamReader:
 
     def seq_at(self, time_ms: int) -> int:
         """The first sequence whose message was stored at or after this broker time; by default the next one."""
-        low, high = self.first_seq, self.last_seq + 1
+        low, high = self.first_seq(), self.last_seq + 1
         while low < high:
             middle = (low + high) // 2
             seqs = self.seqs_after(middle - 1, 1)
@@ -341,7 +340,7 @@ class StreamReader:
         return total
 
     def _count_at_once(self, wanted: Filter, after: int) -> int | None:
-        first, last = self.first_seq, self.last_seq
+        first, last = self.first_seq(), self.last_seq
         if after >= last:
             return 0
         if after < first and wanted.is_literal:

@@ -188,7 +188,7 @@ class Trimmer:
         is_all = stream.includes_all(purge.wanted)
         if is_all and stream.mailbox.address != RETAINED_ADDRESS:  # RetainedSpace must see each removal
             yield from self._cut_for_purge(purge)
-        is_short = purge.until - stream.first_seq < max(stream.subjects // 2, STREAM_REMOVED_ROWS)
+        is_short = purge.until - stream.first_seq() < max(stream.subjects // 2, STREAM_REMOVED_ROWS)
         yield from self._purge_in_order(purge) if is_all or is_short or purge.keep else self._purge_subjects(purge)
         self.end_purge(b"" if purge.wanted.is_all else purge.wanted.patterns[0])
 

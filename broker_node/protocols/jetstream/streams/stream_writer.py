@@ -291,7 +291,9 @@ class StreamWriter:
         changing.total += 1
         changing.added[seq] = None
         self.added[seq] = message
-        self._steps.append(Step(seq, message, True, seq, changing.total, counted, previous))
+        self._steps.append(
+            Step(seq=seq, message=message, is_added=True, last=seq, total=changing.total, size_bytes=counted, previous=previous)
+        )
         return seq
 
     def remove(self, entry: Entry) -> None:

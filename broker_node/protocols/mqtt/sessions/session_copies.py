@@ -152,7 +152,16 @@ class Copies:
     def _begin(self, publication: Publication, ways: list[Way], count: int, lists_bytes: int) -> None:
         now_ms, client, outcome = self._host.clock.wall_ms(), publication.client, self._open
         if outcome is None or outcome.ways is not ways or outcome.client is not client or len(outcome.copies) >= MQTT_RUN_MAX:
-            outcome = self._open = _Outcome(client, ways, [], next(self._numbers), [], 0, 0, len(ways))
+            outcome = self._open = _Outcome(
+                client=client,
+                ways=ways,
+                waiting=[],
+                number=next(self._numbers),
+                copies=[],
+                size_bytes=0,
+                work_bytes=0,
+                parts=len(ways),
+            )
             self._enter_lanes(outcome)
         size_bytes = 0
         for message in publication.messages:

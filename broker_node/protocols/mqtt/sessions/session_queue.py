@@ -74,7 +74,16 @@ def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
         options = CLIENT.parse(b"NATS/1.0\r\n%b\r\n" % queue_options(header, now_ms))
         header = without_lines(header, _OPTION_LINES)
     lines = header.partition(b"\r\n")[2] or b"\r\n"
-    return Copy(message.subject, message.reply, lines, message.payload, options.tier, options.ttl_ms, once_id, [])
+    return Copy(
+        subject=message.subject,
+        reply=message.reply,
+        lines=lines,
+        payload=message.payload,
+        tier=options.tier,
+        ttl_ms=options.ttl_ms,
+        once_id=once_id,
+        queues=[],
+    )
 
 
 class Queues:
@@ -163,7 +172,7 @@ class Queues:
             header = b"%b%d %b\r\n%b" % (_START, qos, copy.subject, copy.lines)
         # With QoS 2, the expiry of MQTT ends no delivery that has begun. So only the broker of the client applies it.
         ttl_ms = copy.ttl_ms if qos == 1 or b"mq9-ttl" in copy.lines.lower() else 0
-        offer = Offer(QUEUE, queue, queue.address, header, copy.reply, copy.payload, author)
+        offer = Offer(QUEUE, queue, queue.address, header=header, reply=copy.reply, payload=copy.payload, author=author)
         offer.subject = copy.subject
         offer.options = SendOptions(copy.tier, ttl_ms=ttl_ms) if ttl_ms or copy.tier != NORMAL else NO_OPTIONS
         try:

@@ -305,7 +305,15 @@ class SlotSessions:
             self._rows.put(Kind.WILL, address, will, request.holder.key)
         if will is not None or queue is not None:
             delay_s = None if will is None else will.packet.properties.will_delay_s or 0
-            head = Head(request.holder, request.expiry_s, queue is not None, has_existed, account, request.author, delay_s)
+            head = Head(
+                holder=request.holder,
+                expiry_s=request.expiry_s,
+                has_queue=queue is not None,
+                has_existed=has_existed,
+                account=account,
+                author=request.author,
+                will_delay_s=delay_s,
+            )
             self._save_head(address, replace(head, user=request.user, client_id=request.client_id, will_bytes=will_bytes))
         return queue
 

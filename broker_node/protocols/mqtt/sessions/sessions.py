@@ -158,15 +158,15 @@ class MqttSessions:
             return
         author = None if caller.access is None else caller.access.author
         request = Open(
-            address,
-            Holder(brokers.node, self.host.process, next(self._numbers)),
-            is_clean,
-            min(expiry_s, MQTT_SESSION_EXPIRY_S_MAX),
-            caller.account,
-            author,
-            None if will is None else Will(will, author, caller.actor),
-            user,
-            client_id,
+            address=address,
+            holder=Holder(brokers.node, self.host.process, next(self._numbers)),
+            is_clean=is_clean,
+            expiry_s=min(expiry_s, MQTT_SESSION_EXPIRY_S_MAX),
+            account=caller.account,
+            author=author,
+            will=None if will is None else Will(will, author, caller.actor),
+            user=user,
+            client_id=client_id,
         )
         session = ConnectedSession(self, request, on_lost)
         self._connections.setdefault(request.address, []).append(session)

@@ -229,7 +229,15 @@ class Parser:
         self._topic = topic, write_text(topic)
         packet_id = body.packet_id() if qos else 0
         properties = self._properties(body, _OF_PUBLISH)
-        return Publish(topic, body.rest(), qos, bool(first & 1), is_duplicate, packet_id, properties)
+        return Publish(
+            topic=topic,
+            payload=body.rest(),
+            qos=qos,
+            retain=bool(first & 1),
+            is_duplicate=is_duplicate,
+            packet_id=packet_id,
+            properties=properties,
+        )
 
     def _connect(self, body: Reader) -> Connect:
         if self.version:
