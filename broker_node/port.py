@@ -321,7 +321,7 @@ class Reader:
         route = self._broker.route(FEED_FETCH + self._address)
         request = FeedRequest(self._broker, self._port, route, reply_to, b"", msgspec.json.encode(params))
         request.found = found
-        if (failure := self._admit(request)) is not None:
+        if (failure := self._authorize(request)) is not None:
             request.reply_error(failure)
         else:
             self._has_fetched, self._owner_hash = True, request.owner_hash
@@ -335,7 +335,7 @@ class Reader:
         if messages and self._unreleased:
             failure = error("UNAVAILABLE", reason="earlier messages must return first")
         elif messages and self._port.access is not None:
-            failure = self._admit(self._request(b"MSG.FETCH", None, None))
+            failure = self._authorize(self._request(b"MSG.FETCH", None, None))
         if failure is not None:
             self.release([each.msg_id for each in messages])
         done(failure or messages)
@@ -371,7 +371,7 @@ class Reader:
         reply_to = b"" if done is None else self._port.expect(lambda _, reply: done(failure_in(reply)))
         return Request(self._broker, self._port, route, reply_to, b"", msgspec.json.encode(body))
 
-    def _admit(self, request: Request) -> Mq9Error | None:
+    def _authorize(self, request: Request) -> Mq9Error | None:
         if self._is_own:
             request.is_admitted, request.owner_hash = True, None
             return None
@@ -385,7 +385,7 @@ class Reader:
     def _run(self, request: Request, *, is_permitted: bool) -> None:
         if is_permitted:
             request.is_admitted, request.owner_hash = True, self._owner_hash
-        elif (failure := self._admit(request)) is not None:
+        elif (failure := self._authorize(request)) is not None:
             request.reply_error(failure)
             return
         self._broker.process(request)

@@ -114,20 +114,20 @@ class Intake:
         """`take` for a task. The input counts as work in progress until the block ends, which must have staged it by then."""
         if usage in self.waiting:  # another task of the same connection
             usage = replace(usage)
-        admitted = asyncio.Event()
+        has_turn = asyncio.Event()
 
-        def on_admitted() -> None:
+        def on_turn() -> None:
             self._promised_bytes += size_bytes
             self._count(size_bytes + INTAKE_MESSAGE_BYTES)
-            admitted.set()
+            has_turn.set()
 
-        if self.take(usage, size_bytes, on_admitted):
-            on_admitted()
+        if self.take(usage, size_bytes, on_turn):
+            on_turn()
         try:
-            await admitted.wait()
+            await has_turn.wait()
             yield
         finally:
-            if admitted.is_set():
+            if has_turn.is_set():
                 self._promised_bytes -= size_bytes
             else:
                 self.forget(usage)

@@ -87,7 +87,7 @@ def handle(request: Request) -> None:
     wanted = Schedule(_parse_times(body, clock), (body.cron or "").strip(), missed, account=account)
     if body.cron and is_extended(wanted.times.cron):
         request.partition.check_level(QUARTZ_DAYS, "years, and days such as 15W and L-2,")
-    message = _admit_message(request, mailbox, body.message or MessageItem())
+    message = _scheduled_message(request, mailbox, body.message or MessageItem())
     schedule, is_new = request.partition.parts[Schedules].set(mailbox, name, wanted, message)
     reply = success(schedule=describe(name, schedule, clock), is_new=is_new, upcoming=_upcoming(schedule, clock))
     mailbox.backend.commit.then(partial(request.finish, reply=reply))
@@ -112,7 +112,7 @@ def _parse_times(body: SetRequest, clock: Clock) -> Times:
     return Times(at_ms=at_ms, zone=zone)
 
 
-def _admit_message(request: Request, mailbox: Mailbox, item: MessageItem) -> ScheduledMessage:
+def _scheduled_message(request: Request, mailbox: Mailbox, item: MessageItem) -> ScheduledMessage:
     """The message, if the client could send it now. Each run checks the grants and the content again."""
     header, payload = _parse_headers(item.headers or {}), item_payload(SendItem("", item.payload, item.encoding))
     author, is_owner = request.author, bool(request.owner_hash)

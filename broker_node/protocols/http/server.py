@@ -113,7 +113,7 @@ class HttpServer:
 
     async def _serve_caller(self, operation: Operation, caller: HttpCaller) -> web.StreamResponse:
         request = caller.request
-        self._admit(caller, operation)
+        self._check_room(caller, operation)
         self._places.add(caller.port.account.name)
         self.callers[caller] = asyncio.get_running_loop().create_future()
         caller.connection.set_busy(is_busy=True)
@@ -134,7 +134,7 @@ class HttpServer:
             self._places.add(caller.port.account.name, -1)
             caller.port.close()
 
-    def _admit(self, caller: HttpCaller, operation: Operation) -> None:
+    def _check_room(self, caller: HttpCaller, operation: Operation) -> None:
         """Raise an error that permits a retry, unless there is room for the request."""
         if self._is_closing or self._server.clients.is_rejecting_new:
             raise error("UNAVAILABLE", reason="this broker serves no clients now")

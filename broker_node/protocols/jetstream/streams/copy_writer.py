@@ -54,7 +54,7 @@ class CopyWriter:
         """Stage the message, unless it is left out. The result removes what it replaces. Raises if the stream has no room."""
         stream, config = self._stream, self._stream.config
         mailbox, writer, is_mirror = stream.mailbox, stream.writer, config.mirror is not None
-        subject, new = self._subject(original.subject), self._admit(original)
+        subject, new = self._subject(original.subject), self._copy_of(original)
         options = options_in(new.header) if new is not None and original.header else {}
         msg_id = options.get(b"Nats-Msg-Id", b"")
         key, ids = ID_START + msg_id if msg_id and config.duplicate_window else b"", stream.partition.writer.ids
@@ -86,7 +86,7 @@ class CopyWriter:
         subject, own = next(changed, b"") or subject, self._stream.transform
         return (own.apply(subject) or subject) if own is not None else subject
 
-    def _admit(self, original: Original) -> NewMessage | None:
+    def _copy_of(self, original: Original) -> NewMessage | None:
         """None: the message has passed this stream before, or the content policy rejects it."""
         stream, header = self._stream, original.header
         offer = Offer(COPY, stream.mailbox, stream.mailbox.address, header, b"", original.payload)

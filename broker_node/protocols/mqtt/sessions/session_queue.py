@@ -145,7 +145,7 @@ class Queues:
                 continue
             queue, key = queues[address], (qos, head.author)
             if key not in admitted:
-                admitted[key] = self._admit(queue, copy, *key)
+                admitted[key] = self._new_message(queue, copy, *key)
             if (message := admitted[key]) is None:
                 self._on_forbidden(address, head.author, copy.subject)
                 continue
@@ -158,7 +158,7 @@ class Queues:
                 writer.ids.stage(queue, once_id, queue.last_id, now_ms + writer.dedup_window_ms)
             self._host.copies += 1
 
-    def _admit(self, queue: Mailbox, copy: Copy, qos: int, author: Author | None) -> NewMessage | None:
+    def _new_message(self, queue: Mailbox, copy: Copy, qos: int, author: Author | None) -> NewMessage | None:
         if copy.pattern:
             header = b"%b%d+%b\r\n%b%b\r\n%b" % (
                 _START,
