@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker_node.base.callbacks import ignore_result
-from broker_node.features.agent_protocols.deputy import Deputy, Json, Queue, once
+from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue, once
 from mq9.errors import Mq9Error
 from mq9.protocol.task_states import ENDED
 
@@ -43,7 +43,7 @@ class _Snapshot(msgspec.Struct):
     holder: str  # a subject that has a subscriber while the call is open
 
 
-class Attempt(Deputy):
+class Attempt(Proxy):
     """What `Worker.perform` gets. When it closes, `perform` ends at its `await`."""
 
     def __init__(self, worker: Worker, message: Json) -> None:

@@ -7,22 +7,22 @@ from typing import Final
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.extension import Extension
-from broker_node.features.agent_protocols.deputy import Deputies
+from broker_node.features.agent_protocols.proxy import Proxies
 
 
 class AgentProtocolsExtension(Extension):
-    """Ends the deputies of a client with its connection."""
+    """Ends the proxies of a client with its connection."""
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)
-        self._deputies = broker.parts.add(Deputies())
+        self._proxies = broker.parts.add(Proxies())
 
     def on_client_closed(self, client: Client) -> None:
-        self._deputies.close(client.id)
+        self._proxies.close(client.id)
 
     def close(self) -> None:
-        for client_id in list(self._deputies.of_client):
-            self._deputies.close(client_id)
+        for client_id in list(self._proxies.of_client):
+            self._proxies.close(client_id)
 
 
 EXTENSION: Final = AgentProtocolsExtension

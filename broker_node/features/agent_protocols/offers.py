@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from broker_node.broker import Broker
-from broker_node.features.agent_protocols.deputy import PROTOCOL, Deputy, Json, as_text, once
+from broker_node.features.agent_protocols.proxy import PROTOCOL, Json, Proxy, as_text, once
 from broker_node.port import Port
 from broker_node.registry.agents import Agent
 from mq9.access.principal import Author, Principal
@@ -22,7 +22,7 @@ _RATE_WAITS_MAX: Final = 30
 _LAST_EVENT: Final = 1 << 31
 
 
-class Caller(Deputy):
+class Caller(Proxy):
     """One call. All methods raise an Mq9Error. Set `address` and `task` to continue with an earlier task."""
 
     address = task = ""

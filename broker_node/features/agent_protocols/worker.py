@@ -9,7 +9,7 @@ from typing import Final
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.features.agent_protocols.attempt import GROUP, LEASE_MS, WAIT_MS, Attempt
-from broker_node.features.agent_protocols.deputy import Deputy, Json, Queue, log, tell
+from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue, log, tell
 from mq9.errors import Mq9Error
 from mq9.limits import FOREIGN_AGENT_ATTEMPTS_MAX, FOREIGN_AGENT_KEEP_S, FOREIGN_AGENT_TASKS_MAX
 from mq9.protocol.agent_names import address_of, dead_letter_address
@@ -18,7 +18,7 @@ REPORT_S: Final = 10
 _SKIP_S: Final = 5
 
 
-class Worker(Deputy, ABC):
+class Worker(Proxy, ABC):
     """A protocol adds how it calls the agent. After `close`, the agent is offline, and its messages wait."""
 
     def __init__(self, broker: Broker, client: Client) -> None:

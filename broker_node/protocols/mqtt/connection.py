@@ -24,7 +24,7 @@ from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.session_access import SessionAccess
 from broker_node.port import Port
 from broker_node.protocols.mqtt.interfaces import Conversation, has_users
-from broker_node.protocols.mqtt.turns import MqttTurns
+from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.wire.codec import Parser, encode
 from broker_node.protocols.mqtt.wire.packets import (
     NO_PROPERTIES,
@@ -76,7 +76,7 @@ class MqttConnection(BaseSession[_Input]):
     open_conversation: Callable[[MqttLink, Connect], Conversation]
     make_port: Callable[[int], Port]
     call_soon: Callable[[Callable[[], None]], object]
-    steps: MqttTurns
+    steps: MqttSteps
     on_count: Callable[[int], None]  # gets 1 for the CONNACK, and -1 for the end after it
     keep_alive_s: int = 0  # 0: the client may be silent for ever
     _caller: Port = field(init=False)

@@ -18,7 +18,7 @@ from broker_node.commands.feeds import FeedFetch
 from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.port import Port
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter
-from broker_node.protocols.mqtt.turns import longer
+from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.storage.layout import TIERS
 from mq9.backoff import next_pause

@@ -35,8 +35,8 @@ from broker_node.protocols.mqtt.feed import Feed, State
 from broker_node.protocols.mqtt.interfaces import Session, has_users
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, read_filter, remove_groups, without_token
 from broker_node.protocols.mqtt.outbox import Outbox
+from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
-from broker_node.protocols.mqtt.turns import MqttTurns
 from broker_node.protocols.mqtt.wire.messages import packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from broker_node.storage.layout import TIERS
@@ -180,7 +180,7 @@ class MailboxFeeds:
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._broker.parts[MqttTurns].run_later(self._caller.account.name, self._step)
+            self._broker.parts[MqttSteps].run_later(self._caller.account.name, self._step)
 
     def _step(self) -> None:
         self._is_scheduled = False

@@ -12,9 +12,9 @@ import msgspec
 
 from broker_node.protocols.mqtt.interfaces import Feeds, Link, Session
 from broker_node.protocols.mqtt.mailbox_topics import is_mailbox_topic
+from broker_node.protocols.mqtt.pacing import MqttSteps, portions
 from broker_node.protocols.mqtt.receipts import reason_of
 from broker_node.protocols.mqtt.subscriptions import NO_ROOM, Subscriptions
-from broker_node.protocols.mqtt.turns import MqttTurns, portions
 from broker_node.protocols.mqtt.wire.packets import (
     Filter,
     MqttError,
@@ -74,7 +74,7 @@ class Filters:
     def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions, feeds: Feeds) -> None:
         self._broker, self._link, self._session = broker, link, session
         self._subscriptions, self._feeds = subscriptions, feeds
-        self._turns = broker.parts[MqttTurns]
+        self._turns = broker.parts[MqttSteps]
         self._counted: set[str] = set()  # the patterns that count for the limits
         self._levels = self._warnings = 0
         self._is_closed = False

@@ -19,7 +19,7 @@ from broker_node.access.control import Need
 from broker_node.base.callbacks import Done
 from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.port import Port, Sent
-from broker_node.protocols.mqtt.turns import longer
+from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import MqttError
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share, to_topic
 from mq9.errors import Mq9Error, error

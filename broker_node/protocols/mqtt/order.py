@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.protocols.mqtt.interfaces import Session
 from broker_node.protocols.mqtt.outbox import Outbox, size_of
-from broker_node.protocols.mqtt.turns import MqttTurns
+from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.wire.packets import Publish
 from mq9.limits import MQTT_ORDER_WAIT_S, MQTT_WAITING_BYTES_MAX
 from mq9.protocol.message import Fetched
@@ -134,7 +134,7 @@ class Order:
                 return
             self._leave(number)
         self.is_busy = True
-        self._broker.parts[MqttTurns].run_later(self._account, self._continue)
+        self._broker.parts[MqttSteps].run_later(self._account, self._continue)
 
     def _continue(self) -> None:
         self.is_busy = False

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.port import Port
 from broker_node.protocols.jetstream.api.retained import Page, Read, read_page
-from broker_node.protocols.mqtt.turns import MqttTurns, longer, portions
+from broker_node.protocols.mqtt.pacing import MqttSteps, longer, portions
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_subjects
 from broker_node.pubsub.sublist import Sublist, Subscription
@@ -114,7 +114,7 @@ class RetainedReader:
                 break
         else:
             self._found, self._newer, self._pause_s = None, None, 0.0
-        self._broker.parts[MqttTurns].run_later(self._client.account.name, self._continue)
+        self._broker.parts[MqttSteps].run_later(self._client.account.name, self._continue)
 
     def _deliveries(self, search: _Search, subs: dict[Subscription, Filter], page: Page) -> Iterator[None]:
         tree = Sublist(is_private=True)

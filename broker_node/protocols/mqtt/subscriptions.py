@@ -19,11 +19,11 @@ from broker_node.access.control import ClientAccess
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.order import Order
 from broker_node.protocols.mqtt.outbox import Outbox
+from broker_node.protocols.mqtt.pacing import MqttSteps, portions
 from broker_node.protocols.mqtt.retained import RetainedReader
 from broker_node.protocols.mqtt.sessions.session_copies import Publication
 from broker_node.protocols.mqtt.sessions.session_queue import is_only_live, is_urgent, parts_of
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
-from broker_node.protocols.mqtt.turns import MqttTurns, portions
 from broker_node.protocols.mqtt.wire.messages import last_valid_ms, packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from broker_node.protocols.mqtt.wire.topics import (
@@ -215,7 +215,7 @@ class Subscriptions:
         self._for_all(self._unsubscribe, then)
 
     def _for_all(self, act: Callable[[str], None], then: Callable[[], None]) -> None:
-        self._broker.parts[MqttTurns].each(self._link.caller.account.name, portions(list(self._by_pattern)), act, then)
+        self._broker.parts[MqttSteps].each(self._link.caller.account.name, portions(list(self._by_pattern)), act, then)
 
     def _matching(self, subject: bytes) -> list[_Live]:
         if self._last_match is None or self._last_match[0] != subject:

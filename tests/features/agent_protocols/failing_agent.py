@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker_node.features.agent_protocols.attempt import Attempt
-from broker_node.features.agent_protocols.deputy import Queue
+from broker_node.features.agent_protocols.proxy import Queue
 from broker_node.features.agent_protocols.worker import Worker
 from mq9.testing.broker import InProcessBroker
 

@@ -13,7 +13,7 @@ import msgspec
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.features.agent_protocols.a2a_mqtt import wire
-from broker_node.features.agent_protocols.deputy import Deputy, Json, Queue
+from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue
 from broker_node.pubsub.profile import LIVE_START
 from broker_node.pubsub.sublist import Sublist, Subscription
 from broker_node.registry.agents import UNAVAILABLE
@@ -31,7 +31,7 @@ _LINES: Final = b"mqtt-retain: 1\r\na2a-status: %b\r\na2a-status-source: broker\
 Deliver = Callable[[Publish], None]
 
 
-class CardFeed(Deputy):
+class CardFeed(Proxy):
     """It ends after the last subscription of its client for discovery topics."""
 
     def __init__(self, broker: Broker, client: Client, on_closed: Callable[[], object]) -> None:

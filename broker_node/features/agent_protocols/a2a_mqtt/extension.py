@@ -15,7 +15,7 @@ from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.a2a_mqtt.cards import CHANGED, CardFeed, Deliver
 from broker_node.features.agent_protocols.a2a_mqtt.requester import MqttWorker
 from broker_node.features.agent_protocols.a2a_mqtt.responder import Responder
-from broker_node.features.agent_protocols.deputy import Json
+from broker_node.features.agent_protocols.proxy import Json
 from broker_node.port import ClientPort
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.agents import Agent

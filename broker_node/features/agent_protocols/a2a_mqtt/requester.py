@@ -15,7 +15,7 @@ from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.attempt import Attempt, Failure
-from broker_node.features.agent_protocols.deputy import Json, Queue, as_text, subscription_of
+from broker_node.features.agent_protocols.proxy import Json, Queue, as_text, subscription_of
 from broker_node.features.agent_protocols.worker import Worker
 from broker_node.port import Port
 from broker_node.pubsub.publisher import Terms

@@ -17,8 +17,8 @@ from broker_node.base.callbacks import Done
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.features.agent_protocols.a2a_mqtt import wire
-from broker_node.features.agent_protocols.deputy import Json, once
 from broker_node.features.agent_protocols.offers import Caller
+from broker_node.features.agent_protocols.proxy import Json, once
 from mq9.errors import CapacityError, Mq9Error
 from mq9.limits import GENERATED_ADDRESS_CHARS
 from mq9.nats.frames import Publish

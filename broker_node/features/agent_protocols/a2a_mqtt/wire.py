@@ -10,7 +10,7 @@ import msgspec
 
 from broker_node.broker import Broker
 from broker_node.client import Client
-from broker_node.features.agent_protocols.deputy import Json, as_text
+from broker_node.features.agent_protocols.proxy import Json, as_text
 from broker_node.pubsub.profile import LIVE_START
 from broker_node.pubsub.sublist import NO_MATCH
 from broker_node.registry.flatten import parse_object

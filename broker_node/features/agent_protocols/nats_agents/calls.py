@@ -9,9 +9,9 @@ from zlib import crc32
 
 from broker_node.broker import Broker
 from broker_node.client import Client
-from broker_node.features.agent_protocols.deputy import Json, Queue, as_text, hand_to, subscription_of
 from broker_node.features.agent_protocols.nats_agents import services, wire
 from broker_node.features.agent_protocols.offers import Caller
+from broker_node.features.agent_protocols.proxy import Json, Queue, as_text, hand_to, subscription_of
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 

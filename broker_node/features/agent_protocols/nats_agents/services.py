@@ -12,9 +12,9 @@ import msgspec
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.broker import Broker
 from broker_node.clients.tenant_subjects import space_of
-from broker_node.features.agent_protocols.deputy import PROTOCOL, Json
 from broker_node.features.agent_protocols.nats_agents import wire
 from broker_node.features.agent_protocols.offers import port_of
+from broker_node.features.agent_protocols.proxy import PROTOCOL, Json
 from broker_node.port import Port
 from broker_node.pubsub.publisher import Terms
 from broker_node.pubsub.sublist import Subscription

@@ -27,7 +27,7 @@ from broker_node.protocols.jetstream.consumers.consumer_config import (
 from broker_node.protocols.jetstream.consumers.consumers import Consumers
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.push import Push
-from broker_node.protocols.jetstream.consumers.turns import Work, advance, as_scan
+from broker_node.protocols.jetstream.consumers.scheduling import Work, advance, as_scan
 from broker_node.protocols.jetstream.streams.config import fields_in
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.streams import Streams

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Final
 
+from broker_node.protocols.jetstream.consumers.scheduling import Work
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from broker_node.protocols.jetstream.consumers.turns import Work
 from broker_node.protocols.jetstream.streams.stream_keys import subject_key
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from broker_node.storage.interface import Table

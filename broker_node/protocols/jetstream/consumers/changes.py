@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.base.holdings import holds
 from broker_node.protocols.jetstream.consumers.filter_tree import Node
+from broker_node.protocols.jetstream.consumers.scheduling import Work, finish_later
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from broker_node.protocols.jetstream.consumers.turns import Work, finish_later
 from broker_node.protocols.jetstream.streams.subjects import Filter
 
 if TYPE_CHECKING:

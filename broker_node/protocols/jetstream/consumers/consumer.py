@@ -21,8 +21,8 @@ from broker_node.protocols.jetstream.consumers.delivery_runs import deliver_run
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.push import Push
 from broker_node.protocols.jetstream.consumers.rights import DeliveryPermit
+from broker_node.protocols.jetstream.consumers.scheduling import STEP_S, Work, finish, finish_later
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from broker_node.protocols.jetstream.consumers.turns import STEP_S, Work, finish, finish_later
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.stream_headers import with_size

@@ -30,7 +30,7 @@ from broker_node.protocols.jetstream.consumers.filter_tree import FilterTree
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.resumption import resume_after
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
-from broker_node.protocols.jetstream.consumers.turns import Turns, Work, advance, finish
+from broker_node.protocols.jetstream.consumers.scheduling import ConsumerScheduler, Work, advance, finish
 from broker_node.protocols.jetstream.consumers.unacked import Unacked
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from mq9.access.principal import Author
@@ -63,7 +63,7 @@ class Consumers:
         self.changes = Changes(self)
         self.cleaner = Cleaner(self)
         parts = stream.partition.parts
-        self.turns = parts[Turns] if Turns in parts else parts.add(Turns(stream.partition))
+        self.turns = parts[ConsumerScheduler] if ConsumerScheduler in parts else parts.add(ConsumerScheduler(stream.partition))
         self._places = stream.host.consumer_places
         self._places_here = Shares(STREAM_CONSUMERS_MAX)
         self._unloaded: dict[str, None] = {}

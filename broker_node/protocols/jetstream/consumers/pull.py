@@ -20,7 +20,7 @@ from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
 from broker_node.protocols.jetstream.consumers.priorities import Claim, Priorities
 from broker_node.protocols.jetstream.consumers.push import HEARTBEAT
 from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, DeliveryPermit
-from broker_node.protocols.jetstream.consumers.turns import Work
+from broker_node.protocols.jetstream.consumers.scheduling import Work
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from mq9.access.principal import Author
 from mq9.json_depth import shallow

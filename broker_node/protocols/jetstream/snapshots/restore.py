@@ -19,7 +19,7 @@ from broker_node.protocols.jetstream.api.grants import check_target
 from broker_node.protocols.jetstream.api.stream_api import finish, with_config
 from broker_node.protocols.jetstream.consumers.consumer_config import check_config, parse_config
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
-from broker_node.protocols.jetstream.consumers.turns import Work, as_scan
+from broker_node.protocols.jetstream.consumers.scheduling import Work, as_scan
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.protocols.jetstream.snapshots.archive import (
     UNACKED,

@@ -26,6 +26,7 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
+from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.sessions.session_filters import Entry
 from broker_node.protocols.mqtt.sessions.session_host import Update
 from broker_node.protocols.mqtt.sessions.session_rows import (
@@ -39,7 +40,6 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 )
 from broker_node.protocols.mqtt.sessions.session_store import Process
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
-from broker_node.protocols.mqtt.turns import longer
 from broker_node.storage.layout import slot_of
 from mq9.errors import Mq9Error, error
 from mq9.limits import (

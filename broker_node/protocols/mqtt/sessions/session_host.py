@@ -11,9 +11,9 @@ import msgspec
 
 from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
+from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, FilterDirectory
 from broker_node.protocols.mqtt.sessions.session_rows import Replied, SessionRequest, Version, Will
-from broker_node.protocols.mqtt.turns import MqttTurns
 from mq9.clock import Clock
 from mq9.limits import MQTT_FILTER_BYTES_MAX
 from mq9.shares import Shares
@@ -76,7 +76,7 @@ class SessionHost:
     """The state of one broker."""
 
     clock: Clock
-    turns: MqttTurns
+    turns: MqttSteps
     publish_will: Callable[[Will, bytes, Done], None]  # also gets the address of its session
     remove_groups: Callable[[bytes, Iterable[str]], None]  # of an ended session, in the mailboxes that its patterns name
     on_taken: Callable[[bytes, Version], None]  # see `Update.taken`

@@ -22,6 +22,7 @@ from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.base.timers import Timer
 from broker_node.mailbox.model import UNTIL_ACKED, Definition, Mailbox
+from broker_node.protocols.mqtt.pacing import portions
 from broker_node.protocols.mqtt.sessions.overview import details_of, summary_of
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, entries_of
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost, Update
@@ -44,7 +45,6 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
     pattern_key,
 )
 from broker_node.protocols.mqtt.sessions.session_wills import Wills
-from broker_node.protocols.mqtt.turns import portions
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.tenant_state import Owned, Owner, State
 from mq9.errors import Mq9Error, error

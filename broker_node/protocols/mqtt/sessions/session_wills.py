@@ -15,10 +15,10 @@ from broker_node.access.stops import Activity
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.timers import Timer
 from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.publishing import needs_of
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import Kind, Rows, Will
-from broker_node.protocols.mqtt.turns import longer
 from broker_node.tenant_state import Owned, Owner, State
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_RETRY_S

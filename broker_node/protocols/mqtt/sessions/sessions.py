@@ -19,6 +19,7 @@ from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.client import Client
 from broker_node.protocols.mqtt.mailbox_topics import remove_groups
+from broker_node.protocols.mqtt.pacing import MqttSteps, longer
 from broker_node.protocols.mqtt.publishing import DeviceTerms, publish_will
 from broker_node.protocols.mqtt.sessions.session_client import ConnectedSession
 from broker_node.protocols.mqtt.sessions.session_copies import Copies, Publication
@@ -39,7 +40,6 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
     Will,
     address_of,
 )
-from broker_node.protocols.mqtt.turns import MqttTurns, longer
 from broker_node.protocols.mqtt.wire.messages import flags_in
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
 from broker_node.pubsub.publisher import Terms
@@ -110,7 +110,7 @@ class MqttSessions:
     has_replies = False
 
     def __init__(self, broker: Broker) -> None:
-        self.turns = broker.parts.add(MqttTurns(broker.clock, broker.hooks))
+        self.turns = broker.parts.add(MqttSteps(broker.clock, broker.hooks))
         self.host = SessionHost(broker.clock, self.turns, self._publish_will, partial(remove_groups, broker), self._on_taken)
         self.host.brokers = _OneBroker(self.host)
         self.directory = self.host.directory

@@ -1,6 +1,6 @@
-"""`Deputy`: acts in the broker for one connected client, with its present rights, and no longer than it is connected.
+"""`Proxy`: acts in the broker for one connected client, with its present rights, and no longer than it is connected.
 
-A deputy does what the library of an mq9 client would do, so it is written as coroutines. They need no asyncio, and await only
+A proxy does what the library of an mq9 client would do, so it is written as coroutines. They need no asyncio, and await only
 the methods of this file, which continue in a later turn of the event loop.
 """
 
@@ -83,25 +83,25 @@ class Queue(Generic[T]):
 
 
 @holds(for_clients="of_client places memory")
-class Deputies:
-    """All deputies of a broker, and what they share."""
+class Proxies:
+    """All proxies of a broker, and what they share."""
 
     def __init__(self) -> None:
-        self.of_client: dict[int, dict[Deputy, None]] = {}
+        self.of_client: dict[int, dict[Proxy, None]] = {}
         self.places = Shares(AGENT_PROTOCOL_PLACES_MAX)
         self.memory = Shares(AGENT_PROTOCOL_BYTES_MAX)
 
     def close(self, client_id: int) -> None:
-        for deputy in list(self.of_client.get(client_id, ())):
-            deputy.close()
+        for proxy in list(self.of_client.get(client_id, ())):
+            proxy.close()
 
 
-class Deputy:
+class Proxy:
     """`close` ends its coroutines, subscriptions and waiting requests."""
 
     def __init__(self, broker: Broker, client: Client) -> None:
         """Raises LIMIT_EXCEEDED."""
-        self._all = broker.parts[Deputies]
+        self._all = broker.parts[Proxies]
         if not self._all.places.has_room(client.account.name):
             raise error("LIMIT_EXCEEDED", reason="agents and calls of other agent protocols")
         self.broker, self.client = broker, client
@@ -147,7 +147,7 @@ class Deputy:
     # --- Coroutines -----------------------------------------------------------------------------------------------
 
     def spawn(self, steps: Steps) -> None:
-        """Run a coroutine soon. If it raises an error, the deputy closes."""
+        """Run a coroutine soon. If it raises an error, the proxy closes."""
         if self.is_closed:
             steps.close()
         else:
@@ -180,7 +180,7 @@ class Deputy:
             await self.sleep(1)  # for the election
 
     def tell(self, command: str, body: Json) -> None:
-        """Send a command whose result changes nothing for the deputy."""
+        """Send a command whose result changes nothing for the proxy."""
         _tell(self.broker, self.client, command, body, self._tenant)
 
     def full(self, name: str) -> str:

@@ -34,7 +34,7 @@ def portions(items: Iterable[T], pattern_of: Callable[[T], str] = str) -> Iterat
         yield portion
 
 
-class MqttTurns(Steps):
+class MqttSteps(Steps):
     """The steps of all sessions of a broker."""
 
     def each(self, account: str, parts: Iterator[list[T]], act: Callable[[T], None], then: Callable[[], None]) -> None:

@@ -47,7 +47,7 @@ def finish_later(stream: Stream, steps: Work) -> None:
     turns.run_later(account, lambda: turns.run_all(account, as_scan(steps)))
 
 
-class Turns:
+class ConsumerScheduler:
     """The consumers of a partition that have something to do. Their users alternate, and other timers run between them."""
 
     def __init__(self, partition: Partition) -> None:
