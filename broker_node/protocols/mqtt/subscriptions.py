@@ -254,10 +254,7 @@ class Subscriptions:
         if self._checked is not self._link.caller.access and not self._may_read(subject):
             return
         is_persistent = self._session.is_persistent
-        if is_persistent or self.own:
-            filters = self._filters_for(subs, header)
-        else:
-            filters = [each.wanted for each in subs]
+        filters = self._filters_for(subs, header) if is_persistent or self.own else [each.wanted for each in subs]
         packet = self._converter.packet_of(subject, reply, header, payload) if filters else None
         if packet is None or self._is_closed:
             return
@@ -276,7 +273,7 @@ class Subscriptions:
             filters = [stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored]
         else:
             filters = [each.wanted for each in subs]
-        if id(header) in self.own:
+        if self.own and id(header) in self.own:
             filters = [wanted for wanted in filters if not wanted.no_local]
         return filters
 

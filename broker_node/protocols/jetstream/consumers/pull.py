@@ -29,7 +29,6 @@ from mq9.limits import CONSUMER_WAITING_MAX
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
 
-_NO_CLAIM: Final = Claim("", 0, 0, 0, "")
 _ENDED: Final = b"NATS/1.0 %b\r\nNats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n\r\n"
 _RANKED_MAX: Final = 512  # requests of a consumer with priorities: each message may have to examine all
 _STEP_REQUESTS: Final = 128  # that one step ends
@@ -233,7 +232,7 @@ class Pull:
             expires_s=now_s + body.expires / SECOND_NS if body.expires else inf,
             heartbeat_s=max(body.idle_heartbeat / SECOND_NS, _HEARTBEAT_S_MIN) if body.idle_heartbeat else inf,
             sent_s=now_s,
-            claim=claim if self._consumer.config.priority_groups else _NO_CLAIM,
+            claim=claim if self._consumer.config.priority_groups else Claim("", 0, 0, 0, ""),
             body=body,
             account=account,
             permit=None,

@@ -43,9 +43,9 @@ def store(stream: Stream, run: list[Publish], done: Stored) -> int:
     if _has_unusual_header(headers, joined, lowered):
         return 0
     config, writer, commit = stream.config, stream.writer, stream.mailbox.backend.commit
-    size = sum([len(each.subject) + len(each.payload) for each in run]) + len(joined) + len(run) * PLAIN_RECORD_BYTES
+    size = _content_bytes(run) + len(joined) + len(run) * PLAIN_RECORD_BYTES
     size = writer.size_of_records(len(run), size, len(headers))
-    is_over = 0 < config.max_msgs < stream.mailbox.messages + len(run) or 0 < config.max_bytes < writer.size_bytes + size
+    is_over = _exceeds_limits(stream, len(run), size)
     if (is_over and _depends_on_order(stream, joined)) or not _has_room(stream, run, size):
         return 0
     create_ms, change = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms), RunWriter(stream)
@@ -100,6 +100,15 @@ def _has_unusual_header(headers: list[bytes], joined: bytes, lowered: bytes) -> 
     has_long_header = len(joined) > HEADERS_BYTES_MAX and max(map(len, headers)) > HEADERS_BYTES_MAX
     has_status = joined.count(b"NATS/1.0") > joined.count(b"NATS/1.0\r\n")
     return has_long_header or has_status or b"mq9-" in lowered
+
+
+def _content_bytes(run: list[Publish]) -> int:
+    return sum([len(each.subject) + len(each.payload) for each in run])
+
+
+def _exceeds_limits(stream: Stream, count: int, size: int) -> bool:
+    config = stream.config
+    return 0 < config.max_msgs < stream.mailbox.messages + count or 0 < config.max_bytes < stream.writer.size_bytes + size
 
 
 def _depends_on_order(stream: Stream, headers: bytes) -> bool:
