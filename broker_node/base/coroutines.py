@@ -25,7 +25,7 @@ log = logging.getLogger("mq9.broker")
 Start = Callable[[Callable[..., None]], object]  # begins some work, and gets the callback for its result
 
 
-class Refusal(Exception):
+class ExpectedError(Exception):
     """The base class for the errors of a protocol. Like an Mq9Error, it is the result of a coroutine, and not a bug."""
 
 
@@ -73,7 +73,7 @@ class Runner:
             self._work.send(None)
         except StopIteration as end:
             return True, end.value
-        except (Mq9Error, Refusal) as failure:
+        except (Mq9Error, ExpectedError) as failure:
             return True, failure.with_traceback(None)
         except Exception:  # a bug must not leave a client without a reply
             log.exception("a bug in %s", self._work.__qualname__)

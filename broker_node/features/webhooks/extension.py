@@ -36,7 +36,7 @@ class WebhookExtension(Extension):
         )
 
     def open(self, partition: Partition) -> Webhooks:
-        return Webhooks(partition.groups, partition.fetcher.taker.fair, self._calls)
+        return Webhooks(partition, self._calls)
 
     def close(self) -> None:
         self._calls.close()

@@ -27,15 +27,14 @@ from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.timers import Timer
 from broker_node.features.webhooks.calls import Call, WebhookCalls
 from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
-from broker_node.features.webhooks.waiting_work import NO_GROUP, Progress, Work, find_work
 from broker_node.mailbox.model import Mailbox, StorageBackend
-from broker_node.mailbox.reading.fair_taker import FairTaker
-from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.waiting import Obstacle
+from broker_node.partition import Partition
 from broker_node.partition_part import PartitionPart
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, shard_range, unpack_u64
 from broker_node.storage.records import seal, unseal
+from broker_node.waiting_work import NO_GROUP, Progress, Work, find_work
 from mq9.access.principal import Author
 from mq9.backoff import next_pause
 from mq9.clock import shown_ms
@@ -104,11 +103,10 @@ class _Watch:
 class Webhooks(PartitionPart):
     """The webhooks of one partition. All of them are in memory."""
 
-    def __init__(self, groups: GroupStore, fair: FairTaker, calls: WebhookCalls) -> None:
+    def __init__(self, partition: Partition, calls: WebhookCalls) -> None:
         self.calls = calls
-        self._groups = groups
-        self._fair = fair
-        self._mailboxes = groups.reader.mailboxes
+        self._partition = partition
+        self._mailboxes = partition.mailboxes
         self._clock = self._mailboxes.clock
         self._watches: dict[int, _Watch] = {}  # by mailbox id
         self._is_closed = False
@@ -311,7 +309,7 @@ class Webhooks(PartitionPart):
             if mailbox is None:  # it was removed before the partition opened
                 self._forget(watch.mailbox_id)
             elif mailbox.expires_ms > self._clock.wall_ms() and self._is_permitted(watch, mailbox):
-                return mailbox, find_work(mailbox, self._groups, self._fair)
+                return mailbox, find_work(self._partition, mailbox)
         except StorageError as failure:
             self._report(failure)
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from broker_node.base.coroutines import Refusal
+from broker_node.base.coroutines import ExpectedError
 from mq9.errors import Mq9Error, NotFound
 from mq9.protocol.address import hide_owner_tokens
 
@@ -29,7 +29,7 @@ class Code(IntEnum):
     INTERNAL_ERROR = 541
 
 
-class AmqpError(Refusal):
+class AmqpError(ExpectedError):
     """The client gets the name of the code before the text."""
 
     def __init__(self, code: int, text: str) -> None:

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from broker_node.features.webhooks.waiting_work import find_work
+from broker_node.waiting_work import find_work
 from tests.mailbox.reading.test_attempt_ends import fetch, report
 from tests.mailbox.reading.test_fairness import Box
 
 
 def is_waiting(box: Box) -> bool:
     partition = box.broker.broker.partition
-    return bool(find_work(partition.mailboxes.find(b"box", None), partition.groups, partition.fetcher.taker.fair).waiting)
+    return bool(find_work(partition, partition.mailboxes.find(b"box", None)).waiting)
 
 
 @pytest.mark.parametrize("seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 12)]])

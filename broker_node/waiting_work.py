@@ -6,11 +6,10 @@ from math import inf
 from typing import Final, NamedTuple
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.fair_taker import FairTaker
 from broker_node.mailbox.reading.fetch_batch import responding_polls
-from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.ready import has_ready
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
+from broker_node.partition import Partition
 
 NO_GROUP: Final = ""  # stands for the first group of a mailbox that has none yet
 
@@ -27,8 +26,9 @@ class Work(NamedTuple):
     due_s: float = inf  # when `rate_limit` permits the next message of another group
 
 
-def find_work(mailbox: Mailbox, groups: GroupStore, fair: FairTaker) -> Work:
+def find_work(partition: Partition, mailbox: Mailbox) -> Work:
     """A worker that waits for messages is awake, also if it has no room for the next one now. Raises DATA_DAMAGED."""
+    groups, fair = partition.groups, partition.fetcher.taker.fair
     if not mailbox.groups_loaded:
         groups.load(mailbox)
     readers = [group for group in mailbox.groups.values() if group.name.encode() != REDRIVE_GROUP]
