@@ -51,10 +51,11 @@ class Runner:
 
     def resume(self) -> None:
         """Begin or continue the coroutine, until it ends or must wait."""
-        if self._is_cancelled:
-            return
-        has_ended, result = self._advance()
-        if self._is_cancelled:
+        if not self._is_cancelled:
+            self._after_step(*self._advance())
+
+    def _after_step(self, has_ended: bool, result: object) -> None:
+        if self._is_cancelled:  # by its own step
             self._work.close()
         elif has_ended:
             self._done(result)
@@ -76,7 +77,7 @@ class Runner:
         except (Mq9Error, ExpectedError) as failure:
             return True, failure.with_traceback(None)
         except Exception:  # a bug must not leave a client without a reply
-            log.exception("a bug in %s", self._work.__qualname__)
+            log.exception("a bug in a coroutine")
             return True, error("INTERNAL")
         finally:
             self._is_running = False

@@ -19,13 +19,11 @@ FROM_PEER: Final = b"$mq9.IN."  # in place of COMMAND_PREFIX, so that no client 
 RUNS: Final = (SEND_PREFIX, COMMAND_PREFIX + b"MSG.ACK.")  # consecutive requests are processed together
 PUBLIC_LIST: Final = b"$mq9.AI.PUBLIC.LIST"
 
-# JetStream
-JS_PREFIX: Final = b"$JS."
+# The requests of JetStream. The core knows them, because a reply subject must not be one of them.
 JS_API_PREFIX: Final = b"$JS.API."
 JS_ACK_PREFIX: Final = b"$JS.ACK."
 JS_FLOW_PREFIX: Final = b"$JS.FC."
 JS_REQUESTS: Final = (JS_API_PREFIX, JS_ACK_PREFIX, JS_FLOW_PREFIX)
-JS_PUBLISH_PREFIX: Final = b"$JS.PUB."  # only inside brokers: the name of a stream and the subject of a publication follow
 STREAM_PREFIX: Final = b"$js."  # and its name: the address of the mailbox of a stream
 
 # MQTT

@@ -40,6 +40,7 @@ LAYERS: Final = {
     "broker_node.clients": "websockets",
     "broker_node.cluster": "anyio google grpc h2",
     "broker_node.monitor broker_node.server_extension": "aiohttp prometheus_client",
+    "broker_node.core": "",
     # Extensions. JetStream is below the other protocols, because they use streams.
     "broker_node.protocols.jetstream": "crc32c sortedcontainers",
     "broker_node.protocols.* broker_node.features.*": "aiohttp anyio cramjam crc32c cryptography pamqp",

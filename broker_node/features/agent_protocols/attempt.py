@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker_node.base.callbacks import ignore_result
+from broker_node.core import ignore_result
 from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue, once
 from mq9.errors import Mq9Error
 from mq9.protocol.task_states import ENDED

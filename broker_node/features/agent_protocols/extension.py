@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker_node.broker import Broker
-from broker_node.client import Client
-from broker_node.extension import Extension
+from broker_node.core import Broker, Client, Extension
 from broker_node.features.agent_protocols.proxy import Proxies
 
 

@@ -7,10 +7,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.broker import Broker
+from broker_node.core import Agent, Broker, Port
 from broker_node.features.agent_protocols.proxy import PROTOCOL, Json, Proxy, as_text, once
-from broker_node.port import Port
-from broker_node.registry.agents import Agent
 from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error, error
 from mq9.json_depth import shallow

@@ -16,16 +16,21 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.coroutines import Runner, wait
-from broker_node.base.holdings import holds
-from broker_node.base.subjects import INBOX_PREFIX
-from broker_node.broker import Broker
-from broker_node.client import Client
-from broker_node.clients.session import Session
-from broker_node.commands.tenants import Tenant
-from broker_node.port import ClientPort, failure_in
-from broker_node.pubsub.sublist import NO_MATCH, Subscription
+from broker_node.core import (
+    INBOX_PREFIX,
+    NO_MATCH,
+    Broker,
+    Client,
+    ClientPort,
+    Runner,
+    Session,
+    Subscription,
+    Tenant,
+    failure_in,
+    holds,
+    ignore_result,
+    wait,
+)
 from mq9.errors import Mq9Error, error
 from mq9.limits import AGENT_PROTOCOL_BYTES_MAX, AGENT_PROTOCOL_PLACES_MAX
 from mq9.nats.frames import Publish

@@ -6,8 +6,7 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import Final
 
-from broker_node.broker import Broker
-from broker_node.client import Client
+from broker_node.core import Broker, Client
 from broker_node.features.agent_protocols.attempt import GROUP, LEASE_MS, WAIT_MS, Attempt
 from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue, log, tell
 from mq9.errors import Mq9Error

@@ -11,10 +11,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.request import Request
-from broker_node.commands.sends import headers_block
+from broker_node.core import CLIENT, Request, foreign_header, headers_block
 from broker_node.features.federation.origins import SENDS_TO_PEER, TO_PEER
-from broker_node.mailbox.writing.admission import CLIENT, foreign_header
 from mq9.errors import error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.peers import ClusterNames

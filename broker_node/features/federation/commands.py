@@ -14,18 +14,29 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.base.dialect import Dialect
-from broker_node.commands import table
-from broker_node.commands.quarantine import admit_or_hold
-from broker_node.commands.request import Command, Request, Route, Scope
+from broker_node.core import (
+    DELAYED_ID,
+    SESSION_COPY,
+    Command,
+    Commands,
+    Dialect,
+    Mailbox,
+    NewMessage,
+    Offer,
+    Request,
+    Route,
+    Scope,
+    admit,
+    admit_or_hold,
+    copy_for_session,
+    find_route,
+    prepare,
+)
 from broker_node.features.federation.addresses import check_alternatives, leaving_header, normalized
 from broker_node.features.federation.origins import TO_PEER
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import stand_in
 from broker_node.features.federation.wire import Call, error_of_peer, read
-from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.admission import SESSION_COPY, NewMessage, Offer, admit, copy_for_session, prepare
-from broker_node.mailbox.writing.writer import DELAYED_ID
 from mq9.access.policy import ANONYMOUS
 from mq9.errors import Mq9Error, error
 from mq9.peers import ClusterNames
@@ -44,7 +55,7 @@ _tasks: Final = msgspec.json.Decoder(list[dict[str, msgspec.Raw]])
 class RemoteCommands:
     """Resolves subjects, and handles the commands for other clusters."""
 
-    def __init__(self, commands: table.Commands, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
+    def __init__(self, commands: Commands, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
         self._commands = commands
         self._names = names
         self._peers = peers
@@ -53,8 +64,8 @@ class RemoteCommands:
         self._rows[SEND] = rows[SEND]._replace(handler=self._send, run=None)
 
     def resolve(self, subject: bytes) -> Route:
-        """`table.resolve` for a broker that knows names of clusters."""
-        route = table.resolve(self._commands, subject)
+        """`find_route` for a broker that knows names of clusters."""
+        route = find_route(self._commands, subject)
         command = route.command
         if b"@" not in subject or command.scope not in (Scope.ADDRESS, Scope.ADDRESS_AND_ID) or command.dialect is Dialect.V1:
             return route
@@ -63,7 +74,7 @@ class RemoteCommands:
         try:
             address = normalized(self._names, address)
             if not self._names.peer_of(address):
-                return table.resolve(self._commands, b".".join([*start, address + dot + last]))._replace(subject=subject)
+                return find_route(self._commands, b".".join([*start, address + dot + last]))._replace(subject=subject)
             if b"~" in last:
                 raise error("INVALID_ADDRESS", reason="an owner token must not leave its cluster")
             if command.name not in self._rows:

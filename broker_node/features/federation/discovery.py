@@ -8,18 +8,21 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.base.loop_hooks import LoopHooks
-from broker_node.commands.handlers import agent_discover
-from broker_node.commands.request import Request
-from broker_node.commands.sight import only_recipients, sight_of
+from broker_node.core import (
+    REPLY_BYTES_MAX,
+    LoopHooks,
+    Port,
+    Request,
+    Rule,
+    discover_here,
+    only_recipients,
+    parse_discover,
+    sight_of,
+)
 from broker_node.features.federation.addresses import check_name
 from broker_node.features.federation.commands import sender_of
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.wire import Call, read
-from broker_node.port import Port
-from broker_node.registry.replies import REPLY_BYTES_MAX
-from broker_node.registry.requests import parse_discover
-from broker_node.registry.sight import Rule
 from mq9.errors import Mq9Error, error
 from mq9.limits import DISCOVER_LIMIT_MAX, PEER_DISCOVER_S, PEER_PATTERNS_MAX
 from mq9.peers import GRANT_PREFIX
@@ -81,7 +84,7 @@ def handle(hooks: LoopHooks, peers: Collection[Peer], request: Request) -> None:
     elif decode(_wheres, request.payload).clusters:
         _Search(request, hooks, peers).begin()
     else:
-        agent_discover.handle(request)
+        discover_here(request)
 
 
 def _reply_to_peer(request: Request, rules: tuple[Rule, ...]) -> None:

@@ -8,23 +8,31 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import anyio
 from msgspec.structs import asdict
 
-from broker_node.broker import Broker
-from broker_node.client import Client
-from broker_node.cluster.extension import ClusterExtension
-from broker_node.commands.request import Command, Permission, Repeat, Scope
-from broker_node.extension import KeyRules, SlotChange
+from broker_node.core import (
+    Broker,
+    Client,
+    ClusterExtension,
+    Command,
+    KeyRules,
+    Measure,
+    Page,
+    Partition,
+    Permission,
+    Repeat,
+    Scope,
+    Server,
+    ServerExtension,
+    ServerHost,
+    SlotChange,
+    Table,
+)
 from broker_node.features.federation import peer_data, peer_hello, peer_status
 from broker_node.features.federation.dialer import Dialer, dialers_of
 from broker_node.features.federation.federation import Federation
 from broker_node.features.federation.rows import NewKeys
-from broker_node.monitor.pages import Page, Server
-from broker_node.partition import Partition
-from broker_node.server_extension import Measure, ServerExtension, ServerHost
-from broker_node.storage.interface import Table
 
 if TYPE_CHECKING:
-    from broker_node.cluster.routing.mailbox_router import MailboxRouter
-    from broker_node.cluster.view import ClusterView
+    from broker_node.core.cluster import ClusterView, MailboxRouter
 
 # field of `PeerStatus` -> metric, description, and whether it is a counter. The label `peer` is a name in --peers.
 _METRICS: Final = {

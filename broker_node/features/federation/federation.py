@@ -17,11 +17,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.holdings import holds
-from broker_node.base.loop_hooks import Cancellable
-from broker_node.broker import Broker
-from broker_node.client import Client
-from broker_node.commands.request import Request, Route
+from broker_node.core import Broker, Cancellable, Client, Partition, Request, Route, holds
 from broker_node.features.federation import discovery
 from broker_node.features.federation.addresses import normalize_request
 from broker_node.features.federation.commands import RemoteCommands
@@ -32,7 +28,6 @@ from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.relay import SHIP, Relay, Router
 from broker_node.features.federation.visitor import Visitor
 from broker_node.features.federation.wire import Answered, Hello, one_line, read
-from broker_node.partition import Partition
 from mq9 import __version__
 from mq9.access.principal import Actor
 from mq9.errors import error

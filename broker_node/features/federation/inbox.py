@@ -15,20 +15,26 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.holdings import holds
-from broker_node.commands.quarantine import admit_then
-from broker_node.commands.request import Broker
+from broker_node.core import (
+    AuditEvent,
+    CommandHost,
+    Done,
+    NewMessage,
+    Offer,
+    Partition,
+    Table,
+    admit,
+    admit_then,
+    holds,
+    ignore_result,
+    prepare,
+    unseal,
+)
 from broker_node.features.federation.addresses import arriving_header
 from broker_node.features.federation.origins import COPY_IN_PARCEL, PARCEL
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import Kind, Mark, digest, mark_key, peer_in, ranges, stage_row, stand_in
 from broker_node.features.federation.wire import Answered, Letter, Parcel, Receipt, describe, read
-from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.mailbox.writing.admission import NewMessage, Offer, admit, prepare
-from broker_node.partition import Partition
-from broker_node.storage.interface import Table
-from broker_node.storage.records import unseal
 from mq9.access.principal import Actor, Author
 from mq9.errors import Mq9Error, NotLoaded, RequestError, StorageError, error
 from mq9.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
@@ -61,7 +67,7 @@ class Shipment(msgspec.Struct, array_like=True, frozen=True):
 class Inbox:
     """Receives the parcels for one partition, and deletes the marks that are not needed any more."""
 
-    def __init__(self, broker: Broker, partition: Partition, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
+    def __init__(self, broker: CommandHost, partition: Partition, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
         self.broker = broker
         self.partition = partition
         self.names = names

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from broker_node.base.holdings import holds
+from broker_node.core import holds
 from broker_node.features.federation.wire import Answer, Answered, Call, error_of_peer, read
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error

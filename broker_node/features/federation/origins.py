@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from broker_node.mailbox.writing.admission import Origin, Refusal, invalid_header
+from broker_node.core import Origin, Refusal, invalid_header
 from mq9.errors import error
 
 _NO_FILE: Final = "a file (mq9-object) cannot go to a mailbox or a session in another cluster"

@@ -28,11 +28,25 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.access.control import Need
-from broker_node.access.stops import Activity
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.holdings import holds
-from broker_node.base.timers import Timer
+from broker_node.core import (
+    Activity,
+    Definition,
+    Mailbox,
+    Need,
+    Offer,
+    Partition,
+    StorageBackend,
+    Table,
+    Timer,
+    Transfer,
+    admit,
+    holds,
+    ignore_result,
+    pack_u64,
+    stored_options,
+    unpack_u64,
+    unseal,
+)
 from broker_node.features.federation.addresses import check_name, leaving_header
 from broker_node.features.federation.origins import REFUSED
 from broker_node.features.federation.peer import Peer
@@ -47,12 +61,6 @@ from broker_node.features.federation.rows import (
     waiting_prefix,
 )
 from broker_node.features.federation.wire import STORE, Call, Letter, Parcel, Receipt, describe, one_line, read
-from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
-from broker_node.mailbox.writing.admission import Offer, admit, stored_options
-from broker_node.partition import Partition
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import pack_u64, unpack_u64
-from broker_node.storage.records import unseal
 from mq9.access.policy import ANONYMOUS
 from mq9.backoff import pause_after
 from mq9.errors import Mq9Error, StorageError, error

@@ -10,8 +10,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from broker_node.base.holdings import holds
-from broker_node.base.loop_hooks import LoopHooks
+from broker_node.core import LoopHooks, holds
 from broker_node.features.federation.link import Link
 from broker_node.features.federation.wire import Answered, Call
 from mq9.errors import Mq9Error, error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker_node.commands.request import Request
+from broker_node.core import Request
 from broker_node.features.federation.federation import Federation
 from mq9.protocol.replies import success
 

@@ -11,8 +11,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from broker_node.base.holdings import holds
-from broker_node.commands.forwardable import InternalRequest
+from broker_node.core import InternalRequest, holds
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.wire import Answered, Call, read
 from mq9.errors import Mq9Error, error

@@ -19,10 +19,18 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.model import EMPTY_STATE, Definition, Mailbox, StorageBackend
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import SEQUENCE_BITS, mailbox_id, pack_u64, slot_of
-from broker_node.storage.records import seal
+from broker_node.core import (
+    EMPTY_STATE,
+    SEQUENCE_BITS,
+    Definition,
+    Mailbox,
+    StorageBackend,
+    Table,
+    mailbox_id,
+    pack_u64,
+    seal,
+    slot_of,
+)
 from mq9.access.principal import Author
 from mq9.limits import SLOTS
 

@@ -10,16 +10,13 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.base.subjects import FROM_PEER
-from broker_node.broker import Broker
+from broker_node.core import FROM_PEER, Broker, Port, parse_discover
 from broker_node.features.federation.addresses import arriving_header, check_name
 from broker_node.features.federation.commands import SEND, TASK_COMMANDS
 from broker_node.features.federation.discovery import DISCOVER
 from broker_node.features.federation.inbox import Shipment
 from broker_node.features.federation.origins import TO_PEER
 from broker_node.features.federation.wire import STORE, Answered, Call, one_line, read
-from broker_node.port import Port
-from broker_node.registry.requests import parse_discover
 from mq9.access.principal import Actor, Author, Identity, Principal
 from mq9.errors import error
 from mq9.peers import ClusterNames

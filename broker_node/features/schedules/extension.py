@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from broker_node.broker import Broker
-from broker_node.commands.request import Command, Permission, Repeat, Scope
-from broker_node.extension import Extension, KeyRules, SlotChange
+from broker_node.core import Broker, Command, Extension, KeyRules, Partition, Permission, Repeat, Scope, SlotChange, Table
 from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_run, schedule_set
 from broker_node.features.schedules.places import SchedulePlaces
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import entry_key_with
-from broker_node.partition import Partition
-from broker_node.storage.interface import Table
 
 
 class ScheduleExtension(Extension):

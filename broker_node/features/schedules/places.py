@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from broker_node.base.holdings import holds
-from broker_node.base.timers import Timer, TimerHeap
+from broker_node.core import Timer, TimerHeap, holds
 from mq9.limits import SCHEDULES_MAX
 from mq9.shares import Shares
 

@@ -7,10 +7,9 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.request import Request
+from broker_node.core import Mailbox, Request
 from broker_node.features.schedules.corrections import clock_problem
 from broker_node.features.schedules.store import Schedule
-from broker_node.mailbox.model import Mailbox
 from mq9.clock import Clock, shown_ms
 from mq9.errors import error
 from mq9.features import SCHEDULES

@@ -6,11 +6,9 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.scans import Scan
-from broker_node.commands.request import Request
+from broker_node.core import Mailbox, Request, Scan
 from broker_node.features.schedules.requests import find_mailbox
 from broker_node.features.schedules.schedules import Schedules
-from broker_node.mailbox.model import Mailbox
 from mq9.errors import error
 from mq9.limits import SCHEDULE_NAME_BYTES_MAX
 from mq9.protocol.replies import success

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.request import Request
+from broker_node.core import Request
 from broker_node.features.schedules.requests import describe, find_mailbox, parse_name
 from broker_node.features.schedules.schedules import Schedules
 from mq9.protocol.replies import success

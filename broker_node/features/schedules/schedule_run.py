@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker_node.commands.request import Request
+from broker_node.core import Request
 from broker_node.features.schedules.requests import find_mailbox, name_in_body
 from broker_node.features.schedules.schedules import Schedules
 from mq9.protocol.replies import success

@@ -9,15 +9,22 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from broker_node.base.cron import parse_cron, parse_zone
-from broker_node.base.cron_calendar import is_extended
-from broker_node.commands.request import Request
-from broker_node.commands.sends import headers_block, item_payload
+from broker_node.core import (
+    Mailbox,
+    Offer,
+    Origin,
+    Request,
+    admit,
+    headers_block,
+    invalid_header,
+    is_extended,
+    item_payload,
+    parse_cron,
+    parse_zone,
+)
 from broker_node.features.schedules.requests import describe, find_mailbox, next_ms, parse_name
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import Missed, Schedule, ScheduledMessage, Times
-from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.admission import Offer, Origin, admit, invalid_header
 from mq9.clock import Clock
 from mq9.errors import error
 from mq9.features import COUNTED_USERS, QUARTZ_DAYS

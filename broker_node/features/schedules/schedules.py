@@ -13,10 +13,27 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from broker_node.access.stops import Activity
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.scans import Scan
-from broker_node.base.timers import Timer
+from broker_node.core import (
+    ALL_USES,
+    NEVER_MS,
+    Activity,
+    AuditEvent,
+    Mailbox,
+    Mailboxes,
+    MessageWriter,
+    Offer,
+    Origin,
+    PartitionPart,
+    ReplyDone,
+    Scan,
+    Sends,
+    StorageBackend,
+    Table,
+    Timer,
+    admit,
+    audited_name,
+    ignore_result,
+)
 from broker_node.features.schedules.corrections import SET_BACK_MS_MAX, corrected, returned
 from broker_node.features.schedules.places import OwnTimers, SchedulePlaces
 from broker_node.features.schedules.requests import describe
@@ -30,14 +47,6 @@ from broker_node.features.schedules.store import (
     stored_queues,
     unpack_entry,
 )
-from broker_node.mailbox.audit_log import AuditEvent, name_of
-from broker_node.mailbox.mailboxes import Mailboxes
-from broker_node.mailbox.model import NEVER_MS, Mailbox, StorageBackend
-from broker_node.mailbox.writing.admission import ALL_USES, Offer, Origin, admit
-from broker_node.mailbox.writing.sends import ReplyDone, Sends
-from broker_node.mailbox.writing.writer import MessageWriter
-from broker_node.partition_part import PartitionPart
-from broker_node.storage.interface import Table
 from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, StorageError, error
@@ -365,7 +374,7 @@ class Schedules(PartitionPart):
         """Stage the message for `next_ms`, or set `problem`. Returns the same as `_run`."""
         counters = self._mailboxes.counters
         due_ms = schedule.next_ms if schedule.times.is_real else shown_ms(self._clock, schedule.next_ms)
-        event = AuditEvent(NO_ACTOR, "SCHEDULE.RUN", name_of(mailbox), detail=name.decode())
+        event = AuditEvent(NO_ACTOR, "SCHEDULE.RUN", audited_name(mailbox), detail=name.decode())
         try:
             message = self.store.message(mailbox, name)
             event.size = len(message.payload)

@@ -19,15 +19,24 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from broker_node.access.control import Need
-from broker_node.base.cron import Cron
-from broker_node.base.holdings import holds
-from broker_node.base.scans import Scan
-from broker_node.mailbox.mailboxes import Mailboxes
-from broker_node.mailbox.model import Mailbox, StorageBackend
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import SEQUENCE_BITS, mailbox_range, pack_u64, shard_range, slot_range, unpack_u64
-from broker_node.storage.records import seal, unseal
+from broker_node.core import (
+    SEQUENCE_BITS,
+    Cron,
+    Mailbox,
+    Mailboxes,
+    Need,
+    Scan,
+    StorageBackend,
+    Table,
+    holds,
+    mailbox_range,
+    pack_u64,
+    seal,
+    shard_range,
+    slot_range,
+    unpack_u64,
+    unseal,
+)
 from mq9.access.principal import Author
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError, error

@@ -7,8 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from broker_node.base.holdings import holds
-from broker_node.base.loop_hooks import LoopHooks
+from broker_node.core import LoopHooks, holds
 from mq9.limits import WEBHOOK_CALLS_MAX, WEBHOOK_CALLS_PER_USER_MAX, WEBHOOKS_MAX
 from mq9.networks import Networks
 from mq9.shares import Shares

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from broker_node.broker import Broker
-from broker_node.commands.request import Command, Permission, Repeat, Scope
-from broker_node.extension import Extension
+from broker_node.core import Broker, Command, Extension, Partition, Permission, Repeat, Scope
 from broker_node.features.webhooks import webhook_get, webhook_remove, webhook_set
 from broker_node.features.webhooks.calls import WebhookCalls
 from broker_node.features.webhooks.sender import HttpSender
 from broker_node.features.webhooks.webhooks import Webhooks
-from broker_node.partition import Partition
 from mq9.networks import parse_networks
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from threading import Thread
 
-from broker_node.base.holdings import holds
+from broker_node.core import holds
 from broker_node.features.webhooks.calls import Call
 from mq9.networks import Networks
 

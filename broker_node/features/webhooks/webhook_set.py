@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.request import Request
+from broker_node.core import Request
 from broker_node.features.webhooks.signature import key_of
 from broker_node.features.webhooks.webhooks import Webhook, Webhooks
 from mq9.features import WEBHOOKS

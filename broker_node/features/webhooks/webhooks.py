@@ -21,20 +21,30 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker_node.access.control import Need
-from broker_node.access.stops import Activity
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.timers import Timer
+from broker_node.core import (
+    NO_GROUP,
+    Activity,
+    Done,
+    Mailbox,
+    Need,
+    Obstacle,
+    Partition,
+    PartitionPart,
+    Progress,
+    StorageBackend,
+    Table,
+    Timer,
+    Work,
+    find_work,
+    ignore_result,
+    pack_u64,
+    seal,
+    shard_range,
+    unpack_u64,
+    unseal,
+)
 from broker_node.features.webhooks.calls import Call, WebhookCalls
 from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
-from broker_node.mailbox.model import Mailbox, StorageBackend
-from broker_node.mailbox.reports.waiting import Obstacle
-from broker_node.partition import Partition
-from broker_node.partition_part import PartitionPart
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import pack_u64, shard_range, unpack_u64
-from broker_node.storage.records import seal, unseal
-from broker_node.waiting_work import NO_GROUP, Progress, Work, find_work
 from mq9.access.principal import Author
 from mq9.backoff import next_pause
 from mq9.clock import shown_ms

@@ -10,7 +10,7 @@ from pamqp import commands
 from pamqp.base import Frame
 from pamqp.commands import Basic, Confirm, Exchange, Queue, Tx
 
-from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.core import Outcome
 from broker_node.protocols.amqp.deliveries import Deliveries
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure, amqp_error
 from broker_node.protocols.amqp.publishing import Publisher

@@ -20,15 +20,8 @@ from pamqp import commands
 from pamqp.base import Frame
 from pamqp.constants import FRAME_MIN_SIZE
 
-from broker_node.base.timers import Timer
-from broker_node.broker import Broker
-from broker_node.clients.authenticator import options_of
-from broker_node.clients.base_session import BaseSession, Refusal
-from broker_node.clients.connect import ConnectOptions
-from broker_node.clients.connection import Connection
-from broker_node.clients.farewell import Farewell
-from broker_node.clients.tls_first import TlsFirst
-from broker_node.port import Port
+from broker_node.core import Broker, Port, ServerHost, Timer
+from broker_node.core.listeners import BaseSession, Connection, ConnectOptions, Farewell, Refusal, TlsFirst, options_of
 from broker_node.protocols.amqp.channel import Channel
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing.client import Routing
@@ -45,7 +38,6 @@ from broker_node.protocols.amqp.wire.codec import (
     method_frame,
 )
 from broker_node.protocols.amqp.wire.properties import read_table
-from broker_node.server_extension import ServerHost
 from mq9 import __version__
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity

@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from pamqp.commands import Basic
 
-from broker_node.commands.feeds import FeedFetch
-from broker_node.mailbox.reading.ack_processor import Outcome
-from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.core import ALL_TIERS, FeedFetch, Outcome
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
 from broker_node.protocols.amqp.replies import REPLY_QUEUE, DirectConsumer, check_reply
 from broker_node.protocols.amqp.routing.client import Source

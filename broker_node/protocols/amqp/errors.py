@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from broker_node.base.coroutines import ExpectedError
+from broker_node.core import ExpectedError
 from mq9.errors import Mq9Error, NotFound
 from mq9.protocol.address import hide_owner_tokens
 

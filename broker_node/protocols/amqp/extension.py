@@ -6,9 +6,8 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final
 
-from broker_node.monitor.pages import Page, Server
+from broker_node.core import Measure, Page, Server, ServerExtension, ServerHost, url_address
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
-from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
 from mq9.settings import Settings
 
 

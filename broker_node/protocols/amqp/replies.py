@@ -6,14 +6,10 @@ import re
 import secrets
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker_node.base.subjects import SEND_PREFIX
-from broker_node.mailbox.writing.admission import foreign_header
-from broker_node.port import Port
+from broker_node.core import SEND_PREFIX, Port, Subscription, Terms, foreign_header
 from broker_node.protocols.amqp.wire.codec import deliver_frame
 from broker_node.protocols.amqp.wire.messages import delivery_of
 from broker_node.protocols.amqp.wire.properties import Values, write_properties
-from broker_node.pubsub.publisher import Terms
-from broker_node.pubsub.sublist import Subscription
 from mq9.access.tenants import inbox_prefix
 from mq9.errors import Mq9Error
 from mq9.limits import AMQP_HEADERS_BYTES_MAX

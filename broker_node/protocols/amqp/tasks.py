@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from pamqp.commands import Basic
 
-from broker_node.port import Sent, failure_in
+from broker_node.core import Sent, failure_in
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure, amqp_error
 from broker_node.protocols.amqp.replies import Asked, answer_queue, asked_in, permitted_reply
 from broker_node.protocols.amqp.wire.codec import Target

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from pamqp.commands import Tx
 
-from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.core import Outcome
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.wire.codec import Content, Method
 from mq9.limits import AMQP_RUN_MAX, AMQP_TRANSACTION_BYTES_MAX

@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pamqp.commands import Basic
 
-from broker_node.commands.feeds import FeedFetch
-from broker_node.mailbox.reading.ack_processor import Outcome
-from broker_node.port import Reader, Result
+from broker_node.core import FeedFetch, Outcome, Reader, Result
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing.client import Source
 from mq9.errors import Mq9Error

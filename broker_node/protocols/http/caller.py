@@ -11,11 +11,9 @@ from typing import Final, cast
 import msgspec
 from aiohttp import web
 
-from broker_node.commands.tenants import Tenant
-from broker_node.port import ClientPort, Port, failure_in
+from broker_node.core import ClientPort, Port, ServerHost, Tenant, failure_in
 from broker_node.protocols.http.connections import HttpConnection
 from broker_node.protocols.http.login import unauthorized
-from broker_node.server_extension import ServerHost
 from mq9.access.principal import Identity
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.limits import HTTP_HEAD_BYTES_MAX

@@ -8,7 +8,7 @@ from typing import Final, cast
 
 from aiohttp import StreamReader, web
 
-from broker_node.base.intake import Usage
+from broker_node.core.listeners import Usage
 from mq9.clock import Clock
 from mq9.limits import CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX, HTTP_CONNECTIONS_MAX, HTTP_HEAD_BYTES_MAX, HTTP_IDLE_S
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, ClassVar, Final
 
-from broker_node.commands.request import Route
+from broker_node.core import Measure, Route, ServerExtension, ServerHost, url_address
 from broker_node.protocols.http import task_tokens
-from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
 from mq9.limits import HTTP_CONNECTIONS_MAX
 from mq9.settings import Settings
 

@@ -9,9 +9,8 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from broker_node.clients.authenticator import options_of
-from broker_node.clients.connect import ConnectOptions
-from broker_node.server_extension import ServerHost
+from broker_node.core import ServerHost
+from broker_node.core.listeners import ConnectOptions, options_of
 from mq9.access.passwords import PasswordCheck
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Actor, Identity

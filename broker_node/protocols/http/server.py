@@ -13,10 +13,8 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 
-from broker_node.base.holdings import holds
-from broker_node.base.memory import available_bytes
-from broker_node.clients.farewell import end_requests
-from broker_node.clients.tls_first import TlsFirst
+from broker_node.core import ServerHost, holds
+from broker_node.core.listeners import TlsFirst, available_bytes, end_requests
 from broker_node.protocols.http import pages
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.connections import HttpConnection, HttpConnections
@@ -24,7 +22,6 @@ from broker_node.protocols.http.login import identify
 from broker_node.protocols.http.openapi import description
 from broker_node.protocols.http.operations import OPERATIONS, Operation
 from broker_node.protocols.http.shapes import error_body
-from broker_node.server_extension import ServerHost
 from mq9.errors import CapacityError, Mq9Error, error
 from mq9.limits import FETCH_BYTES_MAX, HTTP_MEMORY_SHARE, HTTP_REQUESTS_MAX
 from mq9.shares import Shares

@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, ClassVar, Final
 
-from broker_node.base.steps import Steps
-from broker_node.broker import Broker
-from broker_node.client import Client
-from broker_node.clients.base_session import AnySession
-from broker_node.clients.session import Session
-from broker_node.cluster.extension import ClusterExtension
-from broker_node.mailbox.model import Definition
-from broker_node.partition import Partition
+from broker_node.core import (
+    AnySession,
+    Broker,
+    Client,
+    ClusterExtension,
+    Definition,
+    JoinedPage,
+    Measure,
+    Partition,
+    ServerExtension,
+    Session,
+    Steps,
+)
 from broker_node.protocols.jetstream import monitoring
 from broker_node.protocols.jetstream.api.entrance import StreamEntrance
 from broker_node.protocols.jetstream.consumers.into_streams import IntoStreams
@@ -23,12 +28,10 @@ from broker_node.protocols.jetstream.streams.config import stored_config
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.streams import Streams
-from broker_node.server_extension import JoinedPage, Measure, ServerExtension
 from mq9.limits import STREAM_BATCH_BYTES_MAX
 
 if TYPE_CHECKING:
-    from broker_node.cluster.routing.mailbox_router import MailboxRouter
-    from broker_node.cluster.view import ClusterView, PeerLink
+    from broker_node.core.cluster import ClusterView, MailboxRouter, PeerLink
     from broker_node.protocols.jetstream.cluster.deliveries import RemoteDeliveries
     from broker_node.protocols.jetstream.cluster.directory_copies import DirectoryCopies
 
@@ -80,7 +83,7 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
     # --- In a cluster ---------------------------------------------------------------------------------------------
 
     def join(self, router: MailboxRouter, view: ClusterView) -> None:
-        from broker_node.cluster.pubsub.router import ClusterRouter  # noqa: PLC0415  # a single broker does not load it
+        from broker_node.core.cluster import ClusterRouter  # noqa: PLC0415  # a single broker does not load it
         from broker_node.protocols.jetstream.cluster import deliveries, directory_copies  # noqa: PLC0415  # as above
 
         def on_read(slot: int, body: bytes, done: copy_reads.Replied) -> None:

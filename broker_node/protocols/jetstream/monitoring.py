@@ -10,10 +10,8 @@ from collections.abc import Iterator
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
-from broker_node.broker import Broker
-from broker_node.monitor.pages import Page, Query, Server, name_of
+from broker_node.core import Broker, Measure, Page, Query, Server, broker_name
 from broker_node.protocols.jetstream.streams.streams import Streams
-from broker_node.server_extension import Measure
 from mq9.errors import StorageError
 from mq9.limits import SCAN_ROWS
 from mq9.monitor.queries import is_set
@@ -62,7 +60,7 @@ def own_query(server: Server, query: Query) -> Query:
 
 def own_streams(server: Server, query: Query) -> Page:
     """One row for each stream that this broker serves: its numbers, and `detail` if the page shows it."""
-    return {"rows": _rows(served_streams(server.broker), query, {"leader": name_of(server)})}
+    return {"rows": _rows(served_streams(server.broker), query, {"leader": broker_name(server)})}
 
 
 def _rows(streams: list[Stream], query: Query, cluster: Page) -> Iterator[Page | None]:

@@ -6,16 +6,14 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, Protocol
 from zlib import crc32
 
-from broker_node.partition import Partition
+from broker_node.core import Partition, slot_of
 from broker_node.protocols.kafka.messages import BrokerAddress
-from broker_node.storage.layout import slot_of
 from mq9.features import FEATURE_LEVEL
 from mq9.limits import SLOTS
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
-    from broker_node.cluster.membership.isolation import IsolationDetector
-    from broker_node.cluster.routing.mailbox_router import MailboxRouter
+    from broker_node.core import Broker
+    from broker_node.core.cluster import IsolationDetector, MailboxRouter
 
 ADDRESS_FIELD: Final = "kafka_address"  # of `Standing` in proto/
 NO_BROKER: Final = -1  # the number of the leader of a slot that has none

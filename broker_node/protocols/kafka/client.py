@@ -9,16 +9,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from broker_node.base.callbacks import Done
-from broker_node.base.coroutines import wait
-from broker_node.base.intake import Usage
-from broker_node.base.scans import Scan
-from broker_node.base.subjects import COMMAND_PREFIX, STREAM_PREFIX
-from broker_node.client import Client
-from broker_node.commands.forwardable import NO_SLOT
-from broker_node.commands.request import Request, Route
-from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.port import Port
+from broker_node.core import COMMAND_PREFIX, NO_SLOT, STREAM_PREFIX, AuditEvent, Client, Done, Port, Request, Route, Scan, wait
+from broker_node.core.listeners import Usage
 from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.records import Record
 from mq9.access.policy import ANONYMOUS
@@ -29,9 +21,7 @@ from mq9.limits import KAFKA_MEMBERS_PER_CONNECTION_MAX
 from mq9.shares import network_of
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
-    from broker_node.mailbox.model import Mailbox
-    from broker_node.partition import Partition
+    from broker_node.core import Broker, Mailbox, Partition
 
 T = TypeVar("T")
 

@@ -6,8 +6,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.clients.authenticator import options_of
-from broker_node.clients.connect import ConnectOptions
+from broker_node.core.listeners import ConnectOptions, options_of
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.long_requests import LongRequest

@@ -6,12 +6,19 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from broker_node.extension import KeyRules, SlotChange
-from broker_node.partition import Partition
-from broker_node.partition_part import PartitionPart
-from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
-from broker_node.storage.interface import Table
-from broker_node.tenant_state import Owner, State
+from broker_node.core import (
+    KeyRules,
+    Measure,
+    Owner,
+    Partition,
+    PartitionPart,
+    ServerExtension,
+    ServerHost,
+    SlotChange,
+    State,
+    Table,
+    url_address,
+)
 from mq9.limits import KAFKA_CONNECTIONS_MAX, SLOTS
 from mq9.settings import Settings, host_port
 

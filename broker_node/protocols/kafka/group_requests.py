@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from broker_node.partition import Partition
+from broker_node.core import Partition
 from broker_node.protocols.kafka.batches import NO_TRANSACTIONS
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
@@ -49,7 +49,7 @@ from mq9.limits import (
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 _NO_OFFSET: Final = Offset(-1)
 _SEARCHED_TOPICS_MAX: Final = 8  # of the first member of a group

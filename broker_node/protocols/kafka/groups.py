@@ -23,7 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from broker_node.partition import Partition
+from broker_node.core import Partition
 from broker_node.protocols.kafka.messages import (
     ErrorCode,
     JoinedMember,

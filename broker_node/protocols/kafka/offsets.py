@@ -14,10 +14,22 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.coroutines import wait
-from broker_node.mailbox.model import STREAM_PREFIX
-from broker_node.partition import Partition
+from broker_node.core import (
+    STREAM_PREFIX,
+    Done,
+    Owned,
+    Owner,
+    Partition,
+    State,
+    Table,
+    ignore_result,
+    pack_u64,
+    seal,
+    slots_of,
+    unpack_u64,
+    unseal,
+    wait,
+)
 from broker_node.protocols.kafka.offset_keys import (
     kafka_group_key,
     kafka_group_range,
@@ -26,10 +38,6 @@ from broker_node.protocols.kafka.offset_keys import (
     kafka_use_range,
     unpack_kafka_offset_key,
 )
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import pack_u64, unpack_u64
-from broker_node.storage.records import seal, unseal
-from broker_node.tenant_state import Owned, Owner, State, slots_of
 from mq9.access.tenants import stream_prefixes
 from mq9.errors import error
 from mq9.limits import KAFKA_GROUPS_PER_SLOT_MAX, KAFKA_GROUPS_PER_USER_MAX, KAFKA_OFFSETS_KEPT_DAYS, KAFKA_OFFSETS_PER_GROUP_MAX

@@ -9,15 +9,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.coroutines import wait
-from broker_node.base.subjects import STREAM_PREFIX
-from broker_node.broker import Broker
-from broker_node.commands.request import id_owner
-from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.admission import CLIENT
-from broker_node.partition import Partition
-from broker_node.port import Sent
+from broker_node.core import CLIENT, STREAM_PREFIX, Broker, Mailbox, Partition, Sent, Terms, id_owner, ignore_result, wait
 from broker_node.protocols.kafka import prechecks
 from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, head_of, invalid, parse_batch, records_of
 from broker_node.protocols.kafka.client import KafkaClient
@@ -37,7 +29,6 @@ from broker_node.protocols.kafka.records import Record
 from broker_node.protocols.kafka.screening import Screening
 from broker_node.protocols.kafka.sequences import ID_BYTES_MAX, Gaps, Sequence, new_producer
 from broker_node.protocols.kafka.topics import AUDIT
-from broker_node.pubsub.publisher import Terms
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error, RequestError, UnavailableError, error
 from mq9.limits import HEADERS_BYTES_MAX, KAFKA_BATCH_BYTES_MAX, KAFKA_BATCHES_BYTES_MAX, KAFKA_STEP_RECORDS

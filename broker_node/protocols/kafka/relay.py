@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from broker_node.base.holdings import holds
-from broker_node.commands.forwardable import InternalRequest
+from broker_node.core import InternalRequest, holds
 from broker_node.protocols.kafka.brokers import ADDRESS_FIELD, Brokers, ClusterNode
 from broker_node.protocols.kafka.client import ClientState, KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError

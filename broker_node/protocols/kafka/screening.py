@@ -5,14 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from broker_node.base.coroutines import wait
-from broker_node.broker import Broker
-from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing import screening
-from broker_node.mailbox.writing.admission import CLIENT, Offer
-from broker_node.partition import Partition
-from broker_node.port import Port
+from broker_node.core import CLIENT, AuditEvent, Broker, Mailbox, Offer, Partition, Port, find_in_offers, wait
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import NO_OPTIONS
@@ -32,7 +25,7 @@ class Screening:
         offers = [self._offer(mailbox, each) for each in messages]
         while True:
             try:
-                screening.find(partition.mailboxes, offers)
+                find_in_offers(partition.mailboxes, offers)
             except NotLoaded as missing:
                 load = partial(missing.load, account=self._port.account.name)
             except Mq9Error as failure:

@@ -12,9 +12,7 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
-from broker_node.base.callbacks import Done
-from broker_node.mailbox.model import Mailbox
-from broker_node.partition import Partition
+from broker_node.core import Done, Mailbox, Partition
 from broker_node.protocols.kafka.batches import Batch, Refusal
 from broker_node.protocols.kafka.headers import ID_START
 from broker_node.protocols.kafka.messages import ErrorCode

@@ -10,12 +10,8 @@ import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from broker_node.base.holdings import holds
-from broker_node.base.memory import available_bytes
-from broker_node.clients.farewell import end_requests
-from broker_node.clients.manager import ConnectionManager
-from broker_node.clients.tls_first import take_socket
-from broker_node.mailbox.quota_use import Use
+from broker_node.core import Use, holds
+from broker_node.core.listeners import ConnectionManager, available_bytes, end_requests, take_socket
 from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
@@ -29,7 +25,7 @@ from mq9.limits import KAFKA_CONNECTIONS_MAX, KAFKA_MEMORY_SHARE
 from mq9.shares import has_room
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 log = logging.getLogger("mq9.kafka")
 

@@ -8,8 +8,7 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker_node.base.coroutines import wait
-from broker_node.mailbox.reports.listing import Page, Search
+from broker_node.core import ListPage, Search, wait
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.messages import (
@@ -37,7 +36,7 @@ from mq9.limits import FETCH_BYTES_MAX, KAFKA_TOPICS_LISTED_MAX, KAFKA_WAIT_MS_M
 from mq9.shares import network_of
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 _END: Final = -1  # instead of a time in ListOffsets
 _BEGINNING: Final = -2
@@ -83,7 +82,7 @@ class TopicRequests:
     async def _list(self, client: KafkaClient) -> list[str]:
         """The audit log and the mailboxes that the client may know. kafka-go writes only to topics in this list."""
         prefix = client.names.prefix.encode()
-        page = Page(b"", prefix, KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id)
+        page = ListPage(b"", prefix, KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id)
         addresses = await self._find(page)
         has_grants = client.port.access is not None
         if (has_grants or _is_local(client.address)) and self._brokers.feature_level >= MAILBOX_PATTERNS:
@@ -94,7 +93,7 @@ class TopicRequests:
         names = [name for name in names if name != AUDIT and (client.may_read(name) or client.may_write(name))]
         return [AUDIT, *names] if self._topics.has_audit(client) else names
 
-    async def _find(self, page: Page) -> list[str]:
+    async def _find(self, page: ListPage) -> list[str]:
         """If some brokers do not reply, the result is empty."""
         found = await wait(lambda done: self._broker.list_public(page, lambda _failure, mailboxes, _next: done(mailboxes)))
         return [mailbox["mail_address"] for mailbox in found]

@@ -16,13 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-from broker_node.base.coroutines import wait
-from broker_node.broker import Broker
-from broker_node.commands.request import Request
-from broker_node.mailbox.audit_log import SlotAudit
-from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.group_store import FROM_ID, FetchParams
-from broker_node.partition import Partition
+from broker_node.core import FROM_ID, Broker, FetchParams, Mailbox, Partition, Request, SlotAudit, wait
 from broker_node.protocols.kafka.brokers import Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.headers import record_of

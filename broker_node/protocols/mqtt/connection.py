@@ -17,12 +17,8 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from broker_node.base.timers import Timer
-from broker_node.clients.authenticator import options_of
-from broker_node.clients.base_session import BaseSession, Refusal
-from broker_node.clients.connect import ConnectOptions
-from broker_node.clients.session_access import SessionAccess
-from broker_node.port import Port
+from broker_node.core import Port, Subscription, Timer
+from broker_node.core.listeners import BaseSession, ConnectOptions, Refusal, SessionAccess, options_of
 from broker_node.protocols.mqtt.interfaces import Conversation, has_users
 from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.wire.codec import Parser, encode
@@ -44,7 +40,6 @@ from broker_node.protocols.mqtt.wire.packets import (
     SubAck,
     Unfinished,
 )
-from broker_node.pubsub.sublist import Subscription
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity
 from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_LEVELS_PER_FILTER, MQTT_LOGIN_S, MQTT_RUN_MAX, SUBSCRIPTION_TOKENS_MAX, TURN_S

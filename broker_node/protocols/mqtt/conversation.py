@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.base.holdings import holds
+from broker_node.core import holds
 from broker_node.protocols.mqtt.feeds import MailboxFeeds
 from broker_node.protocols.mqtt.filters import Filters
 from broker_node.protocols.mqtt.interfaces import Link, Session
@@ -46,7 +46,7 @@ from mq9.limits import (
 from mq9.shares import Shares
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 log = logging.getLogger("mq9.mqtt")
 

@@ -5,23 +5,29 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from broker_node.access.control import Need
-from broker_node.broker import Broker
-from broker_node.cluster.extension import ClusterExtension
-from broker_node.extension import KeyRules, SlotChange
-from broker_node.monitor.pages import Page, Server
-from broker_node.partition import Partition
+from broker_node.core import (
+    Broker,
+    ClusterExtension,
+    KeyRules,
+    Measure,
+    Need,
+    Page,
+    Partition,
+    Server,
+    ServerExtension,
+    ServerHost,
+    SlotChange,
+    Table,
+    url_address,
+)
 from broker_node.protocols.mqtt.mailbox_topics import need_of_reply
 from broker_node.protocols.mqtt.sessions.session_rows import key_in_usual_slot
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.sessions.shard_sessions import ShardSessions
-from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
-from broker_node.storage.interface import Table
 from mq9.settings import Settings
 
 if TYPE_CHECKING:
-    from broker_node.cluster.routing.mailbox_router import MailboxRouter
-    from broker_node.cluster.view import ClusterView, PeerLink
+    from broker_node.core.cluster import ClusterView, MailboxRouter, PeerLink
     from broker_node.protocols.mqtt.server import MqttServer
     from broker_node.protocols.mqtt.sessions.directory import SessionBrokers
 

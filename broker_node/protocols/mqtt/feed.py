@@ -12,22 +12,17 @@ from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.base.callbacks import Done
-from broker_node.base.loop_hooks import Cancellable
-from broker_node.commands.feeds import FeedFetch
-from broker_node.mailbox.reading.ack_processor import Outcome
-from broker_node.port import Port
+from broker_node.core import TIERS, Cancellable, Done, FeedFetch, Outcome, Port
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
-from broker_node.storage.layout import TIERS
 from mq9.backoff import next_pause
 from mq9.errors import Mq9Error, error
 from mq9.limits import FETCH_BYTES_MAX, FETCH_MESSAGES_MAX
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 _RETRY_S: Final = 1.0  # the first pause after an error
 _RETRY_S_MAX: Final = 30.0  # while the mailbox or the grant is missing

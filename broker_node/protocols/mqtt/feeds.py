@@ -27,10 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker_node.base.callbacks import Done
-from broker_node.base.subjects import INBOX_PREFIX
-from broker_node.mailbox.reading.ack_processor import Outcome
-from broker_node.port import Port
+from broker_node.core import INBOX_PREFIX, TIERS, Done, Outcome, Port
 from broker_node.protocols.mqtt.feed import Feed, State
 from broker_node.protocols.mqtt.interfaces import Session, has_users
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, read_filter, remove_groups, without_token
@@ -39,14 +36,13 @@ from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
 from broker_node.protocols.mqtt.wire.messages import packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
-from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_MAILBOXES_PER_CLIENT_MAX, MQTT_QUEUE_WINDOW, MQTT_WINDOW
 from mq9.protocol.message import Fetched
 from mq9.protocol.priority import CRITICAL, NAMES
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 _QUEUE: Final = ""  # in place of a pattern
 _INBOX: Final = INBOX_PREFIX.rstrip(b".")

@@ -31,7 +31,7 @@ from mq9.limits import MQTT_FILTER_LEVELS_MAX, MQTT_FILTERS_MAX
 from mq9.protocol.address import hide_owner_tokens
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 log = logging.getLogger("mq9.mqtt")
 

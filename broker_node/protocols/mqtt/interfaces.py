@@ -11,12 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
-from broker_node.access.control import AccessControl
-from broker_node.base.callbacks import Done
-from broker_node.clients.session_access import SessionAccess
-from broker_node.port import Port
+from broker_node.core import AccessControl, Done, Port, Subscription
+from broker_node.core.listeners import SessionAccess
 from broker_node.protocols.mqtt.wire.packets import Ack, Disconnect, Filter, Outgoing, Publish, Reason
-from broker_node.pubsub.sublist import Subscription
 
 
 def has_users(control: AccessControl) -> bool:

@@ -15,10 +15,7 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker_node.access.control import Need
-from broker_node.base.callbacks import Done
-from broker_node.mailbox.reading.group_store import ALL_TIERS
-from broker_node.port import Port, Sent
+from broker_node.core import ALL_TIERS, Done, Need, Port, Sent
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import MqttError
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share, to_topic
@@ -29,7 +26,7 @@ from mq9.protocol.address import check_public_address, check_token
 from mq9.protocol.priority import NAMES, WORDS, tier_of
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 log = logging.getLogger("mq9.mqtt")
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
-from broker_node.base.loop_hooks import Cancellable
+from broker_node.core import Cancellable
 from broker_node.protocols.mqtt.interfaces import Session
 from broker_node.protocols.mqtt.outbox import Outbox, size_of
 from broker_node.protocols.mqtt.pacing import MqttSteps
@@ -23,7 +23,7 @@ from mq9.protocol.priority import NORMAL
 from mq9.shares import Shares
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 _BYTES_MAX: Final = MQTT_WAITING_BYTES_MAX // 2
 _PLACE_BYTES: Final = 400

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.base.callbacks import ignore_result
+from broker_node.core import ignore_result
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.sessions.session_rows import ID_RANGE
 from broker_node.protocols.mqtt.wire.codec import encode

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
-from broker_node.base.steps import Steps
+from broker_node.core import Steps
 from mq9.backoff import next_pause
 from mq9.limits import MQTT_RETRY_S
 

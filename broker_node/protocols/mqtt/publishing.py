@@ -7,15 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from broker_node.access.control import Need
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.port import Port
+from broker_node.core import Confirmation, Done, Need, Port, Terms, ignore_result
 from broker_node.protocols.jetstream.api.retained import retain
 from broker_node.protocols.mqtt.mailbox_topics import need_to_send, send_to_mailboxes
 from broker_node.protocols.mqtt.wire.messages import header_of, message_of
 from broker_node.protocols.mqtt.wire.packets import MqttError, Publish
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, is_reserved, to_subject
-from broker_node.pubsub.publisher import Confirmation, Terms
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Actor, Author
 from mq9.errors import Mq9Error, error
@@ -24,7 +21,7 @@ from mq9.nats.frames import Publish as Message
 from mq9.shares import network_of
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 
 def checked_message(broker: Broker, packet: Publish) -> Message:

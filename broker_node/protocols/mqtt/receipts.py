@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker_node.base.callbacks import Done
+from broker_node.core import Done
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.mailbox_topics import send_to_mailboxes
 from broker_node.protocols.mqtt.publishing import DeviceTerms, checked_message, shown_subject, spread
@@ -27,7 +27,7 @@ from mq9.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 log = logging.getLogger("mq9.mqtt")
 

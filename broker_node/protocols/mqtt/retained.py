@@ -7,18 +7,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.port import Port
+from broker_node.core import Port, Sublist, Subscription
 from broker_node.protocols.jetstream.api.retained import Page, Read, read_page
 from broker_node.protocols.mqtt.pacing import MqttSteps, longer, portions
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_subjects
-from broker_node.pubsub.sublist import Sublist, Subscription
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_RETAINED_RETRY_S, SCANS_S
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 _NEWER_MAX: Final = 10_000  # subjects that change until a page is delivered; with more, the page is read again
 

@@ -11,17 +11,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.clients.connection import Connection
-from broker_node.clients.manager import ConnectionManager
-from broker_node.clients.tls_first import TlsFirst
-from broker_node.port import Port
+from broker_node.core import Port
+from broker_node.core.listeners import Connection, ConnectionManager, TlsFirst, over_websocket
 from broker_node.protocols.mqtt.connection import MqttConnection
 from broker_node.protocols.mqtt.conversation import Hub
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_LOGIN_S
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 _SUBPROTOCOL: Final = "mqtt"
 
@@ -60,9 +58,7 @@ class MqttServer:
         return Connection(self._clients, make_session=self._make_session, login_bytes_max=MQTT_CONNECT_BYTES_MAX)
 
     def _new_websocket(self) -> asyncio.Protocol:
-        from broker_node.clients.websocket import WebSocketConnection  # noqa: PLC0415  # most brokers do not need its libraries
-
-        return WebSocketConnection(self._clients, self._new_connection(), _SUBPROTOCOL, self._clients.settings.mqtt_host)
+        return over_websocket(self._clients, self._new_connection(), _SUBPROTOCOL, self._clients.settings.mqtt_host)
 
     def _on_count(self, change: int) -> None:
         self.connections += change

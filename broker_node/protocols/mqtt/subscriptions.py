@@ -15,7 +15,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from broker_node.access.control import ClientAccess
+from broker_node.core import ClientAccess, Sublist, Subscription
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.order import Order
 from broker_node.protocols.mqtt.outbox import Outbox
@@ -36,13 +36,12 @@ from broker_node.protocols.mqtt.wire.topics import (
     to_subjects,
     to_topic,
 )
-from broker_node.pubsub.sublist import Sublist, Subscription
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
 
 NO_ROOM: Final = "the client, or the broker, has too many subscriptions"
 

@@ -10,13 +10,9 @@ from typing import Final
 
 import msgspec
 
-from broker_node.broker import Broker
-from broker_node.client import Client
+from broker_node.core import LIVE_START, UNAVAILABLE, Broker, Client, Sublist, Subscription
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue
-from broker_node.pubsub.profile import LIVE_START
-from broker_node.pubsub.sublist import Sublist, Subscription
-from broker_node.registry.agents import UNAVAILABLE
 from mq9.errors import Mq9Error
 from mq9.limits import A2A_MQTT_CARDS_MAX
 from mq9.nats.frames import Publish

@@ -6,19 +6,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from broker_node.base.callbacks import Done
-from broker_node.broker import Broker
-from broker_node.client import Client
-from broker_node.commands.sight import may_find
-from broker_node.extension import Extension
+from broker_node.core import Agent, Broker, Client, ClientPort, Done, Extension, Subscription, may_find
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.a2a_mqtt.cards import CHANGED, CardFeed, Deliver
 from broker_node.features.agent_protocols.a2a_mqtt.requester import MqttWorker
 from broker_node.features.agent_protocols.a2a_mqtt.responder import Responder
 from broker_node.features.agent_protocols.proxy import Json
-from broker_node.port import ClientPort
-from broker_node.pubsub.sublist import Subscription
-from broker_node.registry.agents import Agent
 from mq9.errors import CapacityError, Mq9Error, error
 from mq9.limits import TTL_S_MAX
 from mq9.nats.frames import Publish

@@ -11,15 +11,11 @@ from uuid import UUID, uuid4
 
 import msgspec
 
-from broker_node.broker import Broker
-from broker_node.client import Client
+from broker_node.core import Broker, Client, Port, Terms, card_of
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.attempt import Attempt, Failure
 from broker_node.features.agent_protocols.proxy import Json, Queue, as_text, subscription_of
 from broker_node.features.agent_protocols.worker import Worker
-from broker_node.port import Port
-from broker_node.pubsub.publisher import Terms
-from broker_node.registry.flatten import card_of
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish
 from mq9.protocol.task_states import ASKING, ENDED

@@ -13,9 +13,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from broker_node.base.callbacks import Done
-from broker_node.broker import Broker
-from broker_node.client import Client
+from broker_node.core import Broker, Client, Done
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.offers import Caller
 from broker_node.features.agent_protocols.proxy import Json, once

@@ -8,12 +8,8 @@ from uuid import uuid4
 
 import msgspec
 
-from broker_node.broker import Broker
-from broker_node.client import Client
+from broker_node.core import LIVE_START, NO_MATCH, Broker, Client, parse_object
 from broker_node.features.agent_protocols.proxy import Json, as_text
-from broker_node.pubsub.profile import LIVE_START
-from broker_node.pubsub.sublist import NO_MATCH
-from broker_node.registry.flatten import parse_object
 from mq9.nats.frames import Publish
 
 PROTOCOL: Final = "a2a-mqtt"  # the field `protocol` of its agents in the registry

@@ -7,8 +7,7 @@ from functools import partial
 from typing import Final
 from zlib import crc32
 
-from broker_node.broker import Broker
-from broker_node.client import Client
+from broker_node.core import Broker, Client
 from broker_node.features.agent_protocols.nats_agents import services, wire
 from broker_node.features.agent_protocols.offers import Caller
 from broker_node.features.agent_protocols.proxy import Json, Queue, as_text, hand_to, subscription_of

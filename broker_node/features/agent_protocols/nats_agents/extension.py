@@ -6,16 +6,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from broker_node.base.holdings import holds
-from broker_node.broker import Broker
-from broker_node.client import Client
-from broker_node.extension import Extension
+from broker_node.core import TAP_BYTES, Broker, Client, Extension, Subscription, holds
 from broker_node.features.agent_protocols.nats_agents import services, wire
 from broker_node.features.agent_protocols.nats_agents.calls import Call, refuse
 from broker_node.features.agent_protocols.nats_agents.instance import Instance
 from broker_node.features.agent_protocols.proxy import queue_groups, subscription_of
-from broker_node.pubsub.publisher import TAP_BYTES
-from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard

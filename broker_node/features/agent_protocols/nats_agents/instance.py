@@ -8,13 +8,11 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.broker import Broker
-from broker_node.client import Client
+from broker_node.core import Broker, Client, Subscription
 from broker_node.features.agent_protocols.attempt import Attempt, Failure
 from broker_node.features.agent_protocols.nats_agents import wire
 from broker_node.features.agent_protocols.proxy import Queue, hand_to, queue_groups, subscription_of
 from broker_node.features.agent_protocols.worker import Worker
-from broker_node.pubsub.sublist import Subscription
 from mq9.limits import FOREIGN_RESULT_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict

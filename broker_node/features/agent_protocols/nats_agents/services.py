@@ -9,16 +9,10 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.loop_hooks import Cancellable
-from broker_node.broker import Broker
-from broker_node.clients.tenant_subjects import space_of
+from broker_node.core import Agent, Broker, Cancellable, Port, Subscription, Terms, space_of
 from broker_node.features.agent_protocols.nats_agents import wire
 from broker_node.features.agent_protocols.offers import port_of
 from broker_node.features.agent_protocols.proxy import PROTOCOL, Json
-from broker_node.port import Port
-from broker_node.pubsub.publisher import Terms
-from broker_node.pubsub.sublist import Subscription
-from broker_node.registry.agents import Agent
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish
 

@@ -14,12 +14,7 @@ from msgspec.structs import replace
 from pamqp.base import Frame
 from pamqp.commands import Exchange, Queue
 
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.coroutines import gather, spawn, wait
-from broker_node.broker import Broker
-from broker_node.commands.names import resolve
-from broker_node.commands.request import Permission
-from broker_node.port import Port, Sent
+from broker_node.core import Broker, Permission, Port, Sent, gather, ignore_result, resolve_name, spawn, wait
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.matching import texts_of_arguments
@@ -194,7 +189,7 @@ class Routing:
         if queue not in self._addresses:
             if queue and not queue.startswith((_GENERATED, "$")) and "~" not in queue:
                 name = self._names.full(queue)
-                found = (await wait(lambda done: resolve(self._broker, name, done, done, self._names.prefix))).encode()
+                found = (await wait(lambda done: resolve_name(self._broker, name, done, done, self._names.prefix))).encode()
                 if found and (access is None or any(access.decide(each, found).is_permitted for each in Permission)):
                     address = address if found == name.encode() else found
             if len(self._addresses) >= _NAMES_MAX:

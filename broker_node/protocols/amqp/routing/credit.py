@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from broker_node.group_queue import GroupQueue
+from broker_node.core import GroupQueue
 from mq9.limits import AMQP_ROOM_S
 
 VALID_MS: Final = round(1000 * AMQP_ROOM_S)  # so long may a consumer need for its next FETCH

@@ -9,15 +9,20 @@ from enum import StrEnum
 from itertools import islice
 from typing import Final, NamedTuple
 
-from broker_node.access.control import Need
-from broker_node.base.coroutines import spawn
-from broker_node.group_queue import GroupQueue
-from broker_node.mailbox.model import Transfer
-from broker_node.mailbox.reading.delivery import Delivery
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.writing.admission import DEAD_LETTER, Offer, admit, stored_options
-from broker_node.mailbox.writing.dead_letters import MOVES
-from broker_node.port import Port
+from broker_node.core import (
+    DEAD_LETTER,
+    MOVES,
+    Delivery,
+    Group,
+    GroupQueue,
+    Need,
+    Offer,
+    Port,
+    Transfer,
+    admit,
+    spawn,
+    stored_options,
+)
 from broker_node.protocols.amqp.errors import AmqpError
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.deaths import record_death

@@ -11,14 +11,23 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.coroutines import gather, wait
-from broker_node.commands.quarantine import admit_then
-from broker_node.commands.request import Request
-from broker_node.mailbox.model import FOREVER, Definition, Mailbox
-from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, Origin, admit
-from broker_node.partition import Partition
-from broker_node.port import Port
+from broker_node.core import (
+    BROKER,
+    FOREVER,
+    Definition,
+    Mailbox,
+    NewMessage,
+    Offer,
+    Origin,
+    Partition,
+    Port,
+    Request,
+    admit,
+    admit_then,
+    gather,
+    ignore_result,
+    wait,
+)
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.matching import Bindings, check_mode

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from pamqp import decode, encode
 
-from broker_node.base.holdings import holds
+from broker_node.core import holds
 from broker_node.protocols.amqp.routing.model import Binding, Declared, Texts, refused
 from broker_node.protocols.amqp.wire.properties import read_table
 from mq9.errors import error

@@ -8,10 +8,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from broker_node.access.control import Need
-from broker_node.commands.request import Request
-from broker_node.mailbox.model import INTERNAL_PREFIX, Definition
-from broker_node.port import Port, failure_in
+from broker_node.core import INTERNAL_PREFIX, Definition, Need, Port, Request, failure_in
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from mq9 import limits
 from mq9.access.principal import Author

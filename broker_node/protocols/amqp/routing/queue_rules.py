@@ -17,18 +17,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from broker_node.base.timers import Timer
-from broker_node.group_queue import GroupQueue
-from broker_node.mailbox.model import NEVER_MS, Mailbox
-from broker_node.mailbox.reading.delivery import Delivery
-from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.taker import MAX_DELIVER
-from broker_node.mailbox.writing.admission import stored_options
+from broker_node.core import MAX_DELIVER, NEVER_MS, TIERS, Delivery, Group, GroupQueue, Mailbox, Timer, stored_options
 from broker_node.protocols.amqp.routing.credit import VALID_MS, Credit
 from broker_node.protocols.amqp.routing.dead_letters import STEP, DeadLetters, Reason
 from broker_node.protocols.amqp.routing.model import GROUP, Declared
 from broker_node.protocols.amqp.routing.sizes import BodySizes
-from broker_node.storage.layout import TIERS
 from mq9.errors import error
 from mq9.limits import UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import lines

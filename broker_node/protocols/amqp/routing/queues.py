@@ -6,21 +6,33 @@ import secrets
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.coroutines import gather, spawn, wait
-from broker_node.commands.request import Request
-from broker_node.group_queue import GroupQueue
-from broker_node.mailbox.model import NEVER_MS, UNTIL_ACKED, Definition, Mailbox
-from broker_node.partition import Partition
-from broker_node.partition_part import PartitionPart
+from broker_node.core import (
+    NEVER_MS,
+    TIERS,
+    UNTIL_ACKED,
+    Definition,
+    Done,
+    ExpiryKind,
+    GroupQueue,
+    Mailbox,
+    Owner,
+    Partition,
+    PartitionPart,
+    Request,
+    State,
+    gather,
+    ignore_result,
+    owned_mailboxes,
+    pack_u64,
+    spawn,
+    wait,
+)
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.dead_letters import STEP, DeadLetters, letter_needs
 from broker_node.protocols.amqp.routing.exchanges import Exchanges
 from broker_node.protocols.amqp.routing.model import GROUP, Ask, Binding, Declared, Opened, declared_in, need, refused, require
 from broker_node.protocols.amqp.routing.queue_rules import QueueRules, needs_rules
-from broker_node.storage.layout import TIERS, ExpiryKind, pack_u64
-from broker_node.tenant_state import Owner, State, owned_mailboxes
 from mq9.errors import error
 from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_QUEUE_USERS_MAX
 from mq9.shares import has_room

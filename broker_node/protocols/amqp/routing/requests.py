@@ -8,14 +8,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.coroutines import gather, spawn
-from broker_node.broker import Broker
-from broker_node.cluster.extension import ClusterExtension
-from broker_node.commands.forwardable import InternalRequest
-from broker_node.commands.request import Command, Repeat, Request, Route, Scope
-from broker_node.partition import Partition
-from broker_node.port import Port
+from broker_node.core import (
+    Broker,
+    ClusterExtension,
+    Command,
+    InternalRequest,
+    Partition,
+    Port,
+    Repeat,
+    Request,
+    Route,
+    Scope,
+    gather,
+    ignore_result,
+    spawn,
+)
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing.exchanges import Exchanges
 from broker_node.protocols.amqp.routing.model import EXCHANGES, REQUESTS, Ask, Binding, call
@@ -24,8 +31,7 @@ from mq9.errors import Mq9Error, NotFound, error
 from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_RETRY_S
 
 if TYPE_CHECKING:
-    from broker_node.cluster.routing.mailbox_router import MailboxRouter
-    from broker_node.cluster.view import ClusterView, PeerLink
+    from broker_node.core.cluster import ClusterView, MailboxRouter, PeerLink
 
 _CLOSED: Final = b"$mq9.IN.AMQP.CLOSED"  # which of these connections of a broker have ended?
 _SEEN_QUEUES_MAX: Final = 100_000

@@ -9,9 +9,7 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
-from broker_node.group_queue import GroupQueue
-from broker_node.mailbox.reading.delivery import Delivery
-from broker_node.storage.layout import TIERS
+from broker_node.core import TIERS, Delivery, GroupQueue
 from mq9.protocol.message import StoredMessage
 
 _ROWS: Final = 1000  # of each tier in one call, for example after a restart

@@ -7,8 +7,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from broker_node.base.scans import Scan
-from broker_node.commands.request import Request
+from broker_node.core import Request, Scan
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.grants import may_see
 from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.loops import read_acks
-from broker_node.commands.request import Request
+from broker_node.core import Request
+from broker_node.core.streams import read_acks
 from broker_node.protocols.jetstream.api.calls import Call
 from broker_node.protocols.jetstream.consumers.consumer import TERMINATED, Consumer
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, Number

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.access.control import Need
-from broker_node.base.callbacks import Done
+from broker_node.core import Done, Need
 from broker_node.protocols.jetstream.api.wide_conditions import after_search
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
 from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT, pattern_in
@@ -29,7 +28,7 @@ from mq9.limits import STREAM_ATOMIC_BATCHES_MAX, STREAM_BATCH_BYTES_MAX, STREAM
 from mq9.protocol.headers import with_lines
 
 if TYPE_CHECKING:
-    from broker_node.commands.request import Request
+    from broker_node.core import Request
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 _MESSAGE_BYTES: Final = 512  # the memory of a message without its content,

@@ -7,9 +7,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.base.subjects import JS_ACK_PREFIX, JS_API_PREFIX, JS_FLOW_PREFIX, JS_PUBLISH_PREFIX
-from broker_node.commands.request import Permission, Repeat, Request
+from broker_node.core import JS_ACK_PREFIX, Permission, Repeat, Request
+from broker_node.core.streams import JS_API_PREFIX, JS_FLOW_PREFIX
 from broker_node.protocols.jetstream.streams.streams import Streams
+from broker_node.protocols.jetstream.streams.subjects import JS_PUBLISH_PREFIX
 
 _TYPE_PREFIX: Final = "io.nats.jetstream.api.v1."
 

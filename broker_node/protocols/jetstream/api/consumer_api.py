@@ -9,7 +9,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from broker_node.commands.request import Request
+from broker_node.core import Request
 from broker_node.protocols.jetstream.api.acks import on_ack, pull_from
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.stream_gets import run_scan

@@ -5,19 +5,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from broker_node.base.callbacks import Done
-from broker_node.base.steps import Steps
-from broker_node.base.subjects import JS_API_PREFIX, JS_PREFIX, JS_REQUESTS
-from broker_node.broker import Broker
-from broker_node.client import Client, ReplyToRun
-from broker_node.commands.request import Request, Route
-from broker_node.port import Port, Replied, store_publication
+from broker_node.core import Broker, Client, Done, Port, Replied, ReplyToRun, Request, Route, Steps, Terms, store_publication
+from broker_node.core.streams import JS_API_PREFIX, JS_REQUESTS
 from broker_node.protocols.jetstream.api import grants, routes, runs
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, REPUBLISHED
 from broker_node.protocols.jetstream.api.retained import failure_in
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.republish import for_next_stream, memory_of
-from broker_node.pubsub.publisher import Terms
+from broker_node.protocols.jetstream.streams.subjects import JS_PREFIX
 from mq9.nats.frames import Publish
 
 _BACKLOG_BYTES: Final = 512 * 1024  # about 500 small messages

@@ -21,7 +21,7 @@ from mq9.errors import Mq9Error
 from mq9.limits import STREAM_BATCH_ID_BYTES_MAX, STREAM_FLOW_MESSAGES_MAX
 
 if TYPE_CHECKING:
-    from broker_node.commands.request import Request
+    from broker_node.core import Request
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 Replies = list[dict[str, object]]

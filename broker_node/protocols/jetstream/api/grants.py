@@ -6,15 +6,14 @@ from typing import Final
 
 import msgspec
 
-from broker_node.access.control import ClientAccess, Need
-from broker_node.base.subjects import COMMAND_PREFIX, JS_PREFIX, STREAM_PREFIX
-from broker_node.commands.request import Permission, Request
-from broker_node.mailbox.model import RETAINED_ADDRESS
+from broker_node.core import COMMAND_PREFIX, STREAM_PREFIX, ClientAccess, Need, Permission, Request
+from broker_node.core.streams import RETAINED_ADDRESS
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, RETAINED_STREAM, name_of, parse
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
 from broker_node.protocols.jetstream.streams.config import StreamConfig, decoded, read_config, restored_config
 from broker_node.protocols.jetstream.streams.errors import bad_request
 from broker_node.protocols.jetstream.streams.rights import needs_of
+from broker_node.protocols.jetstream.streams.subjects import JS_PREFIX
 from mq9.errors import error
 from mq9.nats.subjects import is_valid_publication
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.core import Offer, Origin, admit
 from broker_node.protocols.jetstream.api import atomic_batches, fast_batches
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, REPUBLISHED, Call
 from broker_node.protocols.jetstream.streams.drafts import Publication, check_draft, store_draft
@@ -19,7 +19,7 @@ from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
-    from broker_node.commands.request import Request
+    from broker_node.core import Request
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 _NO_OPTIONS: Final[Options] = {}

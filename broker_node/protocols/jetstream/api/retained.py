@@ -13,11 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.base.callbacks import Done
-from broker_node.base.scans import Scan
-from broker_node.commands.request import Request
-from broker_node.mailbox.writing.admission import Offer, Origin, admit
-from broker_node.port import Port, Result
+from broker_node.core import Done, Offer, Origin, Port, Request, Result, Scan, admit
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, READ_PREFIX, RETAIN_PREFIX, RETAINED_STREAM, Call
 from broker_node.protocols.jetstream.api.stream_gets import run_scan
 from broker_node.protocols.jetstream.streams.config import StreamConfig

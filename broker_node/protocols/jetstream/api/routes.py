@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.subjects import JS_API_PREFIX, JS_PUBLISH_PREFIX, STREAM_PREFIX
-from broker_node.commands.request import Command, Repeat, Request, Route, Scope
+from broker_node.core import STREAM_PREFIX, Command, Repeat, Request, Route, Scope
+from broker_node.core.streams import JS_API_PREFIX
 from broker_node.protocols.jetstream.api import account_api, consumer_api, retained, stream_api
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
 from broker_node.protocols.jetstream.snapshots import restore, snapshot
@@ -20,6 +20,7 @@ from broker_node.protocols.jetstream.streams.api_levels import check_required_le
 from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, converted
+from broker_node.protocols.jetstream.streams.subjects import JS_PUBLISH_PREFIX
 from mq9.errors import Mq9Error
 from mq9.features import JETSTREAM
 from mq9.nats.encoder import NO_RESPONDERS

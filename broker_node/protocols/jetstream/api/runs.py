@@ -11,18 +11,28 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX, JS_API_PREFIX, JS_PREFIX, STREAM_PREFIX
-from broker_node.client import Client, ReplyToRun
-from broker_node.commands.request import Broker, Permission, Route
-from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
-from broker_node.partition import Partition
+from broker_node.core import (
+    INBOX_PREFIX,
+    JS_ACK_PREFIX,
+    STREAM_PREFIX,
+    AuditEvent,
+    Client,
+    CommandHost,
+    CoreRouter,
+    Partition,
+    Permission,
+    ReplyToRun,
+    Route,
+    trace_id_in,
+)
+from broker_node.core.streams import JS_API_PREFIX
 from broker_node.protocols.jetstream.api import acks, routes, stream_gets
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.streams import publish_runs
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.streams import Streams
-from broker_node.pubsub.router import CoreRouter
+from broker_node.protocols.jetstream.streams.subjects import JS_PREFIX
 from mq9.errors import Mq9Error, error
 from mq9.limits import STREAM_REMOVED_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.nats.frames import Publish
@@ -35,7 +45,7 @@ PULL_PREFIX: Final = JS_API_PREFIX + b"CONSUMER.MSG.NEXT."
 _ODD_BYTES: Final = bytes(range(33)) + b"*>"
 
 
-class Host(Broker, Protocol):
+class Host(CommandHost, Protocol):
     """What runs need of the broker."""
 
     core: CoreRouter

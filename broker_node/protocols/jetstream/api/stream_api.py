@@ -8,8 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.base.scans import Scan
-from broker_node.commands.request import Request
+from broker_node.core import Request, Scan
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.fast_batches import REPLY_END
 from broker_node.protocols.jetstream.api.publish import publish

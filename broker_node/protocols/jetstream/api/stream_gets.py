@@ -10,8 +10,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from broker_node.base.scans import Scan
-from broker_node.commands.request import Request
+from broker_node.core import Request, Scan
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.streams.config import Sequence, fields_in, milliseconds, timestamp, typed
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, stream_not_found

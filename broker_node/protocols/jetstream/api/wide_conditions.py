@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from broker_node.base.scans import Scan
-from broker_node.commands.request import Request
+from broker_node.core import Request, Scan
 from broker_node.protocols.jetstream.api.stream_gets import run_scan
 from broker_node.protocols.jetstream.streams.conditions import search, search_briefly
 from broker_node.protocols.jetstream.streams.errors import JetStreamError

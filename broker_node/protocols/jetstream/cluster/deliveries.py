@@ -17,13 +17,9 @@ from typing import Final, cast
 
 import msgspec
 
-from broker_node.base.holdings import holds
-from broker_node.base.loop_hooks import LoopHooks
-from broker_node.cluster.pubsub.interest import CONGESTED_RETRY_S, Interest, RemoteSub
-from broker_node.cluster.routing.envelopes import ROW_BYTES, Reply
-from broker_node.cluster.view import PeerLink
+from broker_node.core import NO_MATCH, LoopHooks, holds
+from broker_node.core.cluster import CONGESTED_RETRY_S, ROW_BYTES, Interest, PeerLink, RemoteSub, Reply
 from broker_node.protocols.jetstream.consumers.outlet import Outgoing, Outlet, awaited
-from broker_node.pubsub.sublist import NO_MATCH
 from mq9.limits import REMOTE_DELIVERY_BYTES_MAX
 
 DELIVERY: Final = b"$mq9.IN.DELIVERY"

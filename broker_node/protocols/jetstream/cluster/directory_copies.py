@@ -15,10 +15,8 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.cluster.routing.requests import Requests
-from broker_node.cluster.view import ClusterView
-from broker_node.commands.forwardable import InternalRequest
+from broker_node.core import Done, InternalRequest, ignore_result
+from broker_node.core.cluster import ClusterView, Requests
 from broker_node.protocols.jetstream.streams.directory import Described, Directory, SlotStreams
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error

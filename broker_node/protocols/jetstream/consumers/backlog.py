@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Final
 
+from broker_node.core import Table, pack_u64, tier_range
 from broker_node.protocols.jetstream.consumers.scheduling import Work
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.streams.stream_keys import subject_key
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import pack_u64, tier_range
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from broker_node.base.holdings import holds
+from broker_node.core import holds
 from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.scheduling import Work, finish_later
 from broker_node.protocols.jetstream.consumers.sequences import Sequences

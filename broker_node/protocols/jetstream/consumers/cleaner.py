@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from broker_node.base.timers import Timer
+from broker_node.core import Timer
 from broker_node.protocols.jetstream.consumers.backlog import fill_all
 from broker_node.protocols.jetstream.consumers.changes import FEW_CONSUMERS
 from broker_node.protocols.jetstream.consumers.filter_tree import Node

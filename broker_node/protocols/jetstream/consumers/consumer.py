@@ -10,10 +10,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.base.callbacks import Done
-from broker_node.base.holdings import holds
-from broker_node.base.scans import Scan
-from broker_node.base.timers import Timer
+from broker_node.core import Done, Scan, Timer, holds
 from broker_node.protocols.jetstream.consumers.backlog import fill_all, fill_last
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, ConsumerConfig, parse_time_ms
 from broker_node.protocols.jetstream.consumers.consumer_store import Head
@@ -32,7 +29,7 @@ from mq9.limits import CONSUMER_SAVE_S, CONSUMER_UNACKED_MAX, CONSUMER_WAITING_M
 from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
     from broker_node.protocols.jetstream.consumers.consumers import Consumers
 
 log = logging.getLogger("mq9.jetstream")

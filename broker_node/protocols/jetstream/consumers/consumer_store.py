@@ -9,11 +9,9 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.model import StorageBackend
+from broker_node.core import StorageBackend, Table, seal, unseal
 from broker_node.protocols.jetstream.consumers.consumer_config import ConsumerConfig
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
-from broker_node.storage.interface import Table
-from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Author
 from mq9.clock import Clock
 

@@ -11,9 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker_node.access.control import Need
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.holdings import holds
+from broker_node.core import Done, Need, holds, ignore_result
 from broker_node.protocols.jetstream.consumers.changes import Changes
 from broker_node.protocols.jetstream.consumers.cleaner import Cleaner
 from broker_node.protocols.jetstream.consumers.consumer import Consumer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from broker_node.base.loops import delivery_parts
+from broker_node.core.streams import delivery_parts
 from broker_node.protocols.jetstream.consumers.pull import Pull
 
 if TYPE_CHECKING:

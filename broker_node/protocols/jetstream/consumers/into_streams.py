@@ -7,10 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from broker_node.access.control import AccessControl
-from broker_node.base.holdings import holds
-from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX
-from broker_node.port import Replied
+from broker_node.core import INBOX_PREFIX, JS_ACK_PREFIX, AccessControl, Replied, holds
 from broker_node.protocols.jetstream.consumers.outlet import Outgoing, Outlet
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, timestamp
 from broker_node.protocols.jetstream.streams.directory import Directory

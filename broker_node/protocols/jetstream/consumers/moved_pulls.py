@@ -12,9 +12,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.access.control import ClientAccess
-from broker_node.base.subjects import JS_API_PREFIX
-from broker_node.pubsub.sublist import Subscription
+from broker_node.core import ClientAccess, Subscription
+from broker_node.core.streams import JS_API_PREFIX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import value
 

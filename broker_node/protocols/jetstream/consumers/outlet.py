@@ -14,14 +14,20 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar, cast
 
-from broker_node.base.holdings import holds
-from broker_node.base.loop_hooks import LoopHooks
-from broker_node.base.loops import Parts
-from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX, STREAM_PREFIX
-from broker_node.client import Client
-from broker_node.port import Port
+from broker_node.core import (
+    INBOX_PREFIX,
+    JS_ACK_PREFIX,
+    STREAM_PREFIX,
+    Client,
+    LoopHooks,
+    Match,
+    Port,
+    Sublist,
+    Subscription,
+    holds,
+)
+from broker_node.core.streams import Parts
 from broker_node.protocols.jetstream.consumers.moved_pulls import MOVED, next_request
-from broker_node.pubsub.sublist import Match, Sublist, Subscription
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard
 

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker_node.base.subjects import INBOX_PREFIX
-from broker_node.base.timers import Timer
+from broker_node.core import INBOX_PREFIX, Timer
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, Number, read_body
 from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
 from broker_node.protocols.jetstream.consumers.priorities import Claim, Priorities

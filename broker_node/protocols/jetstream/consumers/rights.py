@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from broker_node.access.control import Need
-from broker_node.access.stops import Activity
-from broker_node.base.subjects import INBOX_PREFIX
+from broker_node.core import INBOX_PREFIX, Activity, Need
 from mq9.access.principal import Author
 
 if TYPE_CHECKING:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Final
 
-from broker_node.base.timers import RUN_MAX
+from broker_node.core import RUN_MAX
 from mq9.shares import TurnQueue
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
     from broker_node.protocols.jetstream.streams.stream import Stream
 

@@ -13,7 +13,7 @@ from mq9.errors import Mq9Error
 from mq9.limits import STREAM_SNAPSHOT_IDLE_S
 
 if TYPE_CHECKING:
-    from broker_node.commands.request import Request
+    from broker_node.core import Request
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 _BASE_BYTES: Final = 1024 * 1024  # each one counts with at least this memory, which limits their number

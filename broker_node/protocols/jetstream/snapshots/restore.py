@@ -11,9 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker_node.base.callbacks import ignore_result
-from broker_node.commands.request import Request
-from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.core import Offer, Origin, Request, admit, ignore_result
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.grants import check_target
 from broker_node.protocols.jetstream.api.stream_api import finish, with_config

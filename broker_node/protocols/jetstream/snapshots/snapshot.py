@@ -7,8 +7,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.subjects import JS_ACK_PREFIX
-from broker_node.commands.request import Request
+from broker_node.core import JS_ACK_PREFIX, Request
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.consumers.consumer import Consumer
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from broker_node.core import Terms
 from broker_node.protocols.jetstream.streams.config import timestamp
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from broker_node.pubsub.publisher import Terms
 from mq9.nats.frames import Publish
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
 
 
 def advise(partition: Partition, event: str, kind: str, **fields: object) -> None:

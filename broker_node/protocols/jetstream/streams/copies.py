@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker_node.access.stops import Activity
-from broker_node.base.timers import Timer
-from broker_node.mailbox.model import STREAM_PREFIX
+from broker_node.core import STREAM_PREFIX, Activity, Table, Timer, seal, unseal
 from broker_node.protocols.jetstream.streams.config import SECOND_NS, Source, StreamConfig, milliseconds
 from broker_node.protocols.jetstream.streams.copy_reads import READ, Part, Read, on_read
 from broker_node.protocols.jetstream.streams.copy_writer import CopyWriter
@@ -20,13 +18,11 @@ from broker_node.protocols.jetstream.streams.rights import to_copy
 from broker_node.protocols.jetstream.streams.stream_keys import copy_position_key
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR
-from broker_node.storage.interface import Table
-from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error, error
 from mq9.limits import SCANS_S, STREAM_COPY_BYTES, STREAM_COPY_RETRY_S, STREAM_POSITIONS_MAX, STREAM_REMOVED_ROWS
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 MIRROR: Final = Activity("mirror")

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from broker_node.base.callbacks import Done
 from broker_node.protocols.jetstream.streams.config import NOT_IN_NAMES, Source, StreamConfig
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.overlaps import first_overlap, has_included
@@ -21,6 +20,7 @@ from mq9.limits import (
 )
 
 if TYPE_CHECKING:
+    from broker_node.core import Done
     from broker_node.protocols.jetstream.streams.directory import Directory
 
 

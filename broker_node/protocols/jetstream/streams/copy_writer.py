@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from broker_node.mailbox.model import STREAM_PREFIX
-from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin, admit
+from broker_node.core import STREAM_PREFIX, NewMessage, Offer, Origin, admit
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, Source
 from broker_node.protocols.jetstream.streams.copy_reads import Original
 from broker_node.protocols.jetstream.streams.errors import JetStreamError

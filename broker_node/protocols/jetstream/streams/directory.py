@@ -13,16 +13,11 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.holdings import holds
-from broker_node.base.loop_hooks import LoopHooks
-from broker_node.base.scans import Fail, Scan, ScanQueue
-from broker_node.base.steps import Steps
+from broker_node.core import Done, Fail, LoopHooks, Scan, ScanQueue, Steps, holds, ignore_result, without_wildcards
+from broker_node.core.streams import Commit
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.overlaps import SubjectOwners
 from broker_node.protocols.jetstream.streams.subjects import PatternSet
-from broker_node.pubsub.sublist import without_wildcards
-from broker_node.storage.commit import Commit
 from mq9.errors import Mq9Error, error
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, STREAM_DIRECTORY_BYTES_MAX
 from mq9.shares import Shares

@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.access.control import Need
-from broker_node.base.callbacks import ignore_result
-from broker_node.mailbox.writing.admission import NewMessage
+from broker_node.core import Need, NewMessage, ignore_result
 from broker_node.protocols.jetstream.streams.counters import next_total, payload_of
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import (

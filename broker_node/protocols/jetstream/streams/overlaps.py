@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator, Hashable, Iterable, Sequence
 from typing import Final
 
+from broker_node.core import Sublist, Subscription
 from broker_node.protocols.jetstream.streams.subjects import PatternSet
-from broker_node.pubsub.sublist import Sublist, Subscription
 
 _STEP_NODES: Final = 1000  # about 1 ms
 

@@ -7,17 +7,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.loops import PLAIN_RECORD_BYTES, stream_messages
-from broker_node.mailbox.writing.idempotency import NewIds
-from broker_node.mailbox.writing.writer import ROWS_MAX
+from broker_node.core import Table, ignore_result
+from broker_node.core.streams import PLAIN_RECORD_BYTES, ROWS_MAX, NewIds, stream_messages
 from broker_node.protocols.jetstream.streams import storing
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS
 from broker_node.protocols.jetstream.streams.run_writer import RunWriter
 from broker_node.protocols.jetstream.streams.storing import ID_START
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_headers import number_in, options_in
-from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish

@@ -14,12 +14,10 @@ from itertools import accumulate, chain
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker_node.base.loops import PLAIN_RECORD_BYTES, pack_stream_rows, read_messages
-from broker_node.base.timers import Timer
+from broker_node.core import Table, Timer, tier_range
+from broker_node.core.streams import PLAIN_RECORD_BYTES, pack_stream_rows, read_messages
 from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key
 from broker_node.protocols.jetstream.streams.stream_writer import Cut
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import tier_range
 from mq9.errors import Mq9Error
 from mq9.features import PURGED_RANGES
 from mq9.limits import STREAM_CUT_ROWS, STREAM_REMOVED_ROWS, STREAM_STEP_BYTES

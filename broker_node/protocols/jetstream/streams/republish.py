@@ -7,12 +7,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.access.stops import Activity
+from broker_node.core import Activity, Terms
 from broker_node.protocols.jetstream.streams.config import Republish
 from broker_node.protocols.jetstream.streams.rights import Permit, to_republish
 from broker_node.protocols.jetstream.streams.stream_headers import with_place, with_size
 from broker_node.protocols.jetstream.streams.stream_writer import Step
-from broker_node.pubsub.publisher import Terms
 from mq9.limits import STREAM_COPY_HOPS_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol import headers

@@ -11,8 +11,7 @@ from collections.abc import Generator
 from typing import Final
 from urllib.parse import quote, unquote
 
-from broker_node.base.callbacks import ignore_result
-from broker_node.mailbox.quota_use import Use
+from broker_node.core import Use, ignore_result
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_writer import Step
 from broker_node.protocols.jetstream.streams.subjects import ALL

@@ -5,9 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from broker_node.access.control import Need
-from broker_node.access.stops import Activity
-from broker_node.base.subjects import STREAM_PREFIX
+from broker_node.core import STREAM_PREFIX, Activity, Need
 from broker_node.protocols.jetstream.streams.config import Source, StreamConfig, republished_pattern
 
 if TYPE_CHECKING:

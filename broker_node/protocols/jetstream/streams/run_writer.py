@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from broker_node.base.callbacks import Done
-from broker_node.base.loops import settle_messages, stage_messages, stream_messages
+from broker_node.core import Done
+from broker_node.core.streams import settle_messages, stage_messages, stream_messages
 from broker_node.protocols.jetstream.streams.stream import Stream, tell
 from broker_node.protocols.jetstream.streams.stream_writer import Changing, Removal, Step
 from mq9.errors import Mq9Error

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from broker_node.base.cron import Cron, parse_cron, parse_zone
+from broker_node.core import Cron, parse_cron, parse_zone
 from broker_node.protocols.jetstream.streams.config import milliseconds
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import Options

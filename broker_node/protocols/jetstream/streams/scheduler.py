@@ -15,12 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from sortedcontainers import SortedList
 
-from broker_node.access.control import Need
-from broker_node.access.stops import Activity
-from broker_node.base.callbacks import ignore_result
-from broker_node.base.timers import Timer
-from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.core import Activity, AuditEvent, Need, Offer, Origin, Table, Timer, admit, ignore_result, seal, unseal
 from broker_node.protocols.jetstream.streams.config import RESTORING, timestamp
 from broker_node.protocols.jetstream.streams.drafts import Publication
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
@@ -30,8 +25,6 @@ from broker_node.protocols.jetstream.streams.stream_headers import options_in, t
 from broker_node.protocols.jetstream.streams.stream_keys import stream_schedule_key
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
-from broker_node.storage.interface import Table
-from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.backoff import next_pause
 from mq9.errors import Mq9Error, error

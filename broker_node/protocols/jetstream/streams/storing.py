@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from broker_node.base.callbacks import ignore_result
+from broker_node.core import ignore_result
 from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT, last_staged
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, SECOND_NS
 from broker_node.protocols.jetstream.streams.errors import JetStreamError

@@ -8,10 +8,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.loops import settle_messages
-from broker_node.mailbox.model import STREAM_PREFIX, Mailbox, MessageRef
-from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, admit
+from broker_node.core import BROKER, STREAM_PREFIX, Done, Mailbox, NewMessage, Offer, admit, ignore_result
+from broker_node.core.streams import MessageRef, settle_messages
 from broker_node.protocols.jetstream.consumers.consumers import Consumers
 from broker_node.protocols.jetstream.streams.api_levels import with_levels
 from broker_node.protocols.jetstream.streams.config import StreamConfig, stored_config, timestamp
@@ -35,7 +33,7 @@ from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
     from broker_node.protocols.jetstream.streams.streams import Streams
 
 log = logging.getLogger("mq9.streams")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker_node.storage.layout import pack_u64
+from broker_node.core import pack_u64
 
 
 def stream_state_key(mailbox: int) -> bytes:

@@ -11,14 +11,11 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import chain, islice, repeat, takewhile, zip_longest
 from typing import Final, NamedTuple
 
-from broker_node.base.holdings import holds
-from broker_node.base.loops import read_heads, read_messages
+from broker_node.core import Table, holds, message_key, tier_range, unseal
+from broker_node.core.streams import read_heads, read_messages
 from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key, subject_key
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR, Cut, Entry, Step, StreamWriter
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, literal_start
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import message_key, tier_range
-from broker_node.storage.records import unseal
 from mq9.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL

@@ -12,10 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.holdings import holds
-from broker_node.base.timers import Timer
-from broker_node.mailbox.model import RETAINED_ADDRESS
+from broker_node.core import Done, Timer, holds, ignore_result
+from broker_node.core.streams import RETAINED_ADDRESS
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, SECOND_NS
 from broker_node.protocols.jetstream.streams.purged_ranges import NO_LIMIT, Goal, PurgedRanges
 from broker_node.protocols.jetstream.streams.stream_headers import is_kept_forever, is_marker, marker_header

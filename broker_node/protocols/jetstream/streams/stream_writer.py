@@ -16,14 +16,20 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.base.loops import PLAIN_RECORD_BYTES, pack_heads, pack_stream_rows, read_heads, read_messages
-from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.reader import MessageReader
+from broker_node.core import ExpiryKind, Mailbox, Table, message_key, seal, tier_range, unseal
+from broker_node.core.streams import (
+    PLAIN_RECORD_BYTES,
+    PURGED,
+    MessageReader,
+    pack_heads,
+    pack_message,
+    pack_stream_rows,
+    purged_key,
+    read_heads,
+    read_messages,
+    read_purged,
+)
 from broker_node.protocols.jetstream.streams.stream_keys import stream_state_key, subject_head_key, subject_key
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import ExpiryKind, message_key, purged_key, tier_range
-from broker_node.storage.purged import PURGED, read_purged
-from broker_node.storage.records import pack_message, seal, unseal
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_STEP_ROWS
 from mq9.protocol.message import StoredMessage

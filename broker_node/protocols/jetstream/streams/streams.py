@@ -14,10 +14,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.holdings import holds
-from broker_node.mailbox.model import FOREVER, RETAINED_ADDRESS, STREAM_PREFIX, Definition, Mailbox
-from broker_node.partition_part import PartitionPart
+from broker_node.core import (
+    FOREVER,
+    STREAM_PREFIX,
+    Definition,
+    Done,
+    Mailbox,
+    Owned,
+    Owner,
+    PartitionPart,
+    State,
+    Table,
+    holds,
+    ignore_result,
+    owned_mailboxes,
+    unseal,
+)
+from broker_node.core.streams import RETAINED_ADDRESS, mailbox_key
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
 from broker_node.protocols.jetstream.streams.config import (
     RESTORING,
@@ -34,10 +47,6 @@ from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.retained_space import RetainedSpace
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import mailbox_key
-from broker_node.storage.records import unseal
-from broker_node.tenant_state import Owned, Owner, State, owned_mailboxes
 from mq9.access.principal import Author, Principal
 from mq9.access.tenants import stream_prefixes
 from mq9.errors import Mq9Error, StorageError
@@ -45,7 +54,7 @@ from mq9.limits import SLOTS, STREAMS_MAX
 from mq9.shares import has_room
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
 
 log = logging.getLogger("mq9.streams")
 

@@ -7,6 +7,9 @@ from itertools import accumulate
 from operator import or_
 from typing import Final
 
+JS_PREFIX: Final = b"$JS."
+JS_PUBLISH_PREFIX: Final = b"$JS.PUB."  # only inside brokers: the name of a stream and the subject of a publication follow
+
 _WILDCARDS: Final = (b"*", b">")
 _FORBIDDEN: Final = b"\0\t\n\x0c\r "
 

@@ -20,12 +20,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.holdings import holds
-from broker_node.base.loop_hooks import LoopHooks
-from broker_node.cluster.routing.requests import Requests
-from broker_node.cluster.view import ClusterView
-from broker_node.commands.forwardable import InternalRequest
+from broker_node.core import Done, InternalRequest, LoopHooks, holds, ignore_result, slot_of
+from broker_node.core.cluster import ClusterView, Requests
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.sessions.session_filters import Entry
 from broker_node.protocols.mqtt.sessions.session_host import Update
@@ -40,7 +36,6 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 )
 from broker_node.protocols.mqtt.sessions.session_store import Process
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
-from broker_node.storage.layout import slot_of
 from mq9.errors import Mq9Error, error
 from mq9.limits import (
     FORWARD_RETRY_S,

@@ -9,15 +9,12 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from broker_node.mailbox.model import Mailbox
+from broker_node.core import TIERS, Mailbox, Table, tier_range, unpack_message
 from broker_node.protocols.mqtt.mailbox_topics import without_token
 from broker_node.protocols.mqtt.sessions.session_queue import parts_of
 from broker_node.protocols.mqtt.sessions.session_rows import Head
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_topic
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import TIERS, tier_range
-from broker_node.storage.records import unpack_message
 from mq9.clock import Clock, shown_ms
 from mq9.protocol.priority import NAMES
 

@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from broker_node.base.callbacks import Done
+from broker_node.core import Done
 from broker_node.protocols.mqtt.sessions.session_rows import NO_VERSION, Change, End, Open, PacketIds, Replied, Result, Version
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from mq9.errors import Mq9Error, error

@@ -18,9 +18,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.base.callbacks import Done
-from broker_node.base.holdings import holds
-from broker_node.client import Client
+from broker_node.core import Client, Done, holds
 from broker_node.protocols.mqtt.sessions.session_filters import Targets, Way
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_queue import copy_of

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast
 
-from broker_node.base.callbacks import ignore_result
+from broker_node.core import Match, Sublist, Subscription, ignore_result
 from broker_node.protocols.mqtt.mailbox_topics import is_mailbox_topic
 from broker_node.protocols.mqtt.sessions.session_rows import NO_VERSION, Version
 from broker_node.protocols.mqtt.wire.packets import Filter
@@ -21,7 +21,6 @@ from broker_node.protocols.mqtt.wire.topics import (
     starts_with_wildcard,
     to_subjects,
 )
-from broker_node.pubsub.sublist import Match, Sublist, Subscription
 
 _CACHED_MAX: Final = 16  # results of `match`; each can name all sessions
 

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from broker_node.base.callbacks import Done
-from broker_node.base.holdings import holds
+from broker_node.core import Done, holds
 from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, FilterDirectory
 from broker_node.protocols.mqtt.sessions.session_rows import Replied, SessionRequest, Version, Will

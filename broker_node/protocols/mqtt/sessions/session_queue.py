@@ -11,19 +11,29 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from broker_node.access.control import Need
-from broker_node.access.stops import Activity
-from broker_node.base.subjects import JS_ACK_PREFIX
-from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer, Origin, admit
-from broker_node.mailbox.writing.writer import stage_plain
+from broker_node.core import (
+    CLIENT,
+    JS_ACK_PREFIX,
+    LIVE_START,
+    TIERS,
+    Activity,
+    Mailbox,
+    MessageHead,
+    Need,
+    NewMessage,
+    Offer,
+    Origin,
+    Row,
+    Table,
+    admit,
+    message_key,
+    stage_plain,
+    tier_range,
+    unpack_head,
+)
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
 from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
-from broker_node.pubsub.profile import LIVE_START
-from broker_node.storage.interface import Row, Table
-from broker_node.storage.layout import TIERS, message_key, tier_range
-from broker_node.storage.records import MessageHead, unpack_head
 from mq9.access.principal import Author
 from mq9.errors import Forbidden, Mq9Error, StorageError, error
 from mq9.limits import DEDUP_WINDOW_S_MIN, HEADERS_BYTES_MAX, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
@@ -33,7 +43,7 @@ from mq9.protocol.headers import NO_OPTIONS, SendOptions, without_lines
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
 
 _START: Final = b"NATS/1.0\r\nmqtt-copy: "
 _FILTER: Final = b"mqtt-filter: "

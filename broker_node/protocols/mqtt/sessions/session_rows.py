@@ -16,17 +16,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.core import QUEUE_PREFIX, Row, Table, seal, slot_of, slot_range, unseal
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish
-from broker_node.storage.interface import Row, Table
-from broker_node.storage.layout import slot_of, slot_range
-from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Actor, Author, Principal
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import SLOTS
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
 
 log = logging.getLogger("mq9.mqtt")
 

@@ -18,10 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.holdings import holds
-from broker_node.base.timers import Timer
-from broker_node.mailbox.model import UNTIL_ACKED, Definition, Mailbox
+from broker_node.core import UNTIL_ACKED, Definition, Done, Mailbox, Owned, Owner, State, Timer, holds, ignore_result
 from broker_node.protocols.mqtt.pacing import portions
 from broker_node.protocols.mqtt.sessions.overview import details_of, summary_of
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, entries_of
@@ -46,12 +43,11 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 )
 from broker_node.protocols.mqtt.sessions.session_wills import Wills
 from broker_node.protocols.mqtt.wire.packets import Filter
-from broker_node.tenant_state import Owned, Owner, State
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_RETRY_S
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
 
 Process = tuple[str, int]  # the name of a broker, and `SessionHost.process`
 

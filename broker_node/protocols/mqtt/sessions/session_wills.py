@@ -11,20 +11,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.access.stops import Activity
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.timers import Timer
-from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.core import QUEUE_PREFIX, Activity, Done, Owned, Owner, State, Timer, ignore_result
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.publishing import needs_of
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import Kind, Rows, Will
-from broker_node.tenant_state import Owned, Owner, State
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_RETRY_S
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
 
 log = logging.getLogger("mq9.mqtt")
 

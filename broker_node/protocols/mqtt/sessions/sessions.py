@@ -15,9 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker_node.base.callbacks import Done, ignore_result
-from broker_node.base.holdings import holds
-from broker_node.client import Client
+from broker_node.core import Client, Done, Terms, holds, ignore_result
 from broker_node.protocols.mqtt.mailbox_topics import remove_groups
 from broker_node.protocols.mqtt.pacing import MqttSteps, longer
 from broker_node.protocols.mqtt.publishing import DeviceTerms, publish_will
@@ -42,14 +40,13 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 )
 from broker_node.protocols.mqtt.wire.messages import flags_in
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
-from broker_node.pubsub.publisher import Terms
 from mq9.errors import Mq9Error, error
 from mq9.features import FEATURE_LEVEL, MQTT, MQTT_FILTER_COPIES
 from mq9.limits import MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.core import Broker
     from broker_node.protocols.mqtt.interfaces import Session
 
 _INTERRUPTED_MAX: Final = 100_000  # 15 MB; the oldest ones are forgotten

@@ -7,15 +7,13 @@ from collections.abc import Callable
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.mailbox.model import QUEUE_PREFIX, Mailbox
-from broker_node.partition_part import PartitionPart
+from broker_node.core import QUEUE_PREFIX, Mailbox, Owner, PartitionPart, State
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
-from broker_node.tenant_state import Owner, State
 from mq9.errors import StorageError
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
+    from broker_node.core import Partition
 
 _LOAD_WORK: Final = 200  # rows, sessions or levels of filters in one step: about 2 ms
 

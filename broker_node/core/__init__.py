@@ -1,0 +1,163 @@
+"""What the core exports. A protocol or a feature imports the core only from this package (decision 0129).
+
+    core              for all extensions
+    core.listeners    sockets, TLS and login, for a protocol with a port of its own
+    core.cluster      the parts of a cluster. It loads gRPC, so import it for types, or when the broker joins a cluster
+    core.streams      only for JetStream, which writes the rows of its messages itself
+
+Before you add a name, look for an operation that the core or `Port` could offer in its place.
+tests/tidy/test_imports.py rejects each other import, and each name that no extension uses.
+"""
+
+from __future__ import annotations
+
+from broker_node.access.control import AccessControl, ClientAccess, Need
+from broker_node.access.stops import Activity
+from broker_node.base.callbacks import Done, ignore_result
+from broker_node.base.coroutines import ExpectedError, Runner, gather, spawn, wait
+from broker_node.base.cron import Cron, parse_cron, parse_zone
+from broker_node.base.cron_calendar import is_extended
+from broker_node.base.dialect import Dialect
+from broker_node.base.holdings import holds
+from broker_node.base.loop_hooks import Cancellable, LoopHooks
+from broker_node.base.scans import Fail, Scan, ScanQueue
+from broker_node.base.steps import Steps
+from broker_node.base.subjects import COMMAND_PREFIX, FROM_PEER, INBOX_PREFIX, JS_ACK_PREFIX, SEND_PREFIX, STREAM_PREFIX
+from broker_node.base.timers import RUN_MAX, Timer, TimerHeap
+from broker_node.broker import Broker
+from broker_node.client import Client, ReplyToRun
+from broker_node.clients.base_session import AnySession
+from broker_node.clients.session import Session
+from broker_node.clients.tenant_subjects import space_of
+from broker_node.cluster.extension import ClusterExtension
+from broker_node.commands.feeds import FeedFetch
+from broker_node.commands.forwardable import NO_SLOT, InternalRequest
+from broker_node.commands.handlers.agent_discover import handle as discover_here
+from broker_node.commands.names import resolve as resolve_name
+from broker_node.commands.quarantine import admit_or_hold, admit_then
+from broker_node.commands.request import Broker as CommandHost
+from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope, id_in, id_owner
+from broker_node.commands.sends import headers_block, item_payload
+from broker_node.commands.sight import may_find, only_recipients, sight_of
+from broker_node.commands.table import Commands
+from broker_node.commands.table import resolve as find_route
+from broker_node.commands.tenants import Tenant
+from broker_node.extension import Extension, KeyRules, SlotChange
+from broker_node.group_queue import GroupQueue
+from broker_node.mailbox.audit_log import AuditEvent, SlotAudit, trace_id_in
+from broker_node.mailbox.audit_log import name_of as audited_name
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import (
+    EMPTY_STATE,
+    FOREVER,
+    INTERNAL_PREFIX,
+    NEVER_MS,
+    QUEUE_PREFIX,
+    UNTIL_ACKED,
+    Definition,
+    Mailbox,
+    StorageBackend,
+    Transfer,
+)
+from broker_node.mailbox.quota_use import Use
+from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.mailbox.reading.delivery import Delivery
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import ALL_TIERS, FROM_ID, FetchParams
+from broker_node.mailbox.reading.taker import MAX_DELIVER
+from broker_node.mailbox.reports.listing import Page as ListPage
+from broker_node.mailbox.reports.listing import Search
+from broker_node.mailbox.reports.waiting import Obstacle
+from broker_node.mailbox.writing.admission import (
+    ALL_USES,
+    BROKER,
+    CLIENT,
+    DEAD_LETTER,
+    SESSION_COPY,
+    NewMessage,
+    Offer,
+    Origin,
+    Refusal,
+    admit,
+    copy_for_session,
+    foreign_header,
+    invalid_header,
+    prepare,
+    stored_options,
+)
+from broker_node.mailbox.writing.dead_letters import MOVES
+from broker_node.mailbox.writing.screening import find as find_in_offers
+from broker_node.mailbox.writing.sends import ReplyDone, Sends
+from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, stage_plain
+from broker_node.monitor.pages import Page, Query, Server
+from broker_node.monitor.pages import name_of as broker_name
+from broker_node.partition import Partition
+from broker_node.partition_part import PartitionPart
+from broker_node.port import ClientPort, Port, Reader, Replied, Result, Sent, failure_in, store_publication
+from broker_node.pubsub.profile import LIVE_START
+from broker_node.pubsub.publisher import TAP_BYTES, Confirmation, Terms
+from broker_node.pubsub.router import CoreRouter
+from broker_node.pubsub.sublist import NO_MATCH, Match, Sublist, Subscription, without_wildcards
+from broker_node.registry.agents import UNAVAILABLE, Agent
+from broker_node.registry.flatten import card_of, parse_object
+from broker_node.registry.replies import REPLY_BYTES_MAX
+from broker_node.registry.requests import parse_discover
+from broker_node.registry.sight import Rule
+from broker_node.server_extension import JoinedPage, Measure, ServerExtension, ServerHost, url_address
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import (
+    SEQUENCE_BITS,
+    TIERS,
+    ExpiryKind,
+    StepRow,
+    mailbox_id,
+    mailbox_range,
+    message_key,
+    pack_u64,
+    shard_range,
+    slot_of,
+    slot_range,
+    step_key,
+    tier_range,
+    unpack_u64,
+)
+from broker_node.storage.records import MessageHead, message_size, seal, unpack_head, unpack_message, unseal
+from broker_node.tenant_state import Owned, Owner, State, owned_mailboxes, slots_of
+from broker_node.waiting_work import NO_GROUP, Progress, Work, find_work
+
+__all__ = [  # noqa: RUF022  # by topic
+    # How an extension attaches
+    "Broker", "ClusterExtension", "Extension", "JoinedPage", "KeyRules", "Measure", "Owned", "Owner", "Page", "Partition",
+    "PartitionPart", "Query", "Server", "ServerExtension", "ServerHost", "SlotChange", "State", "broker_name", "holds",
+    "owned_mailboxes", "slots_of", "url_address",
+    # Work for a client, with its rights
+    "AccessControl", "Activity", "AnySession", "Client", "ClientAccess", "ClientPort", "FeedFetch", "ListPage", "Need",
+    "Outcome", "Port", "Reader", "Replied", "ReplyToRun", "Result", "Search", "Sent", "Session", "Tenant", "failure_in",
+    "resolve_name", "space_of", "store_publication",
+    # Commands of an extension, and requests between brokers
+    "Command", "CommandHost", "Commands", "Dialect", "InternalRequest", "NO_SLOT", "Permission", "Repeat", "Request", "Route",
+    "Scope", "find_route", "headers_block", "id_in", "id_owner", "item_payload",
+    # The entrance of a message
+    "ALL_USES", "BROKER", "CLIENT", "DEAD_LETTER", "NewMessage", "Offer", "Origin", "Refusal", "SESSION_COPY", "admit",
+    "admit_or_hold", "admit_then", "copy_for_session", "find_in_offers", "foreign_header", "invalid_header", "prepare",
+    "stored_options",
+    # Subjects and subscriptions
+    "COMMAND_PREFIX", "Confirmation", "CoreRouter", "FROM_PEER", "INBOX_PREFIX", "JS_ACK_PREFIX", "LIVE_START", "Match",
+    "NO_MATCH", "SEND_PREFIX", "STREAM_PREFIX", "Sublist", "Subscription", "TAP_BYTES", "Terms", "without_wildcards",
+    # Agents
+    "Agent", "REPLY_BYTES_MAX", "Rule", "UNAVAILABLE", "card_of", "discover_here", "may_find", "only_recipients",
+    "parse_discover", "parse_object", "sight_of",
+    # Callbacks, coroutines and time
+    "Cancellable", "Cron", "Done", "ExpectedError", "Fail", "LoopHooks", "RUN_MAX", "Runner", "Scan", "ScanQueue", "Steps",
+    "Timer", "TimerHeap", "gather", "ignore_result", "is_extended", "parse_cron", "parse_zone", "spawn", "wait",
+    # Rows of an extension
+    "ExpiryKind", "MessageHead", "Row", "SEQUENCE_BITS", "StepRow", "TIERS", "Table", "mailbox_id", "mailbox_range",
+    "message_key", "message_size", "pack_u64", "read_row", "seal", "shard_range", "slot_of", "slot_range", "stage_rows",
+    "step_key", "tier_range", "unpack_head", "unpack_message", "unpack_u64", "unseal",
+    # Mailboxes at their leader, and their audit log
+    "ALL_TIERS", "AuditEvent", "DELAYED_ID", "Definition", "Delivery", "EMPTY_STATE", "FOREVER", "FROM_ID", "FetchParams",
+    "Group", "GroupQueue", "INTERNAL_PREFIX", "MAX_DELIVER", "MOVES", "Mailbox", "Mailboxes", "MessageWriter", "NEVER_MS",
+    "NO_GROUP", "Obstacle", "Progress", "QUEUE_PREFIX", "ReplyDone", "Sends", "SlotAudit", "StorageBackend", "Transfer",
+    "UNTIL_ACKED", "Use", "Work", "audited_name", "find_work", "stage_plain", "trace_id_in",
+]  # fmt: skip

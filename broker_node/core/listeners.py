@@ -1,0 +1,30 @@
+"""What the core exports for a protocol with a port of its own."""
+
+from __future__ import annotations
+
+import asyncio
+
+from broker_node.base.intake import Usage
+from broker_node.base.memory import available_bytes
+from broker_node.clients.authenticator import options_of
+from broker_node.clients.base_session import BaseSession, Refusal
+from broker_node.clients.connect import ConnectOptions
+from broker_node.clients.connection import Connection
+from broker_node.clients.farewell import Farewell, end_requests
+from broker_node.clients.manager import ConnectionManager
+from broker_node.clients.session_access import SessionAccess
+from broker_node.clients.tls_first import TlsFirst, take_socket
+
+__all__ = [
+    "BaseSession", "ConnectOptions", "Connection", "ConnectionManager", "Farewell", "Refusal", "SessionAccess", "TlsFirst",
+    "Usage", "available_bytes", "end_requests", "options_of", "over_websocket", "take_socket",
+]  # fmt: skip
+
+
+def over_websocket(
+    manager: ConnectionManager, connection: Connection, subprotocol: str, own_host: str | None
+) -> asyncio.Protocol:
+    """The same connection for a client that speaks WebSocket, and offers this subprotocol."""
+    from broker_node.clients.websocket import WebSocketConnection  # noqa: PLC0415  # most brokers do not need its libraries
+
+    return WebSocketConnection(manager, connection, subprotocol, own_host)
