@@ -16,7 +16,6 @@ from itertools import count, takewhile
 from sys import intern
 from typing import Final
 
-from broker_node.base.callbacks import ignore_result
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report
 from broker_node.registry.requests import DiscoverParams, status_matches
@@ -184,10 +183,10 @@ class Deadlines:
 class AgentTable:
     """All agents by name, document number, tag, mailbox, slot and order of registration."""
 
-    def __init__(self, agents_max: int) -> None:
+    def __init__(self, agents_max: int, on_size: OnSize, signer_of: Callable[[tuple[str, ...]], str]) -> None:
         self.shares = Shares(agents_max)
-        self.on_size: OnSize = ignore_result
-        self.signer_of: Callable[[tuple[str, ...]], str] = lambda _keys: ""  # the trusted signer that has one of the keys
+        self.on_size = on_size
+        self.signer_of = signer_of  # the trusted signer that has one of the keys
         # By tag: gets each agent with it that may have changed, lost the tag, or gone. It must not use the table at once.
         self.watchers: dict[str, Callable[[Agent], None]] = {}
         self.by_name: dict[str, Agent] = {}

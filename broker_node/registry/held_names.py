@@ -41,9 +41,10 @@ def name_order(registration: Registration) -> int:
 class HeldNames:
     """Those of the slots that this broker leads. Each has a row."""
 
-    def __init__(self, limit: int) -> None:
-        self.may_store: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
-        self.has_users: Callable[[], bool] = lambda: False  # then an agent without an owner token belongs to its user
+    def __init__(self, limit: int, may_store: Callable[[], bool], has_users: Callable[[], bool]) -> None:
+        """See `RegistryHost`."""
+        self._may_store = may_store
+        self._has_users = has_users
         self._shares = Shares(limit)
         self._by_slot: dict[bytes, dict[bytes, Hold]] = {}  # by the beginning of the key of the agent, and by this key
         self._checks: OrderedDict[bytes, int] = OrderedDict()  # by the key of the agent: when to look for its mailbox
@@ -58,7 +59,7 @@ class HeldNames:
 
     def hold_for(self, registration: Registration, now_ms: int, *, has_expired: bool = False) -> Hold | None:
         """What remains when this registration ends; None if its name is free then."""
-        if not (registration.owner_hash or self.has_users()):
+        if not (registration.owner_hash or self._has_users()):
             return None
         body = parse_object(registration.body.decode()) if b'"instance"' in registration.body else None
         is_program = body is not None and "instance" in body
@@ -77,7 +78,7 @@ class HeldNames:
 
     def stage(self, batch: Batch, key: bytes, hold: Hold) -> None:
         """Hold a name, unless its account has its share of them."""
-        if self.may_store() and self._shares.has_room(hold.account):
+        if self._may_store() and self._shares.has_room(hold.account):
             batch.put(Table.AGENT, hold_key(key), pack(hold_key(key), hold))
             self.add(key, hold, hold.since_ms)
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -87,6 +87,19 @@ class _Pending:
     vectors: VectorRecord | None = None
 
 
+class RegistryHost(NamedTuple):
+    """What the registry asks its broker. The defaults are for a registry without one."""
+
+    space: AgentSpace | None = None  # counts the agents for the disk space of their users
+    signer_of: Callable[[Proofs], str] = lambda _keys: ""  # the trusted signer that has one of the keys
+    verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys  # with the present keys
+    may_hold_names: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
+    has_users: Callable[[], bool] = lambda: False  # then an agent without an owner token belongs to its user
+
+
+NO_HOST: Final = RegistryHost()
+
+
 @holds(for_requests="_staged _in_progress _pending _pending_bytes")
 class Registry:
     """All agents of this broker.
@@ -94,7 +107,7 @@ class Registry:
     Every method runs on the thread of the event loop, and calls `done` there exactly once.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # the last two have defaults
         self,
         store: Store,
         commit: Commit,
@@ -102,11 +115,14 @@ class Registry:
         settings: Settings,
         call_soon_threadsafe: Callable[[Callable[[], None]], object],
         make_embedder: MakeEmbedder | None = None,
+        *,
+        host: RegistryHost = NO_HOST,
     ) -> None:
         """`make_embedder` replaces the embedding model of the settings."""
-        self.table = AgentTable(settings.max_agents)
-        self.held = HeldNames(settings.max_agents)
-        self._space: AgentSpace | None = None
+        on_size = ignore_result if host.space is None else host.space.add_bytes
+        self.table = AgentTable(settings.max_agents, on_size, host.signer_of)
+        self.held = HeldNames(settings.max_agents, host.may_hold_names, host.has_users)
+        self._space = host.space
         self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, make_embedder)
         self.discovery = Discovery(self.table, store, clock, self.background)
         self.slots: dict[int, int] = {}  # in a cluster: the loaded slots, each with the number of its load
@@ -127,16 +143,9 @@ class Registry:
         self._moves = SlotMoves(self._drop_slot, call_soon_threadsafe)
         self.after_moves = self._moves.then
         self._damaged: set[int] = set()  # slots that are not loaded, because another broker has an intact copy
-        self.unknown_keys = UnknownKeys(self.table, store, clock, self._open_commit)
+        self.unknown_keys = UnknownKeys(self.table, store, clock, self._open_commit, host.verify)
 
     # --- Start and stop ---------------------------------------------------------------------------------------
-
-    def attach(self, space: AgentSpace, signer_of: Callable[[Proofs], str], verify: Callable[[Registration], Proofs]) -> None:
-        """Count the agents for the disk space of their users, and name their signers. Call it before `start` or `load_shard`."""
-        self._space = space
-        self.table.on_size = space.add_bytes
-        self.table.signer_of = signer_of
-        self.unknown_keys.verify = verify
 
     def start(self) -> None:
         """Load all stored agents.

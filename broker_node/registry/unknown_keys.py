@@ -21,8 +21,15 @@ Proofs = tuple[str, ...]  # see access/trust.py
 class UnknownKeys:
     """The agents whose unknown key may have arrived."""
 
-    def __init__(self, table: AgentTable, store: Store, clock: Clock, commit_of: CommitOf) -> None:
-        self.verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys
+    def __init__(
+        self,
+        table: AgentTable,
+        store: Store,
+        clock: Clock,
+        commit_of: CommitOf,
+        verify: Callable[[Registration], Proofs],
+    ) -> None:
+        self._verify = verify
         self.is_closed = False
         self._table = table
         self._store = store
@@ -49,7 +56,7 @@ class UnknownKeys:
         commit, registration = self._commit_of(agent.key), read_registration(self._store, agent.key)
         if commit is None or registration is None or registration.signing_keys != agent.signing_keys:
             return
-        proofs = self.verify(registration)
+        proofs = self._verify(registration)
         if proofs != registration.signing_keys:
             commit.batch.put(Table.AGENT, agent.key, pack(agent.key, msgspec.structs.replace(registration, signing_keys=proofs)))
             commit.then(self._on_verified, agent, proofs)
