@@ -15,7 +15,6 @@ from typing import Any, Protocol
 from broker_node.base.callbacks import ignore_result
 from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
-from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.scans import Scan
 from broker_node.client import Client
 from broker_node.mailbox.archive.archiver import Archiver
@@ -46,6 +45,7 @@ from broker_node.mailbox.writing.sends import Sends
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.partition_part import PartitionPart, Parts
+from broker_node.partition_timer import PartitionTimer
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import Commit, GroupCommit
 from broker_node.storage.interface import Row, Store
@@ -56,7 +56,7 @@ from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscri
 from broker_node.v1.wire import new_push_subscription
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.features import ACCOUNTS, ARCHIVE, FORWARDED_RUNS, OWNER_TOKENS, TASKS
-from mq9.limits import FORWARD_RETRY_S, PUSH_RETRY_S, SLOTS
+from mq9.limits import PUSH_RETRY_S, SLOTS
 from mq9.protocol.message import Fetched, StoredMessage
 
 
@@ -94,17 +94,17 @@ class Partition:
         slots: int = SLOTS,
     ) -> None:
         """The caller closes `store` and its `commit`. `shard` has some of the `slots`; None is for a single server."""
-        self.settings, self.clock, hooks, self._owner = host.settings, host.clock, host.hooks, host.owner
+        self.settings = host.settings
+        self.clock = host.clock
+        self.hooks = hooks = host.hooks
         self.shard = shard
         self._first_slot = None if shard is None else shard.start
-        self.hooks = hooks
-        self._timer: Cancellable | None = None
-        self._timer_due_s = 0.0
-        self._timer_turns = host.timer_turns
+        self._owner = host.owner
         self._fence = secrets.randbits(62)
         self._is_closed = False
-        self.parts = Parts()
-        self._attached: list[PartitionPart] = []
+        self._timer = PartitionTimer(host, lambda: self.timers)
+
+        # Where the mailboxes are.
         self.durable = StorageBackend(
             store, commit, host.accounts, is_memory=False, shard=shard, slots=slots, archive=host.archive
         )
@@ -115,28 +115,43 @@ class Partition:
         self.mailboxes = Mailboxes(host, self.durable, self.memory, self, slots)
         self.audit = self.mailboxes.audit  # None: there is no audit log
         self.timers = self.mailboxes.timers
+
+        # Each group gets the earlier ones. It reaches later ones only through the events at the end of this class.
+        # mailbox/reading/.
         self.reader = MessageReader(self.mailboxes)
         self.groups = GroupStore(self.reader)
-        self.fetcher = Fetcher(self.mailboxes, self.groups, self._call_when_served, self)
+        self.fetcher = Fetcher(self.mailboxes, self.groups, self._timer.call_when_served, self)
+        self.ack_processor = AckProcessor(self.mailboxes, self.fetcher)
+
+        # mailbox/archive/.
         self.archiver = Archiver(self.mailboxes, host.archive_pace)
         self.uploader = Uploader(self.archiver, host.objects) if host.objects is not None else None
+
+        # mailbox/writing/: single messages.
         self.deleter = MessageDeleter(self.mailboxes, self.archiver, self.fetcher.on_room)
         self.retention = Retention(self.mailboxes, self.groups, self.deleter, host.archive_pace)
         self.writer = MessageWriter(self.mailboxes, self.fetcher, self.deleter, self.retention)
-        self.durable.writer = self.memory.writer = self.writer
+        self.durable.writer = self.memory.writer = self.writer  # a run to many partitions has only the mailboxes
         self.delay_queue = DelayQueue(self.mailboxes, self.writer, self.on_task_due)
-        self.ack_processor = AckProcessor(self.mailboxes, self.fetcher)
         self.transfers = Transfers(self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note)
+        self._id_mover = IdMover(self.mailboxes)
+
+        # mailbox/tasks/ and mailbox/context/, and the changes that can concern a task.
         self.tasks = Tasks(self.writer, self.transfers)
         self.contexts = Contexts(self.writer, self.transfers, host)
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
         self.answers = Answers(self.mailboxes, self.tasks, self.sends)
         self.dead_letters = DeadLetters(self.ack_processor, self.deleter, self.transfers, self.tasks)
-        self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)
         self.reclaimer = Reclaimer(self.mailboxes, self.deleter, self.archiver, self.tasks, self.retention)
-        self._id_mover = IdMover(self.mailboxes)
-        self._hand_over = HandOver(self.fetcher.leases, self.push_dispatcher.pause_claims)
+
+        # v1/.
+        self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)
         self._push_subscriptions: dict[Subscription, PushSubscription] = {}
+        self._hand_over = HandOver(self.fetcher.leases, self.push_dispatcher.pause_claims)
+
+        # The extensions.
+        self.parts = Parts()
+        self._attached: list[PartitionPart] = []
         self._attach(extensions)
         self.mailboxes.open(host.active)  # last, because a partition that has raised an error is never closed
 
@@ -534,36 +549,11 @@ class Partition:
         """Mailboxes of the broker, which has one limit for all partitions."""
         return self._owner.count_mailboxes()
 
-    # --- Time -----------------------------------------------------------------------------------------------------
-
     def on_earlier_timer(self, deadline_s: float) -> None:
-        """The earliest timer has changed: schedule a call of the event loop for it."""
-        if self._is_closed or (self._timer is not None and self._timer_due_s <= deadline_s):
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_due_s = deadline_s
-        wait_s = max(0.0, deadline_s - self.clock.monotonic_s())
-        self._timer = self.hooks.call_later(wait_s, partial(self._timer_turns.run, self._run_timers))
+        """The earliest timer has changed."""
+        self._timer.run_at(deadline_s)
 
-    def _call_when_served(self, call: Callable[[], None]) -> None:
-        """Call a function soon, but not while the lease of the broker waits for its renewal."""
-        if self._is_closed or self._owner.may_serve():
-            self.hooks.call_soon(call)
-        else:
-            self.hooks.call_later(FORWARD_RETRY_S, partial(self._call_when_served, call))
-
-    def _run_timers(self) -> None:
-        if self._is_closed:
-            return  # while it has waited for its turn
-        self._timer = None
-        if not self._owner.may_serve():
-            self.on_earlier_timer(self.clock.monotonic_s() + FORWARD_RETRY_S)
-            return
-        self.timers.run_due(self.clock.monotonic_s(), self._timer_turns.has_time)
-        deadline_s = self.timers.next_deadline_s()
-        if deadline_s is not None:
-            self.on_earlier_timer(deadline_s)
+    # --- The end --------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
         """Stop all timers and deliveries, and reject the requests that wait for messages.
@@ -573,8 +563,7 @@ class Partition:
         if self._is_closed:
             return
         self._is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.close()
         self.mailboxes.close()
         for part in self._attached:
             part.close()

@@ -155,7 +155,7 @@ def overloaded(size_bytes: int) -> tuple[Rig, _Load]:
     rig.feed(b'CONNECT {"verbose":false}\r\nPING\r\n')
     load = _Load(rig.broker)
     load.size_bytes = size_bytes
-    rig.broker._waiting_bytes.append(load.waiting_bytes)
+    rig.broker.extensions.waiting_bytes.append(load.waiting_bytes)
     return rig, load
 
 

@@ -36,7 +36,8 @@ LAYERS: Final = {
     "broker_node.v1": "",
     "broker_node.commands broker_node.partition broker_node.broker broker_node.extension broker_node.standalone "
     "broker_node.cluster_interface broker_node.port broker_node.tenant_state broker_node.partition_part "
-    "broker_node.group_queue broker_node.waiting_work": "",
+    "broker_node.group_queue broker_node.waiting_work "
+    "broker_node.extension_set broker_node.housekeeping broker_node.partition_timer": "",
     "broker_node.clients": "websockets",
     "broker_node.cluster": "anyio google grpc h2",
     "broker_node.monitor broker_node.server_extension": "aiohttp prometheus_client",
