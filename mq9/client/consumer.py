@@ -5,6 +5,9 @@ Two threads work around `InflightMessages`. On the background thread, one task f
 the handled messages (acks.py). On the event loop of the program, the workers (or its `async for` loop) handle messages. So the
 group gets its messages back, and the broker its acknowledgements, although the program blocks its event loop. Delivery is at
 least once: the broker delivers an unacknowledged message again, to this consumer or to another member of the group.
+
+The task that runs `_run` owns the end. `drain`, `stop`, `finish`, `abandon` and `close` only tell it how soon, and wait for its
+signals. So any number of callers can use them, from any event loop, also after the background thread has ended.
 """
 
 from __future__ import annotations
@@ -149,6 +152,7 @@ class Consumer:
         self._has_room = Signal()
         self._has_worked = Signal()  # the workers have ended, or nobody waits for them any more
         self._ended = Signal()
+        self._closed = Signal()  # later than `_ended`: the last FETCH has ended too
         self._unhandled: dict[str, list[Returned]] = {"release": [], "retry": []}  # by outcome
         self._workers: Workers | None = None  # from `start` on, if there is a function
         self._loop_task: asyncio.Task[Any] | None = None  # the task whose `async for` loop handles a message
@@ -158,6 +162,7 @@ class Consumer:
         self._acks: AckSender
         self._window: Window
         self._program: asyncio.AbstractEventLoop
+        self._fetching: anyio.CancelScope
         self._task: asyncio.Task[None] | None = None  # may run longer than the workers: until the last FETCH has its response
 
     # --- Starting and stopping --------------------------------------------------------------------------------
@@ -183,6 +188,7 @@ class Consumer:
 
     def _start_background(self) -> None:
         self._task = asyncio.create_task(self._run())
+        self._task.add_done_callback(lambda _: self._closed.set())
 
     @property
     def has_ended(self) -> bool:
@@ -288,12 +294,8 @@ class Consumer:
         """Stop because the client closes. Returned messages wait until then, so that a waiting FETCH does not get them."""
         await self.stop()
         if self._task is not None:
-            await run_on(self._reading.loop, self._close(self._task))
-
-    async def _close(self, task: asyncio.Task[None]) -> None:
-        task.cancel()
-        await asyncio.wait([task])
-        await self._return_unhandled(CLOSE_DELAY_S)
+            call_on(self._reading.loop, self._fetching.cancel)
+            await self._closed.wait()
 
     def hold(self) -> None:
         """Hand out no more messages. A signal handler can call this."""
@@ -311,6 +313,7 @@ class Consumer:
         """Own the tasks on the background thread.
         The fetch task ends last: a cancelled FETCH could lease messages that no worker gets."""
         async with anyio.create_task_group() as fetching:
+            self._fetching = fetching.cancel_scope
             fetching.start_soon(self._fetch_messages)
             try:
                 async with anyio.create_task_group() as helping:
@@ -327,6 +330,7 @@ class Consumer:
                 self._ended.set()
                 if self._function is not None:
                     self._function.close()
+        await self._return_unhandled(CLOSE_DELAY_S)  # messages are left only if `close` has cancelled the fetch task
 
     async def _run_workers(self) -> None:
         """Run the function until the consumer drains. `stop` cancels this task."""

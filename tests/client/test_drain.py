@@ -121,6 +121,23 @@ async def test_cancelled_drain_closes_at_once(shared_server, client, box):
     assert not worker.is_connected
 
 
+@pytest.mark.parametrize("method", ["close", "drain", "stop"])
+def test_consumer_can_end_with_its_client_and_after_it(shared_server, method):
+    """No other client keeps the background thread, so its event loop closes."""
+
+    async def main():
+        worker = await mq9.connect(shared_server.url)
+        consumer = worker.consume(await worker.mailbox_create(ttl_s=600))
+        consumer.start()
+        end = getattr(consumer, method)
+        await asyncio.gather(worker.drain(), worker.drain(), end(), asyncio.to_thread(asyncio.run, end()))
+        await end()
+        return consumer
+
+    consumer = asyncio.run(main())
+    assert (consumer.has_ended, consumer.is_running) == (True, False)
+
+
 def test_threads_close_a_synchronous_client_together(shared_server):
     for _ in range(5):
         client, together = mq9.connect_sync(shared_server.url), threading.Barrier(5)
