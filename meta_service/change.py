@@ -74,6 +74,7 @@ class Change:
         self.forgotten: list[str] = []  # names of removed brokers
         self.compared: set[int] = set()  # slots whose new leader has the newest log of their replicas
         self.learned: dict[int, meta.Slot] = {}  # slots whose earlier state is that in the view of a broker
+        self.shortened: set[int] = set()  # slots whose new leader may lack committed entries
         self.may_lose_data = False  # new slots have no data, and an operator may give data up
 
     def config(self) -> meta.ClusterConfig:

@@ -13,6 +13,7 @@ from typing import Final
 
 from meta_service.change import Change, Refused, holders, start_epoch_by_data
 from mq9.features import VERIFIED_REPLICAS, WITHHELD_POSITIONS
+from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -100,6 +101,7 @@ def _elect(change: Change, slot: meta.Slot, result: pb.CommandResult) -> None:
     lacking = [each.node for each in reports if not _is_intact(change, slot, each)]
     if newest < order(_mark(change, slot.slot)):
         result.behind_slots.append(slot.slot)
+        change.shortened.update(shard_of(slot))
         change.marks[slot.slot] = meta.LogPosition()
     slot.eligible[:] = [name for name in holders(slot) if name not in isr and name not in lacking]
     slot.isr[:] = isr

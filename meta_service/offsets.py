@@ -1,7 +1,8 @@
 """Consumer offset floors: a consumer has acknowledged every message of a mailbox's tier up to its floor.
 
 Floors only grow, so a repeated or late command does no harm. A command must name the current epoch of the
-slot. That excludes a former leader, whose last acknowledgements were never replicated.
+slot. That excludes a former leader, whose last acknowledgements were never replicated. A loss of data deletes the
+floors of its slots.
 
     offsets: slot u16 | mailbox u64 | consumer u32 | tier u8  ->  floor u64
 """
@@ -9,7 +10,7 @@ slot. That excludes a former leader, whose last acknowledgements were never repl
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from meta_service.disk import OFFSETS, Disk, Snapshot
 from mq9 import limits
@@ -41,9 +42,18 @@ def commit(disk: Disk, slots: Mapping[int, meta.Slot], request: meta.CommitOffse
     return result
 
 
+def forget(disk: Disk, slots: Iterable[int]) -> None:
+    """Delete the floors of slots that have lost entries. Their mailboxes use ids again, so the floors would be too high."""
+    for slot in sorted(slots):
+        disk.delete_range(OFFSETS, *_range(slot))
+
+
+def _range(slot: int) -> tuple[bytes, bytes | None]:
+    return _SLOT.pack(slot), _SLOT.pack(slot + 1) if slot < limits.META_SLOTS_MAX else None
+
+
 def floors(snapshot: Snapshot, slot: int) -> Iterator[meta.Floor]:
     """All floors of a slot."""
-    stop = _SLOT.pack(slot + 1) if slot < limits.META_SLOTS_MAX else None
-    for key, value in snapshot.rows(OFFSETS, _SLOT.pack(slot), stop):
+    for key, value in snapshot.rows(OFFSETS, *_range(slot)):
         _, mailbox, consumer, tier = _KEY.unpack(key)
         yield meta.Floor(mailbox=mailbox, consumer=consumer, tier=tier, floor=_FLOOR.unpack(value)[0])

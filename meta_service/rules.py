@@ -24,6 +24,7 @@ from collections.abc import Container, Iterable
 from meta_service.change import Change, Refused, holders, start_epoch, start_epoch_by_data
 from mq9 import limits
 from mq9.features import COPY_RATE, MOVES_KEEP_COPIES, SHARDS, VERIFIED_REPLICAS
+from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -442,6 +443,7 @@ def unclean_elect(change: Change, op: meta.UncleanElect) -> pb.CommandResult:
     if slot.slot in change.before.marks:
         change.marks[slot.slot] = meta.LogPosition()
     start_epoch_by_data(change, slot, op.to)
+    change.shortened.update(shard_of(slot))
     change.may_lose_data = True
     return _one(slot)
 

@@ -28,7 +28,7 @@ from meta_service.journal import INDEX
 from meta_service.snapshot import APPLIED_KEY, Incoming
 from mq9 import limits
 from mq9.errors import error
-from mq9.features import FEATURE_LEVEL, MARKED_DATA
+from mq9.features import DROPPED_OFFSETS, FEATURE_LEVEL, MARKED_DATA
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -163,6 +163,8 @@ class State:
         except Exception:  # a rule fails in the same way on every node, and the entry must not stop all of them
             log.exception("entry %d (%s) broke a rule; it changes nothing", change.rev, op)
             return pb.CommandResult(outcome=meta.REFUSED, text=f"{op} failed; the log of the meta service has the reason")
+        if change.has_feature(DROPPED_OFFSETS):
+            offsets.forget(self._disk, change.shortened)
         self._store(change)
         return result
 

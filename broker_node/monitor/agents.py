@@ -6,8 +6,6 @@ docs/reference/registry.md describes the requests. A search is an AGENT.DISCOVER
 from __future__ import annotations
 
 import asyncio
-import base64
-import binascii
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from broker_node.clients.single_request import WRONG_CREDENTIALS, send_request
-from broker_node.monitor.console import refusal
+from broker_node.monitor.console import credentials_of, peer_of, refusal
 from mq9.errors import CapacityError, Forbidden, Mq9Error, RequestError, error
 from mq9.json_depth import shallow
 from mq9.monitor.http import json_page
@@ -53,9 +51,10 @@ def routes(server: Server) -> list[web.RouteDef]:
         reason = refusal(request, server)
         if reason:
             raise error("FORBIDDEN", reason=reason)
-        peer = (request.get_extra_info("peername") or ("", 0))[:2]  # a connection that was reset has none
         async with asyncio.timeout(TIMEOUT_S):
-            return await send_request(server.clients, peer, _credentials(request), b"$mq9.AI.AGENT.DISCOVER", fields)
+            return await send_request(
+                server.clients, peer_of(request), credentials_of(request), b"$mq9.AI.AGENT.DISCOVER", fields
+            )
 
     async def list_agents(request: web.Request) -> dict[str, Any]:
         unknown = request.query.keys() - _PARAMETERS
@@ -130,20 +129,6 @@ def _status(failure: Mq9Error) -> tuple[int, str]:
     if isinstance(failure, CapacityError):
         return 429, "RATE_LIMIT_EXCEEDED"
     return (400, "INVALID_ARGUMENT") if isinstance(failure, RequestError) else (503, "UNAVAILABLE")
-
-
-def _credentials(request: web.Request) -> dict[str, str]:
-    """The credentials of the header Authorization, as in CONNECT."""
-    scheme, _, value = request.headers.get("Authorization", "").partition(" ")
-    if scheme.lower() == "bearer":
-        return {"auth_token": value.strip()}
-    if scheme.lower() != "basic":
-        return {}
-    try:
-        user, _, password = base64.b64decode(value, validate=True).decode().partition(":")
-    except (binascii.Error, UnicodeDecodeError):
-        raise error("INVALID_REQUEST", reason="the header Authorization is not valid") from None
-    return {"user": user, "pass": password}
 
 
 def _page(token: object, size: object, default: int) -> tuple[int, int]:

@@ -16,15 +16,19 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_node.monitor import pages
 from broker_node.monitor.history import POINTS, SPANS_S, History
 from broker_node.monitor.pages import Page, Query, Server, completed
+from mq9.errors import Mq9Error
 from mq9.limits import MONITOR_PEER_WAIT_S, MONITOR_REQUEST_S, MONITOR_SAMPLE_S
 from mq9.monitor.queries import BadQuery, is_set
 
 if TYPE_CHECKING:
+    from broker_node.access.control import ClientAccess
+    from broker_node.monitor.offsets import OffsetPages
     from broker_node.monitor.peers import PeerPages
 
 log = logging.getLogger("mq9.monitor")
 
 _SPAN_DEFAULT_S: Final = 3600
+_OFFSETS_WAIT_S: Final = 0.8 * MONITOR_REQUEST_S  # the reply must come before the connection ends
 
 
 class ClusterPages:
@@ -39,13 +43,16 @@ class ClusterPages:
         self._slots_unserved = 0  # in the latest two samples, so that a change of the leader does not count
         self._sampling: asyncio.Task[None] | None = None
         self._peers: PeerPages | None = None
+        self._offsets: OffsetPages | None = None
         if server.node is not None:
-            from broker_node.monitor import peers  # noqa: PLC0415  # a single broker does not load the code of clusters
+            from broker_node.monitor import offsets, peers  # noqa: PLC0415  # a single broker does not load the code of clusters
 
             own = {"summary": pages.summary, "/mailz": pages.mailz, "/connz": pages.connz}
             added = {path: page.read for path, page in self.added.items()}
             readers = {path: partial(read, server) for path, read in (*own.items(), *added.items())}
-            self._peers = peers.PeerPages(server, {**readers, "/historyz": self._own_history})
+            self._offsets = offsets.OffsetPages(server, server.node, self._read_others)
+            more = {"/historyz": self._own_history, offsets.NAMES: self._offsets.own_names}
+            self._peers = peers.PeerPages(server, {**readers, **more})
 
     def start(self) -> None:
         """Begin to record the history."""
@@ -134,6 +141,20 @@ class ClusterPages:
         if is_set(query, "subs"):
             raise BadQuery("all=1 and subs=1 cannot be combined")
         return await self._joined("/connz", query, "connections", ("num_connections", "total"))
+
+    async def offsetz(self, query: Query, tenant_user: ClientAccess | None = None) -> Page:
+        """The offsets of consumer groups in the meta service. A single broker has none."""
+        if self._offsets is None:
+            return {"groups": [], "next": None}
+        try:
+            async with asyncio.timeout(_OFFSETS_WAIT_S):
+                return await self._offsets.offsetz(query, tenant_user)
+        except (TimeoutError, Mq9Error):
+            return {"status": "unavailable", "error": "the meta service does not answer in time"}
+
+    async def groupz(self, query: Query) -> Page:
+        """The names that belong to the numbers of the meta service."""
+        return {"mailboxes": {}} if self._offsets is None else await self._offsets.groupz(query)
 
     async def added_page(self, query: Query, path: str) -> Page:
         """A page of an extension."""

@@ -7,6 +7,8 @@ here. Only the WebSocket handshake is different: this port accepts web pages onl
 from __future__ import annotations
 
 import asyncio
+import base64
+import binascii
 import os
 import socket
 from pathlib import Path
@@ -15,11 +17,14 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from mq9.monitor.http import json_page
+from broker_node.clients.single_request import access_of
+from mq9.errors import Mq9Error, UnavailableError, error
+from mq9.monitor.http import json_page, page_with_status
 from mq9.settings import is_local
 
 if TYPE_CHECKING:
     from broker_node.clients.manager import ConnectionManager
+    from broker_node.monitor.cluster_pages import ClusterPages
     from broker_node.monitor.pages import Server
 
 FILES: Final = Path(__file__).with_name("console")
@@ -34,7 +39,7 @@ HEADERS: Final = {
 }
 
 
-def routes(server: Server) -> list[web.RouteDef]:
+def routes(server: Server, cluster: ClusterPages) -> list[web.RouteDef]:
     """The paths of the console."""
 
     async def connect(request: web.Request) -> web.StreamResponse:
@@ -49,7 +54,24 @@ def routes(server: Server) -> list[web.RouteDef]:
         await _hand_over(request, server.clients)
         return web.Response()  # aiohttp does not send it, because it has no connection any more
 
-    return [web.get("/console/", _file), web.get("/console/connect", connect), web.get("/console/{name:[a-z]+[.][a-z]+}", _file)]
+    async def offsets(request: web.Request) -> web.Response:
+        """/offsetz for the user of a tenant."""
+        if reason := refusal(request, server):
+            return json_page({"error": reason}, status=403)
+        try:
+            user = await access_of(server.clients, peer_of(request), credentials_of(request))
+        except Mq9Error as failure:
+            return json_page({"error": failure.text}, status=503 if isinstance(failure, UnavailableError) else 403)
+        if user is None or not user.tenant:
+            return json_page({"error": "this page is for the users of tenants; others read /offsetz"}, status=403)
+        return page_with_status(await cluster.offsetz(request.query, user))
+
+    return [
+        web.get("/console/", _file),
+        web.get("/console/connect", connect),
+        web.get("/console/offsets", offsets),
+        web.get("/console/{name:[a-z]+[.][a-z]+}", _file),
+    ]
 
 
 async def _file(request: web.Request) -> web.StreamResponse:
@@ -74,6 +96,26 @@ def refusal(request: web.Request, server: Server) -> str:
             "other machines can reach this port, and clients need no credentials: set MQ9_TOKEN, or allow everybody with --open"
         )
     return ""
+
+
+def credentials_of(request: web.Request) -> dict[str, str]:
+    """The credentials of the header Authorization, as in CONNECT."""
+    scheme, _, value = request.headers.get("Authorization", "").partition(" ")
+    if scheme.lower() == "bearer":
+        return {"auth_token": value.strip()}
+    if scheme.lower() != "basic":
+        return {}
+    try:
+        user, _, password = base64.b64decode(value, validate=True).decode().partition(":")
+    except (binascii.Error, UnicodeDecodeError):
+        raise error("INVALID_REQUEST", reason="the header Authorization is not valid") from None
+    return {"user": user, "pass": password}
+
+
+def peer_of(request: web.Request) -> tuple[str, int]:
+    """The address and the port of the client. A connection that was reset has none."""
+    address, port, *_ = request.get_extra_info("peername") or ("", 0)
+    return address, port
 
 
 async def _hand_over(request: web.Request, clients: ConnectionManager) -> None:

@@ -11,7 +11,7 @@ from aiohttp import web
 from broker_node.monitor import agents, console, pages
 from broker_node.monitor.cluster_pages import ClusterPages
 from broker_node.monitor.metrics import registry_of
-from mq9.monitor.http import MonitorServer, json_page, metrics_page
+from mq9.monitor.http import MonitorServer, json_page, metrics_page, page_with_status
 
 if TYPE_CHECKING:
     from broker_node.monitor.pages import Page, Query, Server
@@ -30,6 +30,8 @@ PAGES: Final[dict[str, Callable[[ClusterPages, Query], Awaitable[Page]]]] = {
     "/mailz": ClusterPages.mailz,
     "/backlogz": ClusterPages.backlogz,
     "/historyz": ClusterPages.historyz,
+    "/offsetz": ClusterPages.offsetz,
+    "/groupz": ClusterPages.groupz,
 }
 
 
@@ -52,7 +54,7 @@ class Monitor(MetricsServer):
         self._pages = dict(PAGES)
         self._pages.update((path, partial(ClusterPages.added_page, path=path)) for path in cluster.added)
         own = [web.get("/", self._index), *(web.get(path, self._page) for path in self._pages)]
-        super().__init__(server, [*own, *agents.routes(server), *console.routes(server)])
+        super().__init__(server, [*own, *agents.routes(server), *console.routes(server, cluster)])
 
     async def _index(self, request: web.Request) -> web.Response:
         if "text/html" in request.headers.get("Accept", ""):
@@ -60,5 +62,4 @@ class Monitor(MetricsServer):
         return json_page({"pages": [*self._pages, "/agents", "/metrics"]})
 
     async def _page(self, request: web.Request) -> web.Response:
-        page = await self._pages[request.path](self._cluster, request.query)
-        return json_page(page, status=503 if page.get("status") == "unavailable" else 200)
+        return page_with_status(await self._pages[request.path](self._cluster, request.query))

@@ -81,10 +81,13 @@ class Server(Protocol):
 
 def page_of(query: Query) -> tuple[int, int]:
     """(offset, limit) of the requested page."""
-    return _number(query, "offset", 0, 0, 1 << 31), _number(query, "limit", limits.MONITOR_PAGE_MAX, 1, limits.MONITOR_PAGE_MAX)
+    return page_number(query, "offset", 0, 0, 1 << 31), page_number(
+        query, "limit", limits.MONITOR_PAGE_MAX, 1, limits.MONITOR_PAGE_MAX
+    )
 
 
-def _number(query: Query, name: str, default: int, low: int, high: int) -> int:
+def page_number(query: Query, name: str, default: int, low: int, high: int) -> int:
+    """A parameter of a page, at most `high`. Raises BadQuery."""
     text = query.get(name, "")
     if not text:
         return default
@@ -195,7 +198,7 @@ def connz(server: Server, query: Query) -> Page:
     MONITOR_SUBSCRIPTIONS_MAX."""
     offset, limit = page_of(query)
     sessions = server.clients.sessions
-    cid = _number(query, "cid", 0, 0, 1 << 62)
+    cid = page_number(query, "cid", 0, 0, 1 << 62)
     chosen = list(islice(sessions.values(), offset, offset + limit)) if not cid else [sessions[cid]] if cid in sessions else []
     subs_left = limits.MONITOR_SUBSCRIPTIONS_MAX if is_set(query, "subs") else 0
 

@@ -168,6 +168,19 @@ async def status(
     (await ClusterStatus.read(session)).print(as_json=session.json, with_slots=slots, all_groups=groups)
 
 
+@command(app, "offsets")
+async def offsets(
+    session: ClusterSession,
+    mailbox: Annotated[str | None, argument("Only this mailbox: its full address, or $mailboxes.ID.")] = None,
+    without_leader: Annotated[bool, option(help="Only the shards that have no leader.")] = False,
+    monitor: Annotated[str, option(envvar="MQ9_MONITOR", help="URL of the monitoring pages of a broker, for the names.")] = "",
+) -> None:
+    """Show up to which id each consumer group has finished its messages, also while a shard has no leader."""
+    from mq9.cli import cluster_offsets  # noqa: PLC0415  # needs gRPC
+
+    await cluster_offsets.run(session, mailbox, without_leader=without_leader, monitor=monitor)
+
+
 # --- Changes ----------------------------------------------------------------------------------------------------------
 
 
@@ -336,7 +349,10 @@ async def elect(
     if not is_all and (node is None or not slot.strip().isdecimal()):
         raise click.UsageError("name the number of a slot and a broker, or `all` for every slot without a leader")
     if not lose_data:
-        raise click.UsageError("this can lose messages; if the in-sync replicas will not return, add --lose-data")
+        raise click.UsageError(
+            "this can lose messages; if the in-sync replicas will not return, add --lose-data. "
+            "It also deletes the offsets of these shards: save `mq9 cluster offsets --without-leader` first"
+        )
     async with session.client() as client:
         if is_all:
             from mq9.cli.cluster_elect import elect_all  # noqa: PLC0415  # needs gRPC

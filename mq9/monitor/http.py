@@ -154,6 +154,11 @@ def json_page(page: dict[str, Any], status: int = 200) -> web.Response:
     return web.Response(body=body, status=status, content_type="application/json")
 
 
+def page_with_status(page: dict[str, Any]) -> web.Response:
+    """The same, with the status 503 if the page says that something is unavailable."""
+    return json_page(page, status=503 if page.get("status") == "unavailable" else 200)
+
+
 def metrics_page(request: web.Request, registry: CollectorRegistry) -> web.Response:
     """The metrics, in the format that the request prefers."""
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))

@@ -120,6 +120,8 @@ HTTP: Final = {
     **dict.fromkeys(("/agents", "/search"), "the grant of DISCOVER: an ordinary connection with the credentials of the request"),
     "/jsz": "sums; names of streams only if they are public, or if clients need no credentials",
     "/historyz": "sums of all mailboxes",
+    **dict.fromkeys(("/offsetz", "/groupz"), "no private address, no message"),
+    "/console/offsets": "the login of an ordinary connection, and the grant of MAILBOX.INFO for each mailbox",
     "/{any:.*}": "only while the start waits: the reason",
     "/.well-known/ard.json": "the address of the search",
     "/console/connect": "an ordinary connection",

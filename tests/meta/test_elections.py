@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meta_service import elections, rules
-from meta_service.change import Refused
+from meta_service.change import Change, Refused
 from meta_service.elections import COMPARE_ALONE_WAIT_MS, COMPARE_WAIT_MS
 from mq9.features import FEATURE_LEVEL
 from mq9.v1 import meta_pb2 as meta
@@ -171,6 +171,23 @@ def test_restore_of_all_disks_is_served_and_reported() -> None:
     slot.restart("c")
     assert list(slot.report("c", 5).behind_slots) == [0]
     assert slot.slot().primary == "b"
+
+
+@pytest.mark.parametrize(("newest", "shortened"), [(9, {0}), (10, set())])
+def test_election_knows_whether_entries_are_lost(newest: int, shortened: set[int]) -> None:
+    """Then the offsets of the consumer groups are deleted."""
+    slot, seen = Slot(), []
+
+    def report(change: Change, op: meta.PositionsRequest) -> pb.CommandResult:
+        seen.append(change.shortened)
+        return elections.report(change, op)
+
+    slot.crash()
+    slot.come_back(a=5, b=newest)
+    slot.restart("c")
+    each = meta.SlotPosition(slot=0, epoch=slot.slot().epoch, position=meta.LogPosition(epoch=1, offset=5))
+    slot.run(report, meta.PositionsRequest(node="c", incarnation=slot.incarnation("c"), slots=[each]))
+    assert (slot.slot().primary, seen) == ("b", [shortened])
 
 
 def test_epoch_continues_after_those_of_the_logs() -> None:

@@ -4,6 +4,7 @@ import { brokers } from "./brokers.js";
 import { device } from "./devices.js";
 import { flows } from "./flows.js";
 import { devices, mailbox, mailboxes, schedules, search, streams } from "./mailboxes.js";
+import { offsets } from "./offsets.js";
 import { overview } from "./overview.js";
 import { askLogin, client, logout, page } from "./session.js";
 import { task } from "./task.js";
@@ -12,7 +13,7 @@ import { ownState } from "./tenant.js";
 import { button, h, linkTo } from "./ui.js";
 
 const POLL_MS = 5000;
-const OF_MAILBOXES = { mailboxes, mailbox, search, schedules, streams, devices, device };
+const OF_MAILBOXES = { mailboxes, mailbox, search, schedules, streams, devices, device, offsets };
 const PAGES = { __proto__: null, "": overview, ...OF_MAILBOXES, tasks, task, agents, flows, brokers };
 const SECTIONS = { __proto__: null, task: "tasks", flows: "agents" };
 for (const name of Object.keys(OF_MAILBOXES)) SECTIONS[name] = "mailboxes";

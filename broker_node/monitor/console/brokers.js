@@ -22,6 +22,7 @@ export async function brokers({ state, parts: [offset = "0"] }) {
     h("h1", plural(all.length, "broker")),
     brokerTable(all, cluster),
     cluster && h("p.hint", `This console is that of ${cluster.node}. The cluster has ${plural(cluster.slots, "slot")}. `, SLOTS),
+    cluster && link("Offsets of consumer groups", ["offsets"], "button"),
     state.other_clusters?.length > 0 && otherClusters(state.other_clusters),
     backlog(groups),
     section(plural(clients.total, "client"), missingHint(clients), table(columns, rows)),

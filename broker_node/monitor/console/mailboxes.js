@@ -17,6 +17,7 @@ const ORDERS = [
   ["Largest", ["mailboxes", "bytes"]],
   ["All", ["search", ""]],
   ["Schedules and webhooks", ["schedules"]],
+  ["Offsets", ["offsets"]],
   ["Streams", ["streams"]],
   ["MQTT", ["devices"]],
 ];

@@ -10,8 +10,8 @@ const dialog = document.getElementById("dialog");
 const notice = document.getElementById("notice");
 
 /** A monitoring page of the broker. */
-export const page = path =>
-  fetch(`../${path}`, { signal: AbortSignal.timeout(PAGE_TIMEOUT_MS) }).then(response => response.json());
+export const page = (path, headers = {}) =>
+  fetch(`../${path}`, { headers, signal: AbortSignal.timeout(PAGE_TIMEOUT_MS) }).then(response => response.json());
 
 /** Names the brokers whose rows are not in a page about all brokers. */
 export const missingHint = ({ missing }) =>

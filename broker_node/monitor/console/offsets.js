@@ -1,0 +1,53 @@
+// How far the consumer groups of a cluster are. The meta service knows this also while a shard has no leader.
+import { client, mailboxLink, namesHint, page } from "./session.js";
+import { choice, h, link, table } from "./ui.js";
+
+const ROWS = 200; // with more, the rest is on the next page
+const PRIORITIES = ["critical", "urgent", "normal", "low"];
+const HINT =
+  "A group has finished all messages of a priority up to this id. The numbers can be some seconds old. " +
+  "A single server has no such list.";
+
+/** The header Authorization for the credentials of the user. */
+function authorization() {
+  const { user, pass, auth_token: token } = client.credentials;
+  if (token) return `Bearer ${token}`;
+  return `Basic ${btoa(String.fromCharCode(...new TextEncoder().encode(`${user}:${pass}`)))}`;
+}
+
+async function read(slot, filter) {
+  const query = `slot=${slot}&without_leader=${Number(filter === "leaderless")}`;
+  const found = await (client.tenant
+    ? page(`console/offsets?${query}`, { Authorization: authorization() })
+    : page(`offsetz?${query}`));
+  if (found.error) throw new Error(found.error);
+  return found;
+}
+
+export async function offsets({ parts: [filter = "all", first = "0"] }) {
+  const groups = [];
+  let next = Number(first) || 0;
+  while (next !== null && groups.length < ROWS) {
+    const found = await read(next, filter);
+    groups.push(...found.groups);
+    next = found.next;
+  }
+  const rows = groups.map(each => [
+    mailboxLink(each),
+    each.group || `#${each.group_id}`,
+    ...PRIORITIES.map(priority => String(each.offsets[priority] ?? "–")),
+    each.leader ? h("span.match", each.leader === "*" ? "available" : each.leader) : h("span.problem", "no leader"),
+  ]);
+  const filters = [
+    ["All", ["offsets", "all"]],
+    ["Without a leader", ["offsets", "leaderless"]],
+  ];
+  return [
+    h("h1", "Offsets of consumer groups"),
+    h("div.bar", choice("Shards", ["offsets", filter], filters)),
+    h("p.hint", HINT),
+    namesHint(groups),
+    table(["Mailbox", "Group", "#Critical", "#Urgent", "#Normal", "#Low", "Shard"], rows, "No group has an offset here."),
+    next !== null && link("Next page", ["offsets", filter, next], "button"),
+  ];
+}
