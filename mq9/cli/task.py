@@ -44,6 +44,7 @@ from mq9.cli.task_values import (
 )
 from mq9.cli.task_watch import Save, wait_for_result
 from mq9.errors import NotFound, TaskChanged, error
+from mq9.protocol.task_states import ASKING, OUTCOMES
 from mq9.text_files import decode_text, lines_of, read_text
 
 if TYPE_CHECKING:
@@ -57,8 +58,6 @@ app.add_command(task_watch.app.commands["watch"])
 groups = Verbs("group", help="Follow, answer or cancel the tasks that `mq9 task submit-many` has submitted.")
 app.add_command(groups)
 
-ASKING = ("input-required", "auth-required")  # states in which a task waits for a person
-ENDED = ("completed", "failed", "rejected", "canceled")
 PAGE = 1000  # tasks in one reply
 
 Wait = Annotated[bool, option("--wait", "-w", help="Wait for the result, and print it. Fails if the task fails.")]
@@ -201,7 +200,7 @@ async def _addresses(client: Client, address: str | None, states: Sequence[str],
     if address is not None:
         yield address
         return
-    async for mailbox in find_mailboxes(client, all=True, task_state=states or ["open", *ENDED]):
+    async for mailbox in find_mailboxes(client, all=True, task_state=states or ["open", *OUTCOMES]):
         if any(agent.casefold() in mailbox.get(field, "").casefold() for field in ("agent", "mail_address")):
             yield mailbox["mail_address"]
 
@@ -316,7 +315,7 @@ async def answer_all(
     words = read_payload(payload)
     answered: list[str] = []
     async with session.open(mailbox) as client:
-        async for address in _addresses(client, mailbox, ASKING):
+        async for address in _addresses(client, mailbox, sorted(ASKING)):
             async for task_id in _answer_in(client, address, question, words, type_):
                 answered.append(task_id)
                 if not session.json:
@@ -328,7 +327,7 @@ async def answer_all(
 
 async def _answer_in(client: Client, address: str, question: str, words: bytes, type_: str | None) -> AsyncIterator[str]:
     """Answer the tasks of one mailbox whose question contains a text. Yields their ids."""
-    for status in await _tasks_of(client, address, math.inf, state=ASKING):
+    for status in await _tasks_of(client, address, math.inf, state=sorted(ASKING)):
         task = client.task(status.id)  # it answers only the question that it has read
         events = [event async for event in task.events(after=status.generation - 1, follow=False)]
         if events and question.casefold() in one_line(events[-1].value).casefold() and await _answer_own(task, words, type_):

@@ -16,6 +16,7 @@ from mq9.cli.parameters import option
 from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields, span_text, usage_text
 from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line
 from mq9.errors import Mq9Error
+from mq9.protocol.task_states import ENDED
 
 if TYPE_CHECKING:
     from mq9 import Question, Step, Task, TaskEvent, TaskNode, TaskStatus
@@ -132,8 +133,6 @@ def _print_attempts(attempts: Sequence[dict[str, Any]]) -> None:
 
 
 def _tree_rows(tree: Sequence[TaskNode], node: TaskNode, depth: int) -> Iterator[tuple[str, ...]]:
-    from mq9.client.task import ENDED  # noqa: PLC0415  # --help does not need it
-
     span = _span(node.created_ms, node.updated_ms if node.state in ENDED else None)
     reason = output.Problem(node.reason) if node.state in ENDED else node.reason  # an open task can also just wait
     yield "  " * depth + (node.agent or node.mail_address), node.state, span, node.id or "-", reason

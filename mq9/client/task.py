@@ -31,6 +31,7 @@ from mq9.client.values import TEXT, decode_payload, encode_json
 from mq9.client.wire import Payload, SendOptions, message_from, message_payload
 from mq9.errors import Mq9Error, NotFound, RequestError, RequestTimeout, TaskChanged, TaskEnded, UnavailableError, error
 from mq9.limits import DELAY_S_MAX, TOKEN_TTL_S
+from mq9.protocol import task_states
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason
@@ -43,8 +44,9 @@ GENERATION_MAX: Final = 1 << 53  # no task has so many events: a TASK.GET for la
 EVENTS_MAX: Final = 1000
 WHY_TIMEOUT_S: Final = 1.0  # a caller whose time is over waits this long for the reason
 RETRY_LATER_S: Final = 60
-ASKING: Final = ("input-required", "auth-required")
-ENDED: Final = ("completed", "failed", "rejected", "canceled")
+# Programs import these as tuples of plain text.
+ASKING: Final = tuple(state.value for state in task_states.TaskState if state in task_states.ASKING)
+ENDED: Final = tuple(state.value for state in task_states.OUTCOMES)
 _match_own_question: Final = re.compile(r"\.([1-9][0-9]{0,15})").fullmatch  # its generation
 # The task, the key of its agent, and its first message.
 _match_sealed_id: Final = re.compile(r"([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})").fullmatch

@@ -22,9 +22,9 @@ from mq9.client.objects import read_file
 from mq9.client.reference import FILES, OBJECT, Reference, read_reference
 from mq9.client.retry import Closed, backoff_s
 from mq9.client.sealing import new_head, new_id
-from mq9.client.task import ENDED
 from mq9.client.values import JSON
 from mq9.errors import DeliveryLost, Mq9Error, RequestError, TaskEnded, UnavailableError, error
+from mq9.protocol.task_states import UNFINISHED
 
 log = logging.getLogger("mq9.client")
 
@@ -114,7 +114,7 @@ class TaskLink:
         """The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record."""
         sealer, update_id, sealed = self.client.sealer, new_id(), {}
         for name in fields.keys() & VALUES:
-            kind = "reason" if name == "result" and fields.get("state") in ENDED[1:] else name
+            kind = "reason" if name == "result" and fields.get("state") in UNFINISHED else name
             recipient, caller = (sealer.own_name, self.first.sender) if name == "snapshot" else (self.first.sender, "")
             head = new_head(kind, address, update_id, self.first.sealed_id, caller)
             head = msgspec.structs.replace(head, object=is_reference and name == "result", files=has_files)

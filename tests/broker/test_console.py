@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -14,7 +15,9 @@ import pytest
 from websockets.sync.client import connect
 from websockets.typing import Origin
 
+from broker_node.monitor.console import FILES
 from mq9.access.passwords import hash_password
+from mq9.protocol.task_states import ASKING, ENDED
 from tests.access.test_gateways import DOCUMENT as TENANTS
 from tests.access.test_gateways import KEYS
 from tests.broker.conftest import Host
@@ -62,6 +65,11 @@ def test_pages_permit_only_their_own_scripts(host: Host) -> None:
         assert "://" not in body.replace("http://www.w3.org/2000/svg", ""), "no other host"
     for path in ("missing.js", "..%2fconsole.py", "%2e%2e/console.py", "console.py"):
         assert _get(f"{url}/console/{path}")[0] == 404
+
+
+def test_console_has_the_task_states_of_the_protocol() -> None:
+    lists = dict(re.findall(r"const (\w+) = (\[.*\]);", (FILES / "states.js").read_text()))
+    assert {name: set(json.loads(text)) for name, text in lists.items()} == {"ASKING": ASKING, "ENDED": ENDED}
 
 
 def test_browsers_get_the_console_and_programs_the_list_of_pages(host: Host) -> None:

@@ -1,9 +1,9 @@
 // The questions of agents, and answers that keep their type. Within this file, an answer is JSON text.
 import { askButton, client, notify } from "./session.js";
+import { ASKING } from "./states.js";
 import { button, h } from "./ui.js";
 import { isSealed, SEALED } from "./values.js";
 
-export const ASKING = ["input-required", "auth-required"];
 export const isAsking = ({ state }) => ASKING.includes(state);
 const IS_VALUE = /^\s*(true\s*$|false\s*$|[[{])/;
 const AUTOMATIC = "text; but true, false, {…} and […] as JSON";

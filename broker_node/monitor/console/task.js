@@ -1,6 +1,7 @@
 // The page of one task: why it waits or has failed, what it got and returned, and what its workers did.
 import { answerFields, answerIn, answerSubtask, answerTask, isAsking, questionIn, questionView } from "./questions.js";
 import { askButton, client, notify, unless } from "./session.js";
+import { UNFINISHED } from "./states.js";
 import { Steps } from "./steps.js";
 import { ACTIONS, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
 import { treeView } from "./tree.js";
@@ -170,7 +171,7 @@ function headView(address, found, steps, refresh) {
 }
 
 function causeView(address, { state, reason, waiting }) {
-  if (["failed", "rejected", "canceled"].includes(state))
+  if (UNFINISHED.includes(state))
     return h(
       "section.verdict.bad",
       h("h2", state === "failed" ? "Why it has failed" : `Why it was ${state}`),

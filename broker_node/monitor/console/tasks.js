@@ -1,11 +1,11 @@
 // Lists of the tasks of one mailbox or of all, the search for tasks, and what a person can do with them.
-import { answerButtons, answerFields, answerIn, answerTask, ASKING, isAsking, questionIn, questionText } from "./questions.js";
+import { answerButtons, answerFields, answerIn, answerTask, isAsking, questionIn, questionText } from "./questions.js";
 import { forEach, Outcome, Selection } from "./selection.js";
 import { addressOf, client, collect, findMailboxes, namesHint, unless } from "./session.js";
+import { ASKING, ENDED } from "./states.js";
 import { ago, badge, choice, count, h, link, linkTo, plural, set, table } from "./ui.js";
 import { isSealed } from "./values.js";
 
-const ENDED = ["completed", "failed", "rejected", "canceled"];
 // For each list: the text of its link, the states of its tasks, and the text if it is empty.
 const LISTS = {
   __proto__: null,
