@@ -6,7 +6,6 @@ command is repeated after a failure. The console does the same in letters.js.
 
 from __future__ import annotations
 
-import re
 import time
 from dataclasses import replace
 from typing import Final
@@ -21,9 +20,9 @@ GROUP: Final = "mq9-redrive"
 _PREFIX: Final = "mq9-dead-letter-"
 _REASON: Final = _PREFIX + "reason"
 # Headers of the delivery, and options that need a decision. All others return as they are.
-_is_replaced: Final = re.compile(
-    r"(?i)mq9-(?:dead-letter-.*|priority|tags|msg-id|key|delay|context|attempt-timeout|rate-limit)"
-).fullmatch
+_REPLACED: Final = frozenset(
+    ("mq9-priority", "mq9-tags", "mq9-msg-id", "mq9-key", "mq9-delay", "mq9-context", "mq9-attempt-timeout", "mq9-rate-limit")
+)
 
 
 class Redrive:
@@ -76,6 +75,10 @@ class Redrive:
             return None
         self._keys[origin, key] = letter.msg_id, hash(letter.payload)
         return key
+
+
+def _is_replaced(name: str) -> bool:
+    return name.lower() in _REPLACED or name.lower().startswith(_PREFIX)
 
 
 def _headers(letter: Message) -> dict[str, str]:
