@@ -21,6 +21,7 @@ from meta_service.change import View
 from meta_service.cuts import Cuts
 from meta_service.jobs import Jobs
 from meta_service.shapes import reshapes
+from mq9.backoff import pause_after
 from mq9.meta.jobs import stalled_text
 from mq9.meta.shard_plan import ShardPlan, follows_plan
 from mq9.meta.shards import shard_of
@@ -54,7 +55,7 @@ class _Member:
     @property
     def quiet_s(self) -> float:
         """How long the broker must be in sync before it gets slots."""
-        return min(QUIET_S_MAX, QUIET_S * 2.0 ** min(10, max(0, self.restarts - 1)))
+        return pause_after(self.restarts, QUIET_S, QUIET_S_MAX)
 
 
 @dataclass(slots=True)

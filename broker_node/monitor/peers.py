@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.coroutines import wait
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.monitor.pages import Page, Query, Server, completed
 from mq9.errors import Mq9Error, error
@@ -49,15 +50,16 @@ class PeerPages:
             return None
         if broker.feature_level < MONITOR_PAGES:
             return {}
-        reply: asyncio.Future[Page | None] = asyncio.get_running_loop().create_future()
+        forwarder = self._node.router.forwarder
 
-        def on_reply(failure: Mq9Error | None, payload: bytes) -> None:
-            if not reply.done():
-                reply.set_result(msgspec.msgpack.decode(payload) if failure is None else None)
+        def ask(done: Callable[[Page | None], None]) -> None:
+            def on_reply(failure: Mq9Error | None, payload: bytes) -> None:
+                done(msgspec.msgpack.decode(payload) if failure is None else None)
 
-        self._node.router.forwarder.send_to_node(broker.id, InternalRequest(READ_PAGE, body, on_reply))
+            forwarder.send_to_node(broker.id, InternalRequest(READ_PAGE, body, on_reply))
+
         try:
-            return await asyncio.wait_for(reply, wait_s)
+            return await asyncio.wait_for(wait(ask), wait_s)
         except TimeoutError:
             return None
 

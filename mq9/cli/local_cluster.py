@@ -26,6 +26,7 @@ import anyio
 from broker_node.base import c_functions
 from broker_node.cluster.replication.stored_view import load_view
 from broker_node.storage.lmdb_store import LmdbStore
+from mq9.backoff import next_pause
 from mq9.certificates import Files, cluster_tls
 from mq9.cli import output
 from mq9.cli.cluster_files import HOST, ClusterFiles
@@ -128,7 +129,7 @@ class SupervisedProcess:
             if not self._restart:
                 return
             is_stable = time.monotonic() - start_s > STABLE_AFTER_S
-            delay_s = RESTART_DELAY_FIRST_S if is_stable else min(2 * delay_s, RESTART_DELAY_MAX_S)
+            delay_s = next_pause(0 if is_stable else delay_s, RESTART_DELAY_FIRST_S, RESTART_DELAY_MAX_S)
             await asyncio.sleep(delay_s)
             stdout = await self._spawn()
 

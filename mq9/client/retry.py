@@ -19,6 +19,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
+from mq9.backoff import next_pause
 from mq9.errors import Mq9Error, UnavailableError, error
 
 PAUSE_FIRST_S = 0.05
@@ -49,7 +50,7 @@ def backoff_s(uniform: Callable[[float, float], float] = random.uniform) -> Iter
     step = PAUSE_FIRST_S
     while True:
         yield uniform(step / 10, step)
-        step = min(step * 2, PAUSE_MAX_S)
+        step = next_pause(step, PAUSE_FIRST_S, PAUSE_MAX_S)
 
 
 class Attempts:

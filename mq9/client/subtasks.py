@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from mq9.backoff import next_pause
 from mq9.client.agent_addresses import find_agent
 from mq9.client.history import RESULT, SUBTASK, Call, check_name, input_json
 from mq9.client.live_output import Part
@@ -172,7 +173,7 @@ class Subtasks:
                 if not self._run.waits.can_end and (await self._run.link.read_queue()).get("blocked"):
                     self._make_room()
                     return
-                pause_s = min(2 * pause_s, CHECK_S_MAX)
+                pause_s = next_pause(pause_s, FIRST_CHECK_S, CHECK_S_MAX)
 
     def close(self) -> None:
         """The function has ended."""
