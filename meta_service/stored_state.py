@@ -31,8 +31,3 @@ def read_state(directory: Path) -> StoredState:
             if index > state.applied:
                 state.apply(index, None if command.startswith(NO_OP) else command[len(NO_OP) :])
         return StoredState((journal.last_term, journal.last_index), state.view)
-
-
-def read_view(directory: Path) -> View:
-    """The same for the only meta node of a cluster."""
-    return read_state(directory).view
