@@ -241,18 +241,45 @@ class _Node:
             for node in level:
                 found += node.open_lines
             if token == b">":
-                while is_part_enough and level:
-                    level = [child for node in level for child in node.children.values()]
-                    found += [line for node in level for line in (*node.lines, *node.open_lines)]
-                return found
+                return found + _lines_below(level) if is_part_enough else found
             if token == b"*" and is_part_enough:
-                level = [child for node in level for child in node.children.values()]
+                level = _children(level)
             else:
                 keys = {token, b"*", *_name_prefixes(token)} if where[0] == _DOLLAR else {token, b"*"}
                 level = [node.children[key] for node in level if node.children for key in keys if key in node.children]
             if not level:
                 return found
         return found + [line for node in level for line in node.lines]
+
+
+def _children(level: list[_Node]) -> list[_Node]:
+    return [child for node in level for child in node.children.values()]
+
+
+def _lines_below(level: list[_Node]) -> list[tuple[int, Grant]]:
+    """The lines of all descendants of these nodes."""
+    found: list[tuple[int, Grant]] = []
+    while level := _children(level):
+        found += [line for node in level for line in (*node.lines, *node.open_lines)]
+    return found
+
+
+def _permission(may: list[Grant], never: list[Grant], where: bytes, name: str, rates: _Rates) -> Decision:
+    """At least one `may` line applies, and the `never` lines exclude only some messages."""
+    # One line for all messages is enough. Else lines with a rate come last, because they count the messages.
+    always = next((line for line in may if line.is_for_all_messages), None)
+    may = [always] if always is not None else sorted(may, key=lambda line: line.rate < inf)
+    begins_with_wildcard = where[:1] in (b"*", b">")
+    return Decision(
+        is_permitted=True,
+        line=may[0],
+        valid_until_ms=min(line.until_ms for line in (*may, *never)),
+        is_conditional=always is None or bool(never) or begins_with_wildcard,
+        exceptions=tuple(never),
+        _may=tuple(may),
+        _name=name,
+        _rates=rates,
+    )
 
 
 class Grants:
@@ -298,35 +325,32 @@ class Grants:
         """
         if principal.name == OPERATOR_NAME:
             return Decision(True, _OPERATOR, _may=(_OPERATOR,))
-        who, is_special = principal.grantees, where.startswith(b"$")
         is_of_tenant = bool(self._tenants and self.tenant_of(principal))
 
-        def find(*, is_never: bool, is_part_enough: bool = False) -> list[Grant]:
-            """The lines that apply, in the order of the file."""
-            found: list[tuple[int, Grant]] = []
-            for name in who - {"anyone"} if is_of_tenant and not is_never else who:
-                if tree := self._trees.get((name, is_never, is_special)):
-                    found += tree.find(where, is_part_enough=is_part_enough)
-            if not found:
-                return []
-            found.sort()
-            return [
-                line for _, line in found if operation in line.operations and now_ms < line.until_ms and line.includes(address)
-            ]
+        def applying(lines: list[Grant]) -> list[Grant]:
+            return [line for line in lines if operation in line.operations and now_ms < line.until_ms and line.includes(address)]
 
-        never = find(is_never=True)
-        if never and (reason := next((line for line in never if line.is_for_all_messages), None)):
-            return Decision(False, reason, reason.until_ms)
-        may = [OWNER] if is_owner and not is_of_tenant else find(is_never=False)
+        who = principal.grantees
+        never = applying(self._find(who, where, is_never=True))
+        for line in never:
+            if line.is_for_all_messages:
+                return Decision(False, line, line.until_ms)
+        if is_of_tenant:
+            may = applying(self._find(who - {"anyone"}, where, is_never=False))
+        else:
+            may = [OWNER] if is_owner else applying(self._find(who, where, is_never=False))
         if not may:
             return Decision(False, None)
         if has_wildcard(where):
-            never = find(is_never=True, is_part_enough=True)
-        elif not never and may[0].is_for_all_messages:  # usual
-            return Decision(True, may[0], may[0].until_ms, where[:1] in (b"*", b">"), (), (may[0],), principal.name, self._rates)
-        # One line for all messages is enough. Else lines with a rate come last, because they count the messages.
-        always = [line for line in may if line.is_for_all_messages][:1]
-        may = always or sorted(may, key=lambda line: line.rate < inf)
-        valid_until_ms = min(line.until_ms for line in (*may, *never))
-        is_conditional = not always or bool(never) or where[:1] in (b"*", b">")
-        return Decision(True, may[0], valid_until_ms, is_conditional, tuple(never), tuple(may), principal.name, self._rates)
+            never = applying(self._find(who, where, is_never=True, is_part_enough=True))
+        return _permission(may, never, where, principal.name, self._rates)
+
+    def _find(self, grantees: Iterable[str], where: bytes, *, is_never: bool, is_part_enough: bool = False) -> list[Grant]:
+        """The `may` or `never` lines of these grantees for an address, in the order of the file."""
+        is_special = where.startswith(b"$")
+        found: list[tuple[int, Grant]] = []
+        for name in grantees:
+            if tree := self._trees.get((name, is_never, is_special)):
+                found += tree.find(where, is_part_enough=is_part_enough)
+        found.sort()
+        return [line for _, line in found]

@@ -90,14 +90,21 @@ def _add_user(user: Map, default: Any, converted: Converted, *, by_certificate: 
         return
     if password.startswith(_HASHES):
         converted.notes.append(f"user {name}: its password is only known as a hash; set a new one with `mq9 user add`")
-    elif nkey or password or by_certificate:
-        credential = f"nkey={nkey}" if nkey else f"password={hash_password(password)}" if password else f"certificate={name}"
-        converted.lines.append(f"user {name} {credential}")
+    elif nkey:
+        converted.lines.append(f"user {name} nkey={nkey}")
+    elif password:
+        converted.lines.append(f"user {name} password={hash_password(password)}")
+    elif by_certificate:
+        converted.lines.append(f"user {name} certificate={name}")
     else:
         converted.notes.append(f"user {name}: there is no password")
     converted.notes.extend(f"user {name}: mq9 has no {each}" for each in _OF_USERS if each in user)
     own = _first(user, "permissions", "permission", "authorization")
-    for line, note in _grants(name, _lower(own if own is not None else default)):
+    _add_grants(name, own if own is not None else default, converted)
+
+
+def _add_grants(name: str, permissions: Any, converted: Converted) -> None:
+    for line, note in _grants(name, _lower(permissions)):
         if note:
             converted.notes.append(note)
         try:
