@@ -156,25 +156,38 @@ def _identifier(request: web.Request, name: str) -> str:
 def _entry(request: web.Request, agent: dict[str, Any]) -> dict[str, Any]:
     """An agent as an entry of ARD."""
     card = agent.get("agent_card")
-    source = card if isinstance(card, dict) else agent
-    skills = source.get("skills") or source.get("tools")
-    names = [skill.get("name") for skill in skills if isinstance(skill, dict)] if isinstance(skills, list) else []
-    is_server = "server.schema.json" in str(agent.get("$schema")) or any(key in agent for key in ("packages", "remotes"))
+    has_card = isinstance(card, dict)
+    source: Any = card if has_card else agent
     entry = {
         "identifier": _identifier(request, address_of(agent["name"])),
         "displayName": agent["name"],
-        "type": _CARD if source is card else _MCP if is_server else _AGENT,
+        "type": _CARD if has_card else _type_without_card(agent),
         "description": agent["description"],
         "tags": source.get("tags"),
-        "capabilities": [name for name in names if isinstance(name, str)],
+        "capabilities": _skill_names(source),
         "version": source.get("version"),
         "updatedAt": datetime.fromtimestamp(agent["registered_at"], UTC).isoformat().replace("+00:00", "Z"),
         "metadata": {name: agent[name] for name in _METADATA if agent.get(name)},
-        "data": card
-        if source is card
-        else {name: value for name, value in agent.items() if name not in _ADDED and name not in _TRUST},
+        "data": card if has_card else _registered_body(agent),
     }
     return {name: value for name, value in entry.items() if value}
+
+
+def _type_without_card(agent: dict[str, Any]) -> str:
+    is_server = "server.schema.json" in str(agent.get("$schema")) or "packages" in agent or "remotes" in agent
+    return _MCP if is_server else _AGENT
+
+
+def _skill_names(source: dict[str, Any]) -> list[str]:
+    skills = source.get("skills") or source.get("tools")
+    if not isinstance(skills, list):
+        return []
+    names = (skill.get("name") for skill in skills if isinstance(skill, dict))
+    return [name for name in names if isinstance(name, str)]
+
+
+def _registered_body(agent: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in agent.items() if name not in _ADDED and name not in _TRUST}
 
 
 def _passes(entry: dict[str, Any], filters: Mapping[str, Any]) -> bool:

@@ -59,9 +59,10 @@ class PeerPages:
             forwarder.send_to_node(broker.id, InternalRequest(READ_PAGE, body, on_reply))
 
         try:
-            return await asyncio.wait_for(wait(ask), wait_s)
+            page: Page | None = await asyncio.wait_for(wait(ask), wait_s)
         except TimeoutError:
             return None
+        return page
 
     def _on_request(self, _slot: int, body: bytes, done: Done) -> None:
         if self._is_closed:

@@ -150,14 +150,36 @@ def _members(value: dict[str, Any], place: str) -> Iterator[_Item]:
         entries = _entries(inner, place)
         objects = [each.value for each in entries if isinstance(each.value, dict)]
         if key in _TEAMS and not _is_single(inner):
-            # In the settings of a program, an agent can consist of its name and a model.
-            is_team = any(_is_agent(_unwrapped(each)) for each in objects) or (key in _TEAMS[:2] and objects and not is_named)
-            yield from entries if is_team else ()
+            if _is_team(key, objects, is_in_named=is_named):
+                yield from entries
         elif key in _WRAPPERS:
-            for each in objects if isinstance(inner, list) else [inner] if isinstance(inner, dict) else ():
+            for each in _wrapped(inner, objects):
                 yield from _members(each, place)
-        elif not (is_agent or key in PUBLIC or key in ("tasks", "command", "commands") or _is_single(inner)):
-            yield from entries if any(_has_text(each, (*_SYSTEM_PROMPTS, "goal")) for each in objects) else ()
+        elif not is_agent and _is_team_of_other_name(key, inner, objects):
+            yield from entries
+
+
+def _is_team(key: str, objects: list[dict[str, Any]], *, is_in_named: bool) -> bool:
+    """Whether the objects in a field of `_TEAMS` are agents."""
+    if any(_is_agent(_unwrapped(each)) for each in objects):
+        return True
+    # In the settings of a program, an agent can consist of its name and a model.
+    return key in ("agents", "agent") and bool(objects) and not is_in_named
+
+
+def _wrapped(inner: object, objects: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """The objects in a field of `_WRAPPERS`."""
+    if isinstance(inner, dict):
+        return [inner]
+    return objects if isinstance(inner, list) else []
+
+
+def _is_team_of_other_name(key: str, inner: Any, objects: list[dict[str, Any]]) -> bool:
+    """A field with an unknown name contains agents only if one of them has a system prompt or a goal."""
+    has_other_meaning = key in PUBLIC or key in ("tasks", "command", "commands")
+    if has_other_meaning or _is_single(inner):
+        return False
+    return any(_has_text(each, (*_SYSTEM_PROMPTS, "goal")) for each in objects)
 
 
 def _unread_members(value: dict[str, Any]) -> str:
@@ -252,22 +274,17 @@ def _definition(item: _Item, *, is_json: bool) -> Definition | None:
     if item.problem or not isinstance(value, dict):
         return Definition(item.place, item.name, {}, item.problem or "this is not a JSON object")
     official = _official(value)
-    if official.get("isLatest", official.get("is_latest")) is False or official.get("status") == "deleted":
-        return None
-    if value.get("disable") is True:
+    if _is_withdrawn(value, official):
         return None
     is_registered = isinstance(value.get("agent_info"), str)  # in the output of `mq9 agent ls --json`, this is the body
-    is_tool = isinstance(value.get("function"), dict)
+    is_function = isinstance(value.get("function"), dict)
     value = msgspec.json.decode(shallow(value["agent_info"]), type=dict[str, Any]) if is_registered else _unwrapped(value)
-    is_tool = is_tool or any(key in value for key in ("inputSchema", "input_schema", "parameters"))
-    is_named = value.get("name") is None and isinstance(value.get("mailbox"), str)  # the broker uses the address as the name
-    own_name = next((text for key in _NAMES if (text := _text(value.get(key)))), "")
-    name = "" if is_named else clean_name(own_name or item.name or _text(value.get("role")))
-    is_card = bool(value.keys() & _A2A_FIELDS or (value.get("signatures") and not is_registered))
-    is_whole = is_registered or ((is_card or (is_json and value.keys() & _REGISTER_FIELDS)) and not has_settings(value))
-    for key in () if is_whole else ("name", "description"):
-        if isinstance(value.get(key), (dict, list)):
-            return Definition(item.place, name, {}, f"the {key} must be a text; put it in quotes", is_tool)
+    is_tool = is_function or not value.keys().isdisjoint(("inputSchema", "input_schema", "parameters"))
+    name = _name(value, item.name)
+    is_card = _is_card(value, is_registered=is_registered)
+    is_whole = is_registered or _is_for_publication(value, is_card=is_card, is_json=is_json)
+    if not is_whole and (key := _field_without_text(value)):
+        return Definition(item.place, name, {}, f"the {key} must be a text; put it in quotes", is_tool)
     fields = value if is_whole else public(value)
     body = {"name": name, "agent_card": fields} if is_card else _body(fields, name, value.get("data"))
     if official.get("status") == "deprecated":
@@ -276,7 +293,37 @@ def _definition(item: _Item, *, is_json: bool) -> Definition | None:
         shallow(msgspec.json.encode(body))
     except (TypeError, ValueError, OverflowError, RecursionError) as failure:
         return Definition(item.place, name, {}, f"this cannot be sent as JSON: {failure}", is_tool)
-    return Definition(item.place, name, body, "", is_tool, tuple(str(key) for key in value if key not in fields))
+    left_out = tuple(str(key) for key in value if key not in fields)
+    return Definition(item.place, name, body, is_tool=is_tool, left_out=left_out)
+
+
+def _is_withdrawn(value: dict[str, Any], official: dict[str, Any]) -> bool:
+    is_old_version = official.get("isLatest", official.get("is_latest")) is False
+    return is_old_version or official.get("status") == "deleted" or value.get("disable") is True
+
+
+def _name(value: dict[str, Any], name_of_place: str) -> str:
+    if value.get("name") is None and isinstance(value.get("mailbox"), str):
+        return ""  # the broker uses the address as the name
+    own_name = next((text for key in _NAMES if (text := _text(value.get(key)))), "")
+    return clean_name(own_name or name_of_place or _text(value.get("role")))
+
+
+def _is_card(value: dict[str, Any], *, is_registered: bool) -> bool:
+    """Whether this is a card of A2A. The body of a registration can have signatures too."""
+    is_signed_card = bool(value.get("signatures")) and not is_registered
+    return is_signed_card or bool(value.keys() & _A2A_FIELDS)
+
+
+def _is_for_publication(value: dict[str, Any], *, is_card: bool, is_json: bool) -> bool:
+    """A card, or the body of a registration, is published with all its fields, unless it contains settings of a program."""
+    is_body = is_json and bool(value.keys() & _REGISTER_FIELDS)
+    return (is_card or is_body) and not has_settings(value)
+
+
+def _field_without_text(value: dict[str, Any]) -> str:
+    """YAML reads a text with a colon or with brackets as an object or a list. Empty if there is no such field."""
+    return next((key for key in ("name", "description") if isinstance(value.get(key), (dict, list))), "")
 
 
 def _official(value: dict[str, Any]) -> dict[str, Any]:

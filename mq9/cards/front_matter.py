@@ -73,19 +73,24 @@ def _as_text(lines: list[str], number: int) -> dict[str, str]:
     match = _match_key(lines[0])
     if match is None:
         raise _unreadable(number + next(index for index, line in enumerate(lines) if line.strip() and line[0] != "#"))
-    texts = [match[3].strip()]
-    for index, (line, is_example) in enumerate(_with_examples(lines)):
-        if index and (is_example or not line.startswith("#")):
-            if not (is_example or (texts[0] and _is_more_text(line))):
-                raise _unreadable(number + index)
-            texts.append(line.strip())
-    text = "\n".join(texts).strip()
+    text = _joined(match[3].strip(), lines, number)
     opening = text[:1]
     if opening in _CLOSING and _CLOSING[opening] not in text[1:]:
         raise ValueError(f"line {number}: the {opening} of {match[2]} is not closed")
     if opening in ("[", "{") and text.endswith(_CLOSING[opening]) and text.count(opening) == 1:
         raise _unreadable(number)
     return {match[2]: text[1:-1] if opening in ("'", '"') and text.endswith(opening) else text}
+
+
+def _joined(first: str, lines: list[str], number: int) -> str:
+    """The value on the first line, and the lines that continue it. Raises ValueError for any other line."""
+    texts = [first]
+    for index, (line, is_example) in enumerate(_with_examples(lines)):
+        if index and (is_example or not line.startswith("#")):
+            if not (is_example or (texts[0] and _is_more_text(line))):
+                raise _unreadable(number + index)
+            texts.append(line.strip())
+    return "\n".join(texts).strip()
 
 
 def _unreadable(number: int) -> ValueError:

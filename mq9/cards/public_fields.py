@@ -44,16 +44,29 @@ def public(fields: dict[str, Any], *, is_inner: bool = False) -> dict[str, Any]:
     """The fields in the list, except URLs with keys. Inside a field, switches stay too, for example those of `capabilities`."""
     kept = {}
     for key, value in fields.items():
-        if key in _FREE or (key in _SCHEMAS and _is_schema(value)) or (is_inner and isinstance(value, bool)):
+        is_schema = key in _SCHEMAS and _is_schema(value)
+        is_switch = is_inner and isinstance(value, bool)
+        if key in _FREE or is_schema or is_switch:
             kept[key] = value
-        elif key in ("tools", "functions"):  # the others are permissions, or connections to servers
-            if isinstance(value, list) and (tools := [public(each) for each in value if _describes_tool(each)]):
+        elif key in ("tools", "functions"):
+            if tools := _public_tools(value):
                 kept[key] = tools
         elif key == "agent_card" and isinstance(value, dict):
             kept[key] = public(value) if has_settings(value) else value
-        elif key in PUBLIC and (key != "headers" or is_inner) and not (isinstance(value, str) and _has_credentials(value)):
+        elif _is_public(key, value, is_inner=is_inner):
             kept[key] = _inside(value)
     return kept
+
+
+def _public_tools(value: object) -> list[dict[str, Any]]:
+    """The items that describe a tool. The others are permissions, or connections to servers."""
+    return [public(each) for each in value if _describes_tool(each)] if isinstance(value, list) else []
+
+
+def _is_public(key: str, value: object, *, is_inner: bool) -> bool:
+    if key not in PUBLIC or (key == "headers" and not is_inner):
+        return False
+    return not (isinstance(value, str) and _has_credentials(value))
 
 
 def has_settings(fields: dict[str, Any]) -> bool:

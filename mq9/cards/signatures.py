@@ -133,9 +133,9 @@ def verify(
         forms = {base64url_encode(canonical(form)): (each, form) for each in variants for form in signed_forms(each)}
     except ValueError as failure:
         return Verdict(problem=str(failure))
-    signatures = [signature for each in card["signatures"] if (signature := _read(each)) is not None]
-    pairs = [(signature, key) for key in keys for signature in signatures if signature.header.alg in key.algorithms]
-    pairs.sort(key=lambda pair: not pair[0].names(pair[1]))  # the id is only a hint (RFC 7515, 4.1.4)
+    signatures = list(filter(None, map(_read, card["signatures"])))
+    pairs = _pairs(signatures, keys)
+    # Lazy, so that a signature is not tried again after the loop has removed it.
     attempts = ((signature, key, payload) for signature, key in pairs for payload in forms if signature in signatures)
     thumbprints: list[str] = []
     problem, choice = "the card was changed after it was signed, or its key is not trusted", None
@@ -152,6 +152,12 @@ def verify(
                 if not signature.header.mq9.security and len(security_of(variant).schemes) == 1:
                     choice = _hash(payload), _security_hash(variant)
     return Verdict(tuple(thumbprints), problem, bool(signatures), choice)
+
+
+def _pairs(signatures: list[_Signature], keys: Iterable[PublicKey]) -> list[tuple[_Signature, PublicKey]]:
+    """Each signature with each key of its algorithm. The key that it names is first; the id is only a hint (RFC 7515, 4.1.4)."""
+    pairs = [(signature, key) for key in keys for signature in signatures if signature.header.alg in key.algorithms]
+    return sorted(pairs, key=lambda pair: not pair[0].names(pair[1]))
 
 
 def _check_size(card: dict[str, Any]) -> None:
