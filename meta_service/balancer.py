@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final
 
 from meta_service.change import View
 from meta_service.cuts import Cuts
 from meta_service.jobs import Jobs
+from meta_service.placement import can_take_replicas
 from meta_service.shapes import reshapes
 from mq9.backoff import pause_after
 from mq9.meta.jobs import stalled_text
@@ -204,22 +206,26 @@ class Balancer:
         is_on = view.config.rebalance or now_s < self._requested_until_s
         if not is_on or any(not each.is_required for each in self._planned.values()):
             return []
-        shards, fixed = view.shards(), {*self._planned, *self._failed_until_s}
-        fixed.update(each.slot for each in shards if self._kept_of(each) or (each.slot, each.epoch) in self._chosen_until_s)
-        full = self.full_brokers()
-        relieved = [(each, to) for each in shards if each.slot not in fixed and (to := _leader_with_room(view, each, full))]
+        shards, full = view.shards(), self.full_brokers()
+        fixed = self._fixed(shards)
+        movable = [each for each in shards if each.slot not in fixed]
+        relieved = [(each, to) for each in movable if (to := _leader_with_room(view, each, full))]
         if relieved:
             return relieved
         if follows_plan(view.config):
-            return [
-                (shard, to)
-                for shard in shards
-                if shard.slot not in fixed and shard_of(shard)[-1] in plan.targets[shard.slot].slots
-                if (to := plan.next_leader(shard)) and view.is_serving(to) and to not in full
-            ]
+            return [(each, to) for each in movable if (to := _planned_leader(view, plan, each, full))]
         # A broker that has only just started gets its share soon. Nobody waits for one that restarts again and again.
         names = [name for name, each in self._members.items() if self._is_ready(name, now_s) or each.quiet_s <= QUIET_S]
         return balancing_transfers((view.brokers[name] for name in names), view.slots.values(), fixed)
+
+    def _fixed(self, shards: list[meta.Slot]) -> set[int]:
+        """The shards that keep their leader for now, by their first slot."""
+        fixed = {*self._planned, *self._failed_until_s}
+        for shard in shards:
+            is_chosen = (shard.slot, shard.epoch) in self._chosen_until_s
+            if is_chosen or self._kept_of(shard):
+                fixed.add(shard.slot)
+        return fixed
 
     def _balance(self, wanted: list[tuple[meta.Slot, str]], now_s: float) -> list[meta.TransferPrimary]:
         is_requested = now_s < self._requested_until_s
@@ -236,6 +242,13 @@ class Balancer:
                 continue
             counts[slot.primary] += 1
         return changes
+
+
+def _planned_leader(view: View, plan: ShardPlan, shard: meta.Slot, full: Container[str]) -> str:
+    """The broker to which the plan gives this shard, if it can take the shard now; else empty."""
+    is_in_one_target = shard_of(shard)[-1] in plan.targets[shard.slot].slots
+    to = plan.next_leader(shard) if is_in_one_target else ""
+    return to if to and can_take_replicas(view, [to], full) else ""
 
 
 def _leader_with_room(view: View, shard: meta.Slot, full: set[str]) -> str:

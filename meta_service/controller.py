@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from types import MappingProxyType
 
 from meta_service.change import View
-from meta_service.placement import Targets, move_to
+from meta_service.placement import Targets, can_take_replicas, move_to
 from mq9.meta.shard_plan import ShardPlan, Target, follows_plan
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
@@ -120,24 +120,34 @@ def _is_removed_next(view: View, slot: meta.Slot) -> bool:
     return slot.primary in slot.removing and all(name in slot.isr for name in slot.adding) and _can_finish(view, slot)
 
 
+def _lacks_replicas(shards: list[meta.Slot], config: meta.ClusterConfig) -> bool:
+    """Whether a shard has too few replicas in sync. Moves would take disks and network from its repair."""
+    return any(len(slot.isr) < min(config.min_in_sync, len(slot.replicas)) for slot in shards)
+
+
+def _can_begin_move(slot: meta.Slot) -> bool:
+    return bool(slot.primary) and not (slot.adding or slot.removing)
+
+
 def _start_moves(
     view: View, wanted: ShardPlan, kept: Container[int], *, full: Container[str], late: Mapping[int, Target]
 ) -> Iterator[pb.MetaCommand]:
     assigned = [slot for slot in view.shards() if slot.replicas]
-    if not view.config.rebalance or any(len(slot.isr) < min(view.config.min_in_sync, len(slot.replicas)) for slot in assigned):
+    if not view.config.rebalance or _lacks_replicas(assigned, view.config):
         return
-    adding = Counter(name for slot in assigned for name in slot.adding)
-    removing = Counter(name for slot in assigned for name in slot.removing)
-    for slot in assigned:
-        if slot.adding or slot.removing or not slot.primary:
-            continue
-        if not (target := _next_target(view, slot, wanted, kept) or late.get(slot.slot)):
+    adding = Counter(chain.from_iterable(slot.adding for slot in assigned))
+    removing = Counter(chain.from_iterable(slot.removing for slot in assigned))
+    for slot in filter(_can_begin_move, assigned):
+        target = _next_target(view, slot, wanted, kept) or late.get(slot.slot)
+        if not target:
             continue
         add, remove = move_to(target, slot, view.config)
-        if not (add or remove) or not all(view.is_serving(name) and name not in full for name in add):
+        if not (add or remove) or not can_take_replicas(view, add, full):
             continue
-        limit = FIRST_COPIES_PER_BROKER_MAX if len(slot.replicas) == 1 and not remove else MOVES_PER_BROKER_MAX
-        if any(count >= limit for count in [*(adding[name] for name in add), *(removing[name] for name in remove)]):
+        is_first_copy = len(slot.replicas) == 1 and not remove
+        limit = FIRST_COPIES_PER_BROKER_MAX if is_first_copy else MOVES_PER_BROKER_MAX
+        running = [adding[name] for name in add] + [removing[name] for name in remove]
+        if max(running) >= limit:
             continue
         adding.update(add)
         removing.update(remove)

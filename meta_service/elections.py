@@ -77,19 +77,29 @@ def _is_intact(change: Change, slot: meta.Slot, each: meta.ReplicaReport) -> boo
 def _is_decided(change: Change, slot: meta.Slot) -> bool:
     """Whether the slot should wait no longer for the replicas that have not reported."""
     reports = _valid_reports(change, slot)
-    if slot.lost_disk or not any(each.node in holders(slot) and each.HasField("position") for each in reports):
+    of_holders = [each for each in reports if each.node in holders(slot)]
+    silent = [each for each in of_holders if not each.HasField("position")]
+    if slot.lost_disk or len(silent) == len(of_holders):
         return False
     intact = sum(_is_intact(change, slot, each) for each in reports)
-    if len(reports) == len(slot.replicas) + len(slot.adding):
-        # A holder without a position may only withhold it for some seconds (decision 0101).
-        silent = [each for each in reports if each.node in holders(slot) and not each.HasField("position")]
-        may_lose = not intact and change.has_feature(WITHHELD_POSITIONS)
-        return not may_lose or all(each.waited_ms >= COMPARE_ALONE_WAIT_MS for each in silent)
+    have_all_reported = len(reports) == len(slot.replicas) + len(slot.adding)
+    if not have_all_reported:
+        return _is_part_enough(change, slot, reports, intact)
+    # A holder without a position may only withhold it for some seconds (decision 0101).
+    may_lose = not intact and change.has_feature(WITHHELD_POSITIONS)
+    return not may_lose or all(each.waited_ms >= COMPARE_ALONE_WAIT_MS for each in silent)
+
+
+def _is_part_enough(change: Change, slot: meta.Slot, reports: list[meta.ReplicaReport], intact: int) -> bool:
+    """Whether these reports decide without the other replicas. `intact` of them are from intact holders."""
     missing = len({*holders(slot)} - {each.node for each in reports})
-    if not intact or 2 * missing > len(holders(slot)) or len(reports) < change.before.config.min_in_sync:
+    are_most_holders_missing = 2 * missing > len(holders(slot))
+    could_commit = len(reports) >= change.before.config.min_in_sync
+    if not intact or are_most_holders_missing or not could_commit:
         return False
     is_proven = 2 * intact > len(slot.replicas) or not missing
-    return min(each.waited_ms for each in reports) >= (COMPARE_WAIT_MS if is_proven else COMPARE_ALONE_WAIT_MS)
+    wait_ms = COMPARE_WAIT_MS if is_proven else COMPARE_ALONE_WAIT_MS
+    return min(each.waited_ms for each in reports) >= wait_ms
 
 
 def _elect(change: Change, slot: meta.Slot, result: pb.CommandResult) -> None:

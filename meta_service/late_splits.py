@@ -12,7 +12,7 @@ from collections.abc import Collection, Container
 from typing import Final
 
 from meta_service.change import View
-from meta_service.placement import move_to
+from meta_service.placement import can_take_replicas, move_to
 from mq9.meta.shard_plan import ShardPlan, Target, follows_plan
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
@@ -51,16 +51,32 @@ class LateSplits:
         held = Counter(name for slot in view.slots.values() for name in (*slot.replicas, *slot.adding))
         chosen = {}
         for slot in late:
-            shard, ranks = shard_of(slot), {}
-            must_stay = any(number in kept for number in shard)
-            for target, size in Counter(self.plan.targets[number] for number in shard).items():
-                add, remove = move_to(target, slot, view.config)
-                relieves = any(name in full for name in remove)
-                is_useful = relieves or all(not held[name] or held[name] + len(shard) / 2 <= shares[name] for name in add)
-                is_possible = all(view.is_serving(name) and name not in full for name in add)
-                if add and is_useful and is_possible and not (must_stay and slot.primary in remove):
-                    ranks[target] = relieves, slot.primary not in remove, size
-            if ranks:
-                chosen[slot.slot] = max(ranks, key=ranks.__getitem__)
-                held.update(dict.fromkeys(move_to(chosen[slot.slot], slot, view.config)[0], len(shard)))
+            if ranks := self._ranks(view, slot, kept, full, shares=shares, held=held):
+                target = chosen[slot.slot] = max(ranks, key=ranks.__getitem__)
+                add, _ = move_to(target, slot, view.config)
+                held.update(dict.fromkeys(add, len(shard_of(slot))))
         return chosen
+
+    def _ranks(
+        self,
+        view: View,
+        slot: meta.Slot,
+        kept: Container[int],
+        full: Collection[str],
+        *,
+        shares: Counter[str],
+        held: Counter[str],
+    ) -> dict[Target, tuple[bool, bool, int]]:
+        """The targets to which a shard can go. `shares` and `held`: how many slots each broker should have, and has."""
+        shard, ranks = shard_of(slot), {}
+        leader_must_stay = any(number in kept for number in shard)
+        for target, size in Counter(self.plan.targets[number] for number in shard).items():
+            add, remove = move_to(target, slot, view.config)
+            keeps_leader = slot.primary not in remove
+            is_possible = can_take_replicas(view, add, full) and (keeps_leader or not leader_must_stay)
+            relieves = any(name in full for name in remove)
+            # A broker comes closer to its share if it lacks at least half of the shard.
+            improves_shares = all(not held[name] or held[name] + len(shard) / 2 <= shares[name] for name in add)
+            if add and is_possible and (relieves or improves_shares):
+                ranks[target] = relieves, keeps_leader, size
+        return ranks

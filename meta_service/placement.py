@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
+
 from meta_service.change import View
 from mq9.features import SHARDS
 from mq9.meta.placement import Place, places_of
@@ -43,3 +45,8 @@ def move_to(target: Target, shard: meta.Slot, config: meta.ClusterConfig) -> tup
     add = [name for name in target.replicas if name not in shard.replicas]
     spare = len(shard.replicas) + len(add) - config.replication_factor
     return add, [name for name in shard.replicas if name not in target.replicas][: max(0, spare)]
+
+
+def can_take_replicas(view: View, names: Iterable[str], full: Container[str]) -> bool:
+    """Whether all these brokers serve, and have room on their disks."""
+    return all(view.is_serving(name) and name not in full for name in names)

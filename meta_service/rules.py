@@ -105,20 +105,9 @@ def bootstrap(change: Change, op: pb.Found) -> pb.CommandResult:
 
 def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
     """Give a broker that has started a new incarnation. The slots that it led get a leader in a new epoch."""
-    _check_names(op.node, op.peer_address, op.client_address)
-    if not change.before.is_bootstrapped:
-        raise Refused(meta.REFUSED, "the cluster does not exist yet")
-    if change.before.config.is_rebuilding:
-        raise Refused(meta.REFUSED, "the meta service is being rebuilt, and waits for a broker with data")
+    _check_registration(change, op)
     before = change.before.brokers.get(op.node)
-    if before is None and len(change.before.brokers) >= limits.META_BROKERS_MAX:
-        raise Refused(meta.REFUSED, f"there are {limits.META_BROKERS_MAX} brokers")
-    if change.is_serving(op.node) and before and (before.disk_id, before.peer_address) != (op.disk_id, op.peer_address):
-        raise Refused(meta.REFUSED, f"{op.node} is in use by the broker at {before.peer_address}; its session must end first")
     config = change.config()
-    if op.feature_level < config.feature_level:
-        reason = f"{op.node} supports feature level {op.feature_level}, but the cluster uses level {config.feature_level}"
-        raise Refused(meta.REFUSED, f"{reason}: use a newer mq9")
     config.last_incarnation += 1
     if op.without_storage:
         return _register_without_storage(change, op)
@@ -130,20 +119,48 @@ def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
     )  # fmt: skip
     _raise_feature_level(change)
     change.stamp(change.brokers[op.node].registered)
+    if before is not None:
+        _rejoin_shards(change, op, before.disk_id)
+    return pb.CommandResult(outcome=meta.OK, incarnation=config.last_incarnation)
+
+
+def _check_registration(change: Change, op: meta.RegisterRequest) -> None:
+    """Raise Refused if the broker may not join now."""
+    _check_names(op.node, op.peer_address, op.client_address)
+    if not change.before.is_bootstrapped:
+        raise Refused(meta.REFUSED, "the cluster does not exist yet")
+    if change.before.config.is_rebuilding:
+        raise Refused(meta.REFUSED, "the meta service is being rebuilt, and waits for a broker with data")
+    before = change.before.brokers.get(op.node)
+    if before is None and len(change.before.brokers) >= limits.META_BROKERS_MAX:
+        raise Refused(meta.REFUSED, f"there are {limits.META_BROKERS_MAX} brokers")
+    if before is not None and change.is_serving(op.node) and not _is_same_broker(before, op):
+        raise Refused(meta.REFUSED, f"{op.node} is in use by the broker at {before.peer_address}; its session must end first")
+    config = change.before.config
+    if op.feature_level < config.feature_level:
+        reason = f"{op.node} supports feature level {op.feature_level}, but the cluster uses level {config.feature_level}"
+        raise Refused(meta.REFUSED, f"{reason}: use a newer mq9")
+
+
+def _is_same_broker(before: meta.Broker, op: meta.RegisterRequest) -> bool:
+    return (before.disk_id, before.peer_address) == (op.disk_id, op.peer_address)
+
+
+def _rejoin_shards(change: Change, op: meta.RegisterRequest, old_disk: bytes) -> None:
+    """A known broker returns to the shards that it holds. `old_disk` is the id of its disk before."""
+    has_other_disk = old_disk != op.disk_id
+    lost_disk = old_disk if has_other_disk else DAMAGED_DISK if op.has_lost_data else b""
     for slot in change.before.shards():
-        number = slot.slot
-        if before is None or op.node not in holders(slot):
+        if op.node not in holders(slot):
             continue
         if slot.lost_disk:
-            _rejoin_lost_slot(change, number, op)
+            _rejoin_lost_slot(change, slot.slot, op)
         elif change.has_feature(VERIFIED_REPLICAS):
-            lost_disk = before.disk_id if before.disk_id != op.disk_id else DAMAGED_DISK if op.has_lost_data else b""
-            _rejoin(change, number, op.node, lost_disk)
-        elif before.disk_id != op.disk_id:
-            _rejoin_without_data(change, number, op.node, before.disk_id)
+            _rejoin(change, slot.slot, op.node, lost_disk)
+        elif has_other_disk:
+            _rejoin_without_data(change, slot.slot, op.node, old_disk)
         else:
-            _rejoin_with_data(change, number, op.node)
-    return pb.CommandResult(outcome=meta.OK, incarnation=config.last_incarnation)
+            _rejoin_with_data(change, slot.slot, op.node)
 
 
 def _register_without_storage(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:

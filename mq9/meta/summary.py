@@ -86,19 +86,36 @@ def balancing_transfers(
     led = Counter(dict.fromkeys(weights, 0))
     movable = [slot for slot in slots if slot.primary and not (slot.adding or slot.removing)]
     led.update(slot.primary for slot in movable if slot.primary in weights)
-    if not weights or min((led[each] + 1) / weights[each] for each in led) > max((led[each] - 1) / weights[each] for each in led):
-        return []  # balanced, as usual: no pair of brokers meets the condition below
+    if _is_balanced(led, weights):
+        return []
     transfers = []
     for slot in shards_in(movable):
         if slot.primary not in weights or slot.slot in fixed:
             continue
         size = len(shard_of(slot))
-        successors = [name for name in slot.isr if name in weights and name != slot.primary]
-        to = min(successors, key=lambda name: ((led[name] + size) / weights[name], name), default="")
-        # The new leader must not lead more than the old one afterwards. Otherwise the two would swap the slot
-        # without end.
-        if to and (led[to] + size) / weights[to] <= (led[slot.primary] - size) / weights[slot.primary]:
+        if to := _better_leader(slot, led, weights):
             led[slot.primary] -= size
             led[to] += size
             transfers.append((slot, to))
     return transfers
+
+
+def _is_balanced(led: Counter[str], weights: dict[str, int]) -> bool:
+    """The usual case: no pair of brokers meets the condition in `_better_leader`."""
+    if not weights:
+        return True
+    lowest_with_one_more = min((led[name] + 1) / weights[name] for name in led)
+    highest_with_one_less = max((led[name] - 1) / weights[name] for name in led)
+    return lowest_with_one_more > highest_with_one_less
+
+
+def _better_leader(slot: meta.Slot, led: Counter[str], weights: dict[str, int]) -> str:
+    """The in-sync replica that should lead the shard instead; empty if there is none."""
+    size = len(shard_of(slot))
+    successors = (name for name in slot.isr if name in weights and name != slot.primary)
+    loads = [((led[name] + size) / weights[name], name) for name in successors]
+    if not loads:
+        return ""
+    load, to = min(loads)
+    # The new leader must not lead more than the old one afterwards. Otherwise the two would swap the slot without end.
+    return to if load <= (led[slot.primary] - size) / weights[slot.primary] else ""
