@@ -50,20 +50,33 @@ class Drain:
         view, config = self._view, self._view.config
         own = [slot for slot in view.slots if self.node in (*slot.replicas, *slot.adding)]
         if too_few := self.too_few():
-            led = (slot for slot in own if slot.primary == self.node)
-            alone = sum(self._others.isdisjoint((*slot.replicas, *slot.adding)) for slot in led)
-            is_stuck = alone and not (self._others and config.rebalance and self.node in self._running)
-            return f"no other broker can lead {alone} slots: {too_few}" if is_stuck else ""
+            stuck = self._count_stuck(own)
+            return f"no other broker can lead {stuck} slots: {too_few}" if stuck else ""
         if leaderless := sum(slot.primary not in self._running for slot in own):
             return f"{leaderless} of its slots have no running leader; see `mq9 cluster status`"
-        if any(slot.adding or slot.removing for slot in own) and not shortage(config, view.brokers, own):
+        is_moving = any(slot.adding or slot.removing for slot in own)
+        if is_moving and not shortage(config, view.brokers, own):
             return ""
         if not config.rebalance:
             return MOVES_OFF
-        takers = (name for name in self._places.keys() - self._running if any(name not in slot.replicas for slot in own))
-        if (stopped := ", ".join(sorted(takers))) and not any(slot.adding for slot in view.slots):
-            return f"its slots wait for {stopped}; start these brokers, or drain them too"
+        if stopped := self._awaited(own):
+            return f"its slots wait for {', '.join(stopped)}; start these brokers, or drain them too"
         return shortage(config, view.brokers, view.slots)
+
+    def _count_stuck(self, own: list[meta.Slot]) -> int:
+        """How many slots the broker leads that no other broker has, or will get."""
+        can_copy = bool(self._others) and self._view.config.rebalance and self.node in self._running
+        if can_copy:
+            return 0
+        led = (slot for slot in own if slot.primary == self.node)
+        return sum(self._others.isdisjoint((*slot.replicas, *slot.adding)) for slot in led)
+
+    def _awaited(self, own: list[meta.Slot]) -> list[str]:
+        """The stopped brokers that could take one of these slots. None counts while the cluster copies a slot."""
+        if any(slot.adding for slot in self._view.slots):
+            return []
+        stopped = self._places.keys() - self._running
+        return sorted(name for name in stopped if any(name not in slot.replicas for slot in own))
 
 
 async def wait_for_end(read: Callable[[], Awaitable[meta.Delta]], node: str, clock: Clock) -> tuple[Drain, str]:

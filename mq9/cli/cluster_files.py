@@ -109,20 +109,12 @@ def prepare(root: Path, *, brokers: int, metas: int, port: int | None, is_shared
     """
     make_directory(root)
     files = load(root) if (root / FILE).exists() else ClusterFiles(root, is_shared=is_shared)
-    if files.is_shared != is_shared:
-        owner = "mq9 server --workers" if files.is_shared else "mq9 cluster up"
-        raise error("INVALID_REQUEST", reason=f"{root} is the directory of `{owner}`; use another --data-dir")
-    if files.meta and len(files.meta) != metas:
-        raise error("INVALID_REQUEST", reason=f"the cluster in {root} has {len(files.meta)} meta nodes; this number is fixed")
-    if len(files.brokers) > brokers:
-        reason = f"the cluster in {root} has {len(files.brokers)} brokers; use `mq9 cluster drain` to remove one"
-        raise error("INVALID_REQUEST", reason=reason)
+    _check_size(files, brokers=brokers, metas=metas, is_shared=is_shared)
     if port and not is_shared:  # for example, the cluster is a copy that runs beside the original
         for number, ports in enumerate(files.brokers.values()):
             ports["client"] = port + number
-    if port is None:  # a new broker continues the ports of the others
-        first = files.brokers[FIRST_BROKER]["client"] if FIRST_BROKER in files.brokers and not is_shared else DEFAULT_PORT
-        port = 0 if first in PORTS else first
+    if port is None:
+        port = _first_client_port(files)
     free = iter(_free_ports(3 * (metas + brokers) + 1, excluded=files.ports))
     if is_shared:
         port = port or next(free)
@@ -131,12 +123,34 @@ def prepare(root: Path, *, brokers: int, metas: int, port: int | None, is_shared
     for number in range(1, metas + 1):
         files.meta.setdefault(f"meta{number}", {"api": next(free), "raft": next(free), "monitor": next(free)})
     for number, name in enumerate(broker_names(brokers)):
-        client = port + (0 if is_shared else number) if port else next(free)
+        step = 0 if is_shared else number
+        client = port + step if port else next(free)
         files.brokers.setdefault(name, {"client": client, "peer": next(free), "monitor": next(free)})
     for name in ("token", "secret"):
         files.secret(name)
     files.save()
     return files
+
+
+def _check_size(files: ClusterFiles, *, brokers: int, metas: int, is_shared: bool) -> None:
+    """Raise INVALID_REQUEST if the existing cluster cannot become such a one."""
+    if files.is_shared != is_shared:
+        owner = "mq9 server --workers" if files.is_shared else "mq9 cluster up"
+        raise error("INVALID_REQUEST", reason=f"{files.root} is the directory of `{owner}`; use another --data-dir")
+    if files.meta and len(files.meta) != metas:
+        raise error(
+            "INVALID_REQUEST", reason=f"the cluster in {files.root} has {len(files.meta)} meta nodes; this number is fixed"
+        )
+    if len(files.brokers) > brokers:
+        reason = f"the cluster in {files.root} has {len(files.brokers)} brokers; use `mq9 cluster drain` to remove one"
+        raise error("INVALID_REQUEST", reason=reason)
+
+
+def _first_client_port(files: ClusterFiles) -> int:
+    """A new broker continues the ports of the others. 0: these were free ports, so it gets one too."""
+    has_ports = FIRST_BROKER in files.brokers and not files.is_shared
+    first = files.brokers[FIRST_BROKER]["client"] if has_ports else DEFAULT_PORT
+    return 0 if first in PORTS else first
 
 
 def assign_ports(files: ClusterFiles, purpose: str, first: int | None) -> None:

@@ -52,7 +52,15 @@ class ClusterStatus:
         heartbeats = {each.node: each for each in known.heard}
         clocks = {each.node: each.error_ms / 1000 for each in known.wrong_clocks}
         levels = dict(known.peer_levels)
-        return cls(view, summary(view.config, view.brokers, view.slots), nodes, heartbeats, clocks, list(known.jobs), levels)
+        return cls(
+            view=view,
+            summary=summary(view.config, view.brokers, view.slots),
+            meta_nodes=nodes,
+            heartbeats=heartbeats,
+            wrong_clocks=clocks,
+            jobs=list(known.jobs),
+            meta_levels=levels,
+        )
 
     @property
     def storing(self) -> list[meta.Broker]:
@@ -132,29 +140,41 @@ class ClusterStatus:
 
     def print(self, *, as_json: bool, with_slots: bool, all_groups: bool) -> None:
         """Print the status. Without `all_groups`, only the groups with the largest lag."""
-        config = {name: getattr(self.view.config, name) for name in CONFIG_FIELDS}
-        lists = {name: getattr(self.summary, name) for name in SLOT_LISTS}
         groups = self._groups()
         if not all_groups:
             groups = [group for group in groups if group["lag"]][:GROUPS_SHOWN]
         slots = [slot_fields(each) for each in self.view.slots] if with_slots else []
         shards = [shard_fields(each) for each in shards_in(self.view.slots) if each.replicas]
-        problems = self.problems()
         if as_json:
-            result = {
-                "problems": problems, "cluster": {**config, "rev": self.view.rev, **lists}, "meta": self.meta_nodes,
-                "brokers": [self._broker(each) for each in self.view.brokers], "groups": groups,
-                "other_clusters": msgspec.to_builtins(self.other_clusters), "shards": shards,
-                "jobs": [job_fields(each) for each in self.jobs], "upgrade": self.upgrade,
-            }  # fmt: skip
+            result = self._json(groups, shards)
             output.json_line({**result, "slots": slots} if with_slots else result)
-            return
-        output.line(
-            output.Problem("; ".join(filter(None, (*problems, self.upgrade)))) if problems else self._healthy(), is_bold=True
-        )
-        names = ("node", "address", "role", "term", "commit_index", "applied_index", "release")
-        rows = [[_state(node.get(name, "-")) for name in names] for node in self.meta_nodes]
-        output.table(("META", "ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED", "RELEASE"), rows)
+        else:
+            self._print_text(groups=groups, shards=shards, slots=slots)
+
+    def _config(self) -> dict[str, Any]:
+        return {name: getattr(self.view.config, name) for name in CONFIG_FIELDS}
+
+    def _slot_lists(self) -> dict[str, list[int]]:
+        return {name: getattr(self.summary, name) for name in SLOT_LISTS}
+
+    def _json(self, groups: list[dict[str, Any]], shards: list[dict[str, Any]]) -> dict[str, Any]:
+        return {
+            "problems": self.problems(),
+            "cluster": {**self._config(), "rev": self.view.rev, **self._slot_lists()},
+            "meta": self.meta_nodes,
+            "brokers": [self._broker(each) for each in self.view.brokers],
+            "groups": groups,
+            "other_clusters": msgspec.to_builtins(self.other_clusters),
+            "shards": shards,
+            "jobs": [job_fields(each) for each in self.jobs],
+            "upgrade": self.upgrade,
+        }
+
+    def _print_text(self, *, groups: list[dict[str, Any]], shards: list[dict[str, Any]], slots: list[dict[str, Any]]) -> None:
+        problems = self.problems()
+        verdict = output.Problem("; ".join(filter(None, (*problems, self.upgrade)))) if problems else self._healthy()
+        output.line(verdict, is_bold=True)
+        self._print_meta_nodes()
         self._print_brokers()
         if 0 < len(shards) <= SHARDS_SHOWN_MAX:
             output.table(("SHARD", "LEADER", "IN SYNC", "REPLICAS", "ADDING", "REMOVING"), [_shard_row(each) for each in shards])
@@ -168,8 +188,13 @@ class ClusterStatus:
         if slots:
             columns = ("SLOT", "EPOCH", "PRIMARY", "IN SYNC", "REPLICAS", "ADDING", "REMOVING", "ELIGIBLE")
             output.table(columns, [[_cell(value) for value in slot.values()] for slot in slots])
-        conditions = {name.replace("_", " "): _numbers(numbers) for name, numbers in lists.items()}
-        output.fields({**config, "shards": len(shards), **conditions})
+        conditions = {name.replace("_", " "): _numbers(numbers) for name, numbers in self._slot_lists().items()}
+        output.fields({**self._config(), "shards": len(shards), **conditions})
+
+    def _print_meta_nodes(self) -> None:
+        names = ("node", "address", "role", "term", "commit_index", "applied_index", "release")
+        rows = [[_state(node.get(name, "-")) for name in names] for node in self.meta_nodes]
+        output.table(("META", "ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED", "RELEASE"), rows)
 
     def _print_brokers(self) -> None:
         columns = ("BROKER", "STATE", "CLIENTS", "PEERS", "ZONE", "LEADS", "FOLLOWS", "NOT IN SYNC", "OFFSETS LAG", "DISK FREE")

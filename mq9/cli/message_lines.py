@@ -50,16 +50,10 @@ def parse_message(line: bytes, number: int, file_id: bytes, kept: frozenset[str]
     """
     fields = _decode(line)
     payload = base64.b64decode(fields.payload, validate=True) if fields.payload_encoding == "base64" else fields.payload.encode()
-    if isinstance(fields.msg_id, int) and fields.msg_id >= 0:
-        msg_id = f"{fields.msg_id:010x}{hashlib.sha256(line).hexdigest()[:32]}"
-    else:
-        msg_id = f"{number:010x}{hashlib.sha256(file_id + line).hexdigest()[:32]}"
+    msg_id = _idempotency_id(fields, line, number, file_id)
     tags = fields.tags if isinstance(fields.tags, str) else [_text("tags", tag) or "" for tag in fields.tags or ()]
-    is_delayed = fields.msg_id == -1 and isinstance(fields.create_time_ms, int)
-    delay_s = max(fields.create_time_ms / 1000 - time.time(), 0) if is_delayed else 0
-    headers = dict(_headers(fields.headers, kept - {_SESSION} if delay_s else kept)) if fields.headers else {}  # as in a SEND
-    if _SESSION in headers:
-        headers["mq9-imported"] = "1"
+    delay_s = _rest_of_delay_s(fields)
+    headers = _sent_headers(fields, kept - {_SESSION} if delay_s else kept)  # as in a SEND
     if OBJECT in headers and SEALED not in headers:
         read_reference(payload)  # raises an error before the upload
     options: SendOptions = {
@@ -72,6 +66,25 @@ def parse_message(line: bytes, number: int, file_id: bytes, kept: frozenset[str]
             return None
         options["ttl_s"] = max(left_s, 1) if delay_s else left_s
     return encode_message(payload, send_headers(options))
+
+
+def _idempotency_id(fields: _Line, line: bytes, number: int, file_id: bytes) -> str:
+    is_exported = isinstance(fields.msg_id, int) and fields.msg_id >= 0
+    if is_exported:
+        return f"{fields.msg_id:010x}{hashlib.sha256(line).hexdigest()[:32]}"
+    return f"{number:010x}{hashlib.sha256(file_id + line).hexdigest()[:32]}"
+
+
+def _rest_of_delay_s(fields: _Line) -> float:
+    is_delayed = fields.msg_id == -1 and isinstance(fields.create_time_ms, int)
+    return max(fields.create_time_ms / 1000 - time.time(), 0) if is_delayed else 0
+
+
+def _sent_headers(fields: _Line, kept: frozenset[str]) -> dict[str, str]:
+    headers = dict(_headers(fields.headers, kept)) if fields.headers else {}
+    if _SESSION in headers:  # the session has its copy already
+        headers["mq9-imported"] = "1"
+    return headers
 
 
 def _headers(headers: dict[str, msgspec.Raw], kept: frozenset[str]) -> Iterator[tuple[str, str]]:

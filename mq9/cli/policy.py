@@ -36,6 +36,20 @@ def _subject(line: str) -> list[str]:
     return words if words[:1] == ["trust"] else words[:2]
 
 
+def _new_lines(arguments: tuple[str, ...]) -> Lines:
+    """The lines in the arguments of `add`, which are several lines, or the words of one."""
+    are_whole_lines = all(" " in each for each in arguments)
+    texts = arguments if are_whole_lines else (" ".join(arguments),)
+    given = [each.strip() for text in texts for each in lines_of(text) if read_line(each).kind]
+    added = [each for one in given for each in _with_keys(one)]
+    are_complete = all(len(read_line(each).words) >= 2 for each in added)
+    if not (added and are_complete and _policy_lines(added) == added):
+        raise click.UsageError(
+            f"a line begins with check or pattern, or with trust or require, for example 'check orders.> card=reject'. {_QUOTES}"
+        )
+    return added
+
+
 def _with_keys(line: str) -> Lines:
     """If a `trust` line names a file, one line for each public key in it: brokers cannot read the file."""
     words = line.split()
@@ -55,13 +69,7 @@ async def add(
     ],
 ) -> None:
     """Add a line, or several ones. It replaces the line with the same address, or the pattern with the same name."""
-    texts = line if all(" " in word for word in line) else (" ".join(line),)  # several lines, or the words of one
-    given = [each.strip() for text in texts for each in lines_of(text) if read_line(each).kind]
-    added = [each for one in given for each in _with_keys(one)]
-    if not added or _policy_lines(added) != added or any(len(read_line(each).words) < 2 for each in added):
-        raise click.UsageError(
-            f"a line begins with check or pattern, or with trust or require, for example 'check orders.> card=reject'. {_QUOTES}"
-        )
+    added = _new_lines(line)
     replaced: Lines = []
 
     def edit(lines: Lines) -> Lines:

@@ -184,15 +184,13 @@ async def ls(
     if session.json:
         output.json_line({"tasks": [{**as_builtins(task), "question": questions.get(task.id, "")} for task in tasks]})
         return
-    rows = [
-        (
-            task.id, task.state, task.attempt, _age(task.created_ms), _age(task.updated_ms),
-            questions.get(task.id)
-            or (f"due {output.time_text(task.due_ms / 1000)}" if task.due_ms else task.waiting or task.reason),
-        )
-        for task in tasks
-    ]  # fmt: skip
+    rows = [_task_row(task, questions.get(task.id, "")) for task in tasks]
     output.table(("TASK", "STATE", "ATTEMPT", "AGE", "LAST CHANGE", "QUESTION OR REASON"), rows)
+
+
+def _task_row(task: TaskStatus, question: str) -> tuple[object, ...]:
+    reason = f"due {output.time_text(task.due_ms / 1000)}" if task.due_ms else task.waiting or task.reason
+    return task.id, task.state, task.attempt, _age(task.created_ms), _age(task.updated_ms), question or reason
 
 
 async def _addresses(client: Client, address: str | None, states: Sequence[str], agent: str = "") -> AsyncIterator[str]:

@@ -187,7 +187,9 @@ class ObjectStore:
             await all_results(put(*part) for part in parts)
             width = PARTS_IN_FLIGHT if (time.monotonic() - began_s) / len(parts) < SLOW_S / PARTS_IN_FLIGHT else 1
         mailbox = public_address(self._client._destination(mail_address))  # noqa: SLF001  # for this package
-        return Reference(object_id, str(mailbox), size, count, digest.hexdigest(), kind, key)
+        return Reference(
+            id=object_id, mailbox=str(mailbox), size=size, parts=count, sha256=digest.hexdigest(), type=kind, key=key
+        )
 
     async def put_part(self, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float | None = None) -> None:
         """Returns once the part is durable."""

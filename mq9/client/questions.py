@@ -40,26 +40,20 @@ class AnswerRules:
 
     def __init__(self, options: AskOptions, *, is_sealed: bool) -> None:
         check_options(options, AskOptions)
-        kind, choices, timeout_s = options.get("type"), options.get("choices"), options.get("timeout_s")
-        if "default" in options and (is_sealed or timeout_s is None):
-            problem = "is not for sealed tasks: the broker cannot sign an answer" if is_sealed else "needs `timeout_s`"
-            raise error("INVALID_REQUEST", reason=f"`default` {problem}")
-        if isinstance(kind, str) and (kind := _TYPES.get(kind)) is None:
-            raise error("INVALID_REQUEST", reason=f"`type` must be a class, or one of {', '.join(_TYPES)}")
-        if choices is None:
-            choices = kind if isinstance(kind, EnumType) else get_args(kind) if get_origin(kind) is Literal else None
-        self._choices = [(each, msgspec.json.decode(encode_json(each, "choices"))) for each in choices or ()]
-        if isinstance(choices, str) or (choices is not None and not self._choices):
-            raise error("INVALID_REQUEST", reason="`choices` must be a list with at least one answer")
+        _check_default(options, is_sealed=is_sealed)
+        kind = _class_of(options.get("type"))
+        self._choices = _choices_of(options.get("choices"), kind)
         self._convert = None if kind is None else value_converter(kind)
         self.fields: dict[str, Any] = {}
-        if timeout_s is not None:
+        if (timeout_s := options.get("timeout_s")) is not None:
             self.fields["timeout_ms"] = milliseconds(seconds("timeout_s", timeout_s))
         if "default" in options:
             self.fields["default"] = msgspec.Raw(encode_json(options["default"], "default"))
-        if self._choices and not is_sealed:
+        if is_sealed:  # the broker cannot check the answer
+            return
+        if self._choices:
             self.fields["choices"] = [plain for _, plain in self._choices]
-        if (name := _json_type(kind)) and not is_sealed:
+        if name := _json_type(kind):
             self.fields["type"] = name
 
     def accepted(self, answer: Any) -> Any:
@@ -70,6 +64,38 @@ class AnswerRules:
         if self._choices:
             raise ValueError("the answer is none of the choices")
         return answer if self._convert is None else self._convert(answer)
+
+
+def _check_default(options: AskOptions, *, is_sealed: bool) -> None:
+    if "default" not in options:
+        return
+    if is_sealed:
+        raise error("INVALID_REQUEST", reason="`default` is not for sealed tasks: the broker cannot sign an answer")
+    if options.get("timeout_s") is None:
+        raise error("INVALID_REQUEST", reason="`default` needs `timeout_s`")
+
+
+def _class_of(kind: Any) -> Any:
+    """The option `type`, with a class in place of the name of a JSON type."""
+    if not isinstance(kind, str):
+        return kind
+    if kind not in _TYPES:
+        raise error("INVALID_REQUEST", reason=f"`type` must be a class, or one of {', '.join(_TYPES)}")
+    return _TYPES[kind]
+
+
+def _choices_of(choices: Iterable[Any] | None, kind: Any) -> list[tuple[Any, Any]]:
+    """Each choice, with its value in JSON. An enum and a `Literal` have their own choices."""
+    if choices is None and isinstance(kind, EnumType):
+        choices = kind
+    elif choices is None and get_origin(kind) is Literal:
+        choices = get_args(kind)
+    if choices is None:
+        return []
+    pairs = [(each, msgspec.json.decode(encode_json(each, "choices"))) for each in choices or ()]
+    if isinstance(choices, str) or not pairs:
+        raise error("INVALID_REQUEST", reason="`choices` must be a list with at least one answer")
+    return pairs
 
 
 def _json_type(kind: Any) -> str:
