@@ -50,7 +50,7 @@ class TaskLink:
         self.function_call: asyncio.Task[Any] | None = None  # the call for which this thread waits
         self.has_ended = False  # the function
         self.stopped_by: Mq9Error | None = None
-        self.final_errors: tuple[Mq9Error, ...] = ()  # the next attempt would get them too
+        self.final_errors: tuple[Exception, ...] = ()  # the next attempt would get them too
 
     @property
     def address(self) -> str:

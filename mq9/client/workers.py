@@ -221,7 +221,7 @@ class Workers:
         address, name = self._consumer.mail_address, type(failure).__name__
         code = failure.code if isinstance(failure, Mq9Error) else ""
         if _is_final(task, failure) and not isinstance(failure, TaskFailed):
-            failure = TaskFailed(failure)
+            failure = _as_task_failure(failure)
         try:
             if code == "NOT_SEALED" and not task.is_loaded:
                 log.error("message %d of %s becomes a dead letter: %s", message.msg_id, address, failure)
@@ -246,10 +246,15 @@ class Workers:
 
 def _is_final(task: RunningTask, failure: Exception) -> bool:
     """Whether another run would repeat the work, and get this error again."""
-    if not isinstance(failure, Mq9Error):
-        return False
-    is_invalid_call = failure in task._link.final_errors  # noqa: SLF001  # for this package
-    return isinstance(failure, TaskFailed) or failure.code == "POLICY_VIOLATION" or is_invalid_call
+    if isinstance(failure, TaskFailed) or failure in task._link.final_errors:  # noqa: SLF001  # for this package
+        return True
+    return isinstance(failure, Mq9Error) and failure.code == "POLICY_VIOLATION"
+
+
+def _as_task_failure(failure: Exception) -> TaskFailed:
+    if isinstance(failure, Mq9Error):
+        return TaskFailed(failure)
+    return TaskFailed(describe(failure)).with_traceback(failure.__traceback__)
 
 
 def _deciding(task: RunningTask, group: ExceptionGroup[Exception]) -> Exception:

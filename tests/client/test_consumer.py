@@ -142,6 +142,19 @@ async def test_failed_function_gets_its_message_again(client: mq9.Client, caplog
     assert logged == [logging.ERROR] * 3
 
 
+async def test_final_error_of_any_class_fails_the_task(client: mq9.Client, box: mq9.Mailbox) -> None:
+    async def function(_: str, task: mq9.RunningTask) -> None:
+        failure = LookupError("too many turns")
+        task._link.final_errors += (failure,)
+        raise failure
+
+    task = await client.submit(box, "job")
+    async with client.work(box, function):
+        with pytest.raises(mq9.TaskFailed, match="LookupError: too many turns"):
+            await task.result()
+    assert (await task.status()).attempt == 1
+
+
 async def test_manual_acknowledgement(client: mq9.Client, box: mq9.Mailbox) -> None:
     await _fill(client, box, 3)
     async with _deadline(), client.consume(box, group_name="g", auto_ack=False) as consumer:
