@@ -31,8 +31,9 @@ from mq9.cli import cluster_files, local_cluster, output
 from mq9.cli.cluster_session import change_cluster
 from mq9.errors import Mq9Error, error
 from mq9.limits import SLOTS
+from mq9.listeners import OPTIONAL_FOR_CLIENTS, WEBSOCKET
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.settings import Settings, check_access, env, host_port
+from mq9.settings import Settings, check_access, env, flag, host_port
 from mq9.text_files import read_text
 from mq9.v1 import meta_pb2 as meta
 
@@ -67,18 +68,15 @@ def run(settings: Settings) -> None:
 
 def _check(settings: Settings) -> None:
     """Raise INVALID_REQUEST for settings that need a single broker."""
+    shared = [each.port for each in OPTIONAL_FOR_CLIENTS if each is not WEBSOCKET]  # workers tell each other their --ws-port
     excluded = {
-        "--kafka-port 0 (any free port)": settings.kafka_port == 0,
-        "--mqtt-port 0 (any free port)": settings.mqtt_port == 0,
-        "--mqtt-ws-port 0 (any free port)": settings.mqtt_ws_port == 0,
-        "--amqp-port 0 (any free port)": settings.amqp_port == 0,
-        "--http-port 0 (any free port)": settings.http_port == 0,
+        **{f"{flag(name)} 0 (any free port)": getattr(settings, name) == 0 for name in shared},
         "--node-id": bool(settings.node_id),
         "--storage memory": settings.storage != "lmdb",
     }
-    for flag, is_used in excluded.items():
+    for option, is_used in excluded.items():
         if is_used:
-            reason = f"{flag} needs a single broker, and {settings.data_dir} is for workers (--workers)"
+            reason = f"{option} needs a single broker, and {settings.data_dir} is for workers (--workers)"
             raise error("INVALID_REQUEST", reason=reason)
 
 
