@@ -267,15 +267,16 @@ class BaseSession(ABC, Generic[F]):
         is_late = not self._is_open and self._manager.clock.monotonic_s() > self._deadline_s - _VERIFICATION_S
         return not (is_late or self.link.is_closing or self.link.has_client_gone())
 
-    def _on_verified(self, options: ConnectOptions, identity: Identity | None) -> None:
-        """The credentials of a CONNECT are valid, or wrong if `identity` is None."""
+    def _on_verified(self, options: ConnectOptions, identity: Identity | None, *, has_place: bool = False) -> None:
+        """The credentials of a CONNECT are valid, or wrong if `identity` is None. `has_place`: see `change_account`."""
         self.is_authenticating = False
         if self.link.is_closing:
             return
         if identity is None or not self._broker.access.is_current(identity):
             self._reject_credentials(options)
             return
-        if not self._manager.change_account(self, self._broker.access.account_of(identity, self.network)):
+        account = self._broker.access.account_of(identity, self.network)
+        if not self._manager.change_account(self, account, has_place=has_place):
             return
         self.access = self._permissions.begin(identity)
         self.actor = Actor(identity.principal.name, identity.method, self.address)

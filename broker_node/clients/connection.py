@@ -146,11 +146,14 @@ class Connection(asyncio.Protocol):
             self._transport.close()
             self.is_closing = self.is_stopped = True
         elif self.tls is None:
-            if info := self._session.info():
-                self.send(info)
+            self._greet()
         else:
             self._is_info_due = self._is_handshaking = True
             self._manager.events.start_tls(self, self._transport, self.tls)
+
+    def _greet(self) -> None:
+        if info := self._session.info():
+            self.send(info)
 
     def send_info_before_tls(self) -> None:
         """Send INFO in clear text, and pause reading: the client sends its ClientHello when it has received
@@ -275,6 +278,12 @@ class Connection(asyncio.Protocol):
         if self._transport is None or self._transport.is_closing():
             return self.out_bytes - self._paused_bytes
         return self.out_bytes - self._unsent_bytes()
+
+    @property
+    def descriptor(self) -> int:
+        """That of the socket; -1 after its end."""
+        plain = self._socket()
+        return -1 if plain is None else plain.fileno()
 
     def has_client_gone(self) -> bool:
         """Whether the client has closed its side. The transport does not notice it while reading is paused."""

@@ -27,6 +27,7 @@ from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.clients.base_session import AnySession
+    from broker_node.clients.tally import Tally
     from broker_node.commands.request import Route
 
 
@@ -82,10 +83,11 @@ class SessionHost(ConnectionHost, Protocol):
     timers: TimerHeap
     turns: Turns
     subscriptions: Shares
+    new_tally: Callable[[], Tally | None]
 
     def on_authenticated(self, session: AnySession) -> None: ...
 
-    def change_account(self, session: AnySession, account: Principal) -> bool: ...
+    def change_account(self, session: AnySession, account: Principal, *, has_place: bool = False) -> bool: ...
 
     def on_wrong_credentials(self, session: AnySession) -> None: ...
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, Protocol
 
@@ -25,6 +25,7 @@ from broker_node.clients.connection import Connection, LingeringSocket, ServerEv
 from broker_node.clients.flusher import Flusher
 from broker_node.clients.host import Commands
 from broker_node.clients.session import Session
+from broker_node.clients.tally import Tally
 from broker_node.clients.turns import Turns
 from broker_node.mailbox.quota_use import Use
 from mq9 import limits
@@ -69,7 +70,7 @@ class ConnectionManager:
         memory = settings.max_memory or available_bytes()
         self.flusher = Flusher(hooks, self._buffers, int(memory * limits.BUFFER_MEMORY_SHARE))
         broker.commit.flush_output = self.flusher.flush
-        self._hooks = hooks
+        self.hooks = hooks
         self.sessions: dict[int, AnySession] = {}
         self.unauthenticated: dict[int, AnySession] = {}  # oldest first
         self.stalled: set[Connection] = set()  # their sockets have not accepted everything
@@ -83,6 +84,7 @@ class ConnectionManager:
         self._connections = Shares(settings.max_connections)  # of clients with an account
         self.subscriptions = Shares(memory * limits.BUFFER_MEMORY_SHARE // limits.SUBSCRIPTION_BYTES)  # of all clients
         self.turns = Turns(hooks, self._connections)
+        self.new_tally: Callable[[], Tally | None] = lambda: None  # for a new session; only a cluster moves connections
         self._last_id = 0
         self._has_rejected = False  # a client, because all places are taken
         self._next_ping_round_s = self._next_life_sign_s = 0.0
@@ -171,8 +173,11 @@ class ConnectionManager:
         if self.broker.audit is not None:
             self.broker.audit.add_refusal(session.actor, command, subject)
 
-    def change_account(self, session: AnySession, account: Principal) -> bool:
-        """Count the connection for its account, or close it and return False if the account has too many."""
+    def change_account(self, session: AnySession, account: Principal, *, has_place: bool = False) -> bool:
+        """Count the connection for its account, or close it and return False if the account has too many.
+
+        `has_place`: the connection comes from another worker, which may still report it for the quota.
+        """
         quotas = self.broker.accounts.quotas
         old, session.account = session.account.name, NO_ACCOUNT
         self.subscriptions.add(old, -len(session.subscriptions))
@@ -187,7 +192,7 @@ class ConnectionManager:
             if room == math.inf and not self._connections.has_room(account.name):
                 is_full = True
                 self._warn_full()
-            if is_full:
+            if is_full and not has_place:
                 session.refuse(Refusal.TOO_MANY_CONNECTIONS)
                 if self.broker.audit is not None:
                     name = account.name if account.name != session.network else ""  # without access control, networks have quotas
@@ -238,7 +243,7 @@ class ConnectionManager:
             if session is not None:
                 session.check_subscriptions()
         if ids:
-            self._hooks.call_soon(partial(self._check_subscriptions, ids))
+            self.hooks.call_soon(partial(self._check_subscriptions, ids))
 
     def broadcast_info(self, *, only_websockets: bool = False) -> None:
         """Send the changed INFO to all clients, a few in each iteration of the event loop."""
@@ -249,7 +254,7 @@ class ConnectionManager:
             session.send_info()
         del ids[-WRITES_AT_ONCE:]
         if ids:
-            self._hooks.call_soon(partial(self._send_info, ids))
+            self.hooks.call_soon(partial(self._send_info, ids))
 
     def broadcast_lame_duck(self) -> None:
         """Tell all clients, also those that connect later, to move to another server."""
@@ -310,4 +315,4 @@ class ConnectionManager:
                 pings -= 1
                 at_once -= 1
         if self._to_examine and pings:
-            self._hooks.call_soon(partial(self._ping_silent, pings))
+            self.hooks.call_soon(partial(self._ping_silent, pings))

@@ -92,6 +92,14 @@ class Parser:
         """Number of buffered bytes of an incomplete frame."""
         return len(self._line) + (len(self._body) if self._body is not None else 0)
 
+    @property
+    def is_between_frames(self) -> bool:
+        return self._head is None and not self._line
+
+    def skip_connect(self) -> None:
+        """Another parser has read the beginning of the connection."""
+        self._connected = True
+
     def feed(
         self,
         data: bytes,

@@ -135,7 +135,7 @@ def _respond(request: Forwardable, reply: Reply) -> None:
         request.respond(reply.payload, reply.header)
 
 
-@holds(for_requests="_probes _returning _open_rows", for_clients="long_polls _clients")
+@holds(for_requests="_probes _returning _open_rows", for_clients="long_polls _clients parked")
 class Forwarder:
     """The requests of this broker and its clients that other brokers process."""
 
@@ -145,6 +145,7 @@ class Forwarder:
         self.in_flight = 0
         self.long_polls = Shares(FORWARDS_MAX)  # those in flight that can wait for messages
         self.pending = PendingRequests()
+        self.parked: dict[int, list[Request]] = {}  # by client: see departures.py
         self._view = view
         self._run = run
         self._clock = clock
@@ -196,6 +197,10 @@ class Forwarder:
             if request.is_long_poll:
                 return
             request.client = NullClient()  # the next leader would remember the client for ever
+        if request.client.id in self.parked and request.is_long_poll:
+            assert isinstance(request, Request), "only clients wait"
+            self.parked[request.client.id].append(request)
+            return
         if presence.is_silent and request.is_long_poll:  # the next leader does not know that
             presence.when_alive(request, partial(self.forward_again, request))
             return
@@ -567,6 +572,11 @@ class Forwarder:
                 del self._probes[request.slot]
         for request in requests.values():
             self._on_outcome_unknown(request)
+
+    def has_waits(self, client_id: int) -> bool:
+        """Whether a long poll of the client is in flight, or any request is pending."""
+        forwards = self._clients.get(client_id)
+        return bool(self.pending.bytes or (forwards is not None and forwards.long_polls))
 
     def end_waits(self, client_id: int) -> None:
         """Reject the long polls of a client. The other brokers end them at `on_client_closed`, which must follow."""

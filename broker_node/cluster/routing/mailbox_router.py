@@ -2,7 +2,7 @@
 
     requests of clients here     forwarder.py                       requests of remote clients   remote_requests.py
     subscriptions of them        ../push/routed_subscriptions.py    subscriptions of these       ../push/remote_subscribers.py
-    lists of public mailboxes    public_directory.py
+    lists of public mailboxes    public_directory.py                connections that move        departures.py
 
 The router passes events between them, the partitions of this broker and the links to other brokers.
 """
@@ -21,6 +21,7 @@ from broker_node.cluster.extension import ClusterExtension
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.push.remote_subscribers import RemoteSubscribers
 from broker_node.cluster.push.routed_subscriptions import RoutedSubscriptions
+from broker_node.cluster.routing.departures import END_WAITS, Departures
 from broker_node.cluster.routing.envelopes import RETURNED, RETURNING, Reply, read_replies
 from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
@@ -32,7 +33,7 @@ from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.forwardable import Forwardable, InternalRequest
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.names import LOOK_UP, OnUses, Uses, uses_of
-from broker_node.commands.request import Agents, Request
+from broker_node.commands.request import Agents, Request, Scope
 from broker_node.mailbox.context import context
 from broker_node.mailbox.reports.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
 from broker_node.mailbox.tasks import answers
@@ -105,6 +106,8 @@ class MailboxRouter:
         self.remote_requests = RemoteRequestHandler(
             broker, view, self.partitions_here, self.internal_handlers, on_released=self.forwarder.on_client_closed
         )
+        self.departures = Departures(view.node, self, self.forwarder, self._windows, self.remote_requests)
+        self.internal_handlers[END_WAITS] = self.departures.on_request
         self._extensions = [each for each in broker.extensions if isinstance(each, ClusterExtension)]
         for extension in self._extensions:
             extension.join(self, view)
@@ -134,6 +137,8 @@ class MailboxRouter:
     def locate(self, request: Request) -> Partition | None:
         if request.slot < 0:
             request.slot = slot_for(request, self._view.slots)
+            if request.command.scope is Scope.AGENT:
+                self.departures.on_agent_request(request)
         partition = self.partitions_here.get(request.slot)
         if partition is None:
             if isinstance(request, RemoteRequest) and request.needs_client:  # only its own broker reports the end of a client
@@ -185,7 +190,8 @@ class MailboxRouter:
             return self._with_shortage(failure, None)
         partition = self.partitions_here.get(request.slot)
         failure = client_error(partition, failure)
-        if partition is not None or not isinstance(failure, UnavailableError):
+        is_elsewhere = partition is None or (self.departures.is_ending_waits and request.is_long_poll)
+        if not (is_elsewhere and isinstance(failure, UnavailableError)):
             return self._with_shortage(failure, None)  # it may have needed other slots
         if isinstance(request, RemoteRequest):
             request.reply_moved()
@@ -232,6 +238,7 @@ class MailboxRouter:
         for partition in list(self.partitions()):
             partition.client_closed(client)
         self.forwarder.on_client_closed(client)
+        self.departures.registrants.discard(client.id)
 
     def client_writable(self, client: Client) -> None:
         for partition in list(self.partitions()):
@@ -246,6 +253,7 @@ class MailboxRouter:
         """For monitoring."""
         return {
             "forwarded": self.forwarder.forwarded,
+            "moved_connections": self.departures.moved,
             "in_flight": self.forwarder.in_flight,
             "waiting": len(self.forwarder.pending),
             "subscriptions": len(self.subscriptions),

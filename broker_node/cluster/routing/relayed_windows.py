@@ -13,6 +13,7 @@ The request is also repeated when the link breaks or the slot moves, so the wind
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -38,6 +39,22 @@ class RelayedWindows:
         self._hooks = hooks
         self._forward = forward
         self._windows: WeakValueDictionary[tuple[int, bytes], RelayedWindow] = WeakValueDictionary()
+        self._paused: set[RelayedWindow] = set()  # their clients are slow
+
+    def has_paused(self, client_id: int) -> bool:
+        return any(window.client.id == client_id for window in self._paused)
+
+    def _continue(self, window: RelayedWindow) -> None:
+        """Ask for the next messages, unless the client is gone or slow."""
+        self._paused.discard(window)
+        if not window.reply_to or not window.client.presence.is_connected:
+            return
+        if not window.client.is_ready():
+            self._paused.add(window)
+            self._hooks.call_later(_READY_S, partial(self._continue, window))
+            return
+        window.deadline_s = 0.0
+        self._forward(window)
 
     def relayed(self, request: Request) -> Request:
         """A request of a client, as this broker can forward it. Raises INVALID_REQUEST if another broker knows no windows."""
@@ -52,7 +69,7 @@ class RelayedWindows:
             former.reply_to = b""  # the client replaces or ends it
         if not body.config.window:
             return request
-        window = RelayedWindow(request, body.group_name or "", self._hooks, self._forward)
+        window = RelayedWindow(request, body.group_name or "", self._continue)
         self._windows[key] = window
         return window
 
@@ -60,9 +77,9 @@ class RelayedWindows:
 class RelayedWindow(Request):
     """The request that has opened one of them."""
 
-    __slots__ = ("__weakref__", "_forward", "_has_begun", "_hooks", "_size", "group", "inbox", "is_refused")
+    __slots__ = ("__weakref__", "_continue", "_has_begun", "_size", "group", "inbox", "is_refused")
 
-    def __init__(self, request: Request, group: str, hooks: LoopHooks, forward: Callable[[Request], None]) -> None:
+    def __init__(self, request: Request, group: str, continue_window: Callable[[RelayedWindow], None]) -> None:
         route = Route(request.subject, request.command, request.argument, request.owner_hash)
         super().__init__(request.broker, request.client, route, request.reply_to, request.header, request.payload)
         self.author, self.is_admitted, self.may_reply = request.author, request.is_admitted, request.may_reply
@@ -72,8 +89,7 @@ class RelayedWindow(Request):
         self._has_begun = False
         self._size = request.size
         self.inbox = request.reply_to  # `reply_to` is empty after the end of the window
-        self._hooks = hooks
-        self._forward = forward
+        self._continue = continue_window
 
     @property
     def size(self) -> int:
@@ -99,19 +115,9 @@ class RelayedWindow(Request):
     def respond(self, payload: bytes, header: bytes = b"") -> None:
         """The end of a part of the window, or the last reply."""
         if header.startswith(b"NATS/1.0 204") and header != END:
-            self._continue()
+            self._continue(self)
         else:
             super().respond(payload, header)
-
-    def _continue(self) -> None:
-        """Ask for the next messages, unless the client is gone or slow."""
-        if not self.reply_to or not self.client.presence.is_connected:
-            return
-        if not self.client.is_ready():
-            self._hooks.call_later(_READY_S, self._continue)
-            return
-        self.deadline_s = 0.0
-        self._forward(self)
 
     def _release(self, msg_ids: list[int], fence: str) -> None:
         """Return messages that the client has not received."""

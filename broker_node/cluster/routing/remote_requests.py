@@ -392,6 +392,10 @@ class RemoteRequestHandler:
             client.dialect = Dialect(forward.dialect)
         return client
 
+    def clients_of(self, node: str, client_id: int) -> list[RemoteClient]:
+        """What stands here for a client of another broker: one object for each link that its requests have used."""
+        return [clients[client_id] for link, clients in self._clients.items() if link.node == node and client_id in clients]
+
     def _ping(self, link: PeerLink, client_id: int) -> bool:
         """Let another broker ask its client for a sign of life. Returns whether this broker can do that."""
         if self._view.feature_level < SILENT_WORKERS:

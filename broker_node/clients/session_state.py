@@ -1,0 +1,68 @@
+"""What another worker needs to continue a NATS session. The workers of a server have the same release."""
+
+# ruff: noqa: SLF001  # this module copies the fields of a session
+
+from __future__ import annotations
+
+import msgspec
+
+from broker_node.base.dialect import Dialect
+from broker_node.clients.connect import ConnectOptions
+from broker_node.clients.session import Session
+from broker_node.commands.request import Request
+from mq9.access.principal import Identity
+from mq9.nats.frames import Publish, Subscribe, Unsubscribe
+
+
+class SessionState(msgspec.Struct, kw_only=True):
+    """A session that is at rest."""
+
+    identity: Identity
+    options: ConnectOptions  # without credentials
+    dialect: Dialect
+    chosen_tenant: str
+    subscriptions: list[tuple[Subscribe, int]]  # each with the number of messages after which it ends, or 0
+    waits: list[Publish]  # commands that have no reply yet. In a tenant, they have their full addresses
+
+
+def state_of(session: Session, waits: list[Publish]) -> SessionState:
+    """`waits` are its parked requests."""
+    options = ConnectOptions(
+        verbose=session._verbose,
+        pedantic=session._pedantic,
+        echo=session._wants_echo,
+        headers=session.has_headers,
+        no_responders=session._wants_no_responders,
+        name=session.name,
+        lang=session.lang,
+        version=session.version,
+    )
+    subs = session.subscriptions.values()
+    return SessionState(
+        identity=session._permissions.identity,
+        options=options,
+        dialect=session.dialect,
+        chosen_tenant=session._chosen_tenant,
+        subscriptions=[(Subscribe(sub.subject, sub.queue, sub.sid), max(0, sub.limit - sub.delivered)) for sub in subs],
+        waits=waits,
+    )
+
+
+def continue_session(session: Session, state: SessionState) -> None:
+    """For a new session, in place of INFO and CONNECT."""
+    session._parser.skip_connect()
+    session._is_greeted = True
+    session._chosen_tenant = state.chosen_tenant
+    session._on_verified(state.options, state.identity, has_place=True)
+    if not session.is_open:
+        return  # its credentials were revoked a moment ago
+    session.dialect = state.dialect
+    for frame, limit in state.subscriptions:
+        session._subscribe(frame)
+        if limit:
+            session._unsubscribe(Unsubscribe(frame.sid, limit))
+    new_request = Request if session.tenant is None else session.tenant.request
+    for wait in state.waits:
+        if session.tally is not None:
+            session.tally.open[wait.reply] = session.started_s
+        session._broker.on_command(session, wait.subject, wait.reply, wait.header, wait.payload, new_request)

@@ -1,0 +1,73 @@
+"""Observes one NATS connection for a while: which brokers serve its requests, and which of these have no reply yet.
+
+cluster/routing/connection_moves.py draws the conclusions.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, Protocol
+
+from broker_node.base.subjects import COMMAND_PREFIX, DONE_PREFIX
+from mq9.nats.frames import Frame, Publish
+from mq9.protocol.moves import LEAVE
+
+if TYPE_CHECKING:
+    from broker_node.clients.session import Session
+
+ROUND: Final = 200  # requests between two looks at the counts
+
+
+class TallyHost(Protocol):
+    """What a tally asks, and reports."""
+
+    def now_s(self) -> float: ...
+
+    def leader_for(self, subject: bytes) -> str:
+        """The broker that serves a command; empty if it concerns no mailbox."""
+
+    def on_round(self, session: Session, tally: Tally) -> None:
+        """ROUND more requests are counted."""
+
+    def on_leaving(self, session: Session, tally: Tally) -> None:
+        """The client follows a suggestion, and sends no more requests."""
+
+
+@dataclass(slots=True, eq=False)
+class Tally:
+    """The requests of one connection since `began_s`."""
+
+    _host: TallyHost
+    began_s: float
+    is_from_start: bool  # of the connection
+    tried_s: float = 0.0  # when the broker has last tried to move the connection
+    total: int = 0
+    counts: dict[str, int] = field(default_factory=dict)  # by broker
+    open: dict[bytes, float] = field(default_factory=dict)  # by reply subject: when the request has arrived
+
+    def on_frame(self, session: Session, frame: Frame | list[Publish]) -> bool:
+        """Returns whether the session must process the frame. A run counts as one request, because it costs about as much."""
+        run = frame if isinstance(frame, list) else [frame] if isinstance(frame, Publish) else []
+        if not (run and run[0].subject.startswith(COMMAND_PREFIX)):
+            return True
+        subject = run[0].subject
+        if subject == LEAVE:
+            self._host.on_leaving(session, self)
+            return False
+        now_s = self._host.now_s()
+        self.open.update({each.reply: now_s for each in run if each.reply})
+        self._count(session, subject)
+        return True
+
+    def _count(self, session: Session, subject: bytes) -> None:
+        tenant = session.tenant
+        leader = self._host.leader_for(subject if tenant is None else tenant.subject(subject))
+        weight = 2 if subject.startswith(DONE_PREFIX) else 1  # the delivery before it had no request
+        self.counts[leader] = self.counts.get(leader, 0) + weight
+        self.total += weight
+        if self.total % ROUND < weight:
+            self._host.on_round(session, self)
+
+    def on_replies(self, requests: list[Publish]) -> None:
+        for each in requests:
+            self.open.pop(each.reply, None)
