@@ -59,6 +59,7 @@ from mq9.settings import Settings, flag
 
 if TYPE_CHECKING:
     from broker_node.cluster.node import ClusterNode
+    from broker_node.cluster.routing.connection_moves import ConnectionMoves
     from broker_node.monitor.http import MetricsServer
     from mq9.certificate_ends import EndWarnings
     from mq9.monitor.http import MonitorServer
@@ -110,6 +111,7 @@ class Server:
         self._monitors: list[MetricsServer] = []
         self._cluster_pages: ClusterPages
         self._lame_duck: LameDuck
+        self._moves: ConnectionMoves | None = None  # None outside a cluster
         self._handshakes: set[asyncio.Task[None]] = set()
         self._stop_requested = anyio.Event()
         self._reload_requested = anyio.Event()
@@ -192,6 +194,7 @@ class Server:
                 await extension.listen(self)
             if self.node is not None:
                 await self.node.start(self.port, peer_connections_max, self._start_wait, ws_port=self.ws_port)
+                self._begin_moves(self.node)
             await self._end_waiting()
             for extension in self.extensions:
                 extension.on_joined(self)
@@ -216,6 +219,13 @@ class Server:
         self.broker.start()
         observers.notify(observers.on_opened, self)
         log.info("listening on %s:%d for at most %d clients, limited by %s", settings.host, self.port, clients_max, limited_by)
+
+    def _begin_moves(self, node: ClusterNode) -> None:
+        """Let connections move to the brokers that have their mailboxes."""
+        from broker_node.cluster.routing.connection_moves import ConnectionMoves  # noqa: PLC0415  # as in `_new_broker`
+
+        self._moves = ConnectionMoves(self.clients, node.router, node, node.session.client_address)
+        self.clients.info["cluster"] = node.cluster_id  # a client compares it before it moves
 
     async def _begin_waiting(self) -> None:
         """The start waits. Until it continues, the monitoring port shows the reason."""
@@ -470,6 +480,8 @@ class Server:
     def _stop_listening(self) -> None:
         for listener in self._listeners:
             listener.close()
+        if self._moves is not None:
+            self._moves.close()
 
     def _can_clients_move(self) -> bool:
         return self.node is not None and self.node.has_place_for_clients()
