@@ -39,7 +39,7 @@ from mq9.client.snapshots import CONTINUED, Snapshot, load_snapshot
 from mq9.client.step_store import StepStore
 from mq9.client.steps import InThread, Step, StepPlan, plan_step
 from mq9.client.subtasks import Subtasks
-from mq9.client.task import ENDED, GENERATION_MAX, WAIT_S, Task, TaskFailed
+from mq9.client.task import GENERATION_MAX, WAIT_S, Task, TaskFailed
 from mq9.client.task_link import VALUES, TaskLink, too_late
 from mq9.client.task_results import close_file, store_result
 from mq9.client.task_signals import Signals
@@ -52,6 +52,7 @@ from mq9.client.wire import Payload, SendOptions
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, TaskEnded, error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import describe, short_reason
+from mq9.protocol.task_states import UNFINISHED
 from mq9.protocol.usage import checked_usage
 
 if TYPE_CHECKING:
@@ -427,7 +428,7 @@ class RunningTask:
 
     async def _end(self, state: str, fields: dict[str, Any]) -> None:
         if self.id:
-            await self._link.update(state=state if state in ENDED[1:] else "failed", **fields)
+            await self._link.update(state=state if state in UNFINISHED else "failed", **fields)
         else:
             await self.acknowledge(outcome="dead", reason=fields["reason"])
 

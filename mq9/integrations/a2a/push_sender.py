@@ -20,6 +20,7 @@ import msgspec
 from a2a.server.events import Event
 from msgspec.structs import replace
 
+from mq9.backoff import pause_after
 from mq9.client.agent_key import VARIABLE, own_key
 from mq9.client.client import Client
 from mq9.client.message import Message
@@ -143,7 +144,7 @@ class _Sender:
             outcome = await _post(subscription, event, self._configs.allowed)
         if not outcome.problem:
             return True
-        pause_s = max(min(2.0 ** min(progress.failures, 20), WEBHOOK_PAUSE_S_MAX), outcome.retry_after_s)
+        pause_s = max(pause_after(progress.failures + 1, 1, WEBHOOK_PAUSE_S_MAX), outcome.retry_after_s)
         await self._configs.save(job, replace(progress, failures=progress.failures + 1, paused_s=progress.paused_s + pause_s))
         if outcome.is_gone or progress.paused_s >= A2A_PUSH_RETRY_S:
             log.warning("a receiver gets no more push notifications of %s: %s", self._configs.mail_address, outcome.problem)

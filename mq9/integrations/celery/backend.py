@@ -26,6 +26,7 @@ from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result
 from kombu.utils.encoding import ensure_bytes
 
+from mq9.backoff import next_pause
 from mq9.client.background import process_number
 from mq9.client.green import Handover
 from mq9.client.objects import all_results
@@ -243,7 +244,7 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
         due = {key: each for key, each in self._watches.items() if each.due_s <= now_s or each.generation != generation}
         for watch in due.values():
             watch.generation, watch.due_s = generation, now_s + watch.interval_s
-            watch.interval_s = min(2 * watch.interval_s, READ_AGAIN_S[1])
+            watch.interval_s = next_pause(watch.interval_s, *READ_AGAIN_S)
         return list(due)
 
 

@@ -68,10 +68,7 @@ def digest(text: str) -> str:
 
 def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: float, use_ssl: object = None) -> Target:
     """Raises ImproperlyConfigured. `options` may contain those of other transports, but a URL may not."""
-    given = {name: value for name, value in options.items() if name in OPTIONS and value is not None}
-    if isinstance(use_ssl, Mapping):
-        files = {SSL_OPTIONS.get(key.removeprefix("ssl_")): value for key, value in use_ssl.items()}
-        given = {name: value for name, value in files.items() if name and value} | given
+    given = _given_options(options, use_ssl)
     servers: list[str] = []
     namespaces = set()
     for url in urls:
@@ -82,11 +79,36 @@ def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: floa
         has_tls = scheme == "mq9s" or bool(use_ssl) or any(name.startswith("tls") for name in given)
         servers += [f"{'tls' if has_tls else 'nats'}://{host}" for host in (hosts or "127.0.0.1").split(",")]
         namespaces.add(unquote(path).strip("/"))
+    _check_servers(servers)
+    _check_options(given)
+    durations = {name: _seconds(name, given[name]) for name in DURATIONS if name in given}
+    return Target(
+        tuple(servers),
+        _namespace(namespaces - {""}),
+        tuple((name, given[name]) for name in CONNECT_OPTIONS if name in given),
+        priorities=given.get("priorities", "rabbitmq"),
+        **({"timeout_s": timeout_s} | durations),
+    )
+
+
+def _given_options(options: Mapping[str, Any], use_ssl: object) -> dict[str, Any]:
+    """The options of the transport count more than the files in `broker_use_ssl`."""
+    given = {name: value for name, value in options.items() if name in OPTIONS and value is not None}
+    if not isinstance(use_ssl, Mapping):
+        return given
+    files = {SSL_OPTIONS.get(key.removeprefix("ssl_")): value for key, value in use_ssl.items()}
+    return {name: value for name, value in files.items() if name and value} | given
+
+
+def _check_servers(servers: list[str]) -> None:
     try:
         server_list(servers)
     except Mq9Error:
         reason = "the mq9 URL has an invalid host or port; in a password, write / as %2F, ? as %3F and ; as %3B"
         raise ImproperlyConfigured(reason) from None
+
+
+def _check_options(given: Mapping[str, Any]) -> None:
     if not isinstance(given.get("tls"), ssl.SSLContext | None):
         raise ImproperlyConfigured("the mq9 option `tls` must be an ssl.SSLContext; to turn TLS on, write mq9s://")
     for name in ("credentials", "tls_cert", "tls_key"):
@@ -94,9 +116,6 @@ def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: floa
             raise ImproperlyConfigured(f"the mq9 option `{name}` must be the path of a file, and not its content")
     if (priorities := given.get("priorities", "rabbitmq")) not in ("rabbitmq", "redis"):
         raise ImproperlyConfigured(f"the mq9 option `priorities` must be 'rabbitmq' or 'redis', not {priorities!r}")
-    durations = {"timeout_s": timeout_s} | {name: _seconds(name, given[name]) for name in DURATIONS if name in given}
-    connect = tuple((name, given[name]) for name in CONNECT_OPTIONS if name in given)
-    return Target(tuple(servers), _namespace(namespaces - {""}), connect, priorities=priorities, **durations)
 
 
 def _split(url: str) -> tuple[str, str, str, str, str]:
