@@ -54,6 +54,7 @@ GRANTS: Final = {
     "TASK.TREE": "send or receive ADDRESS",
     "TASK.ANSWER": "send ADDRESS",
     "TASK.STEPS": "send or receive ADDRESS",
+    "TASK.TOKEN": "send ADDRESS",
     "TASK.SIGNAL": "send ADDRESS",
     "TASK.SIGNALS": "send or receive ADDRESS",
     "TASK.RETRY": "send ADDRESS",

@@ -42,6 +42,7 @@ _lists: Final = msgspec.json.Decoder(list[Raw])
 
 
 def is_of_page(request: web.Request) -> bool:
+    """Whether a token in the path replaces the login."""
     return request.path.startswith(PATH.partition("{")[0])
 
 

@@ -31,7 +31,7 @@ from mq9.limits import TOKEN_TTL_S, TOKEN_TTL_S_MAX
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import is_valid_publication
 from mq9.protocol.replies import success
-from mq9.protocol.requests import bounded, decode
+from mq9.protocol.requests import decode
 
 _OPEN: Final = b"$HTTP.TOKEN."
 _NONCE_BYTES: Final = 12
@@ -71,7 +71,9 @@ def _issue(request: Request) -> None:
     body, partition = decode(_decoder, request.payload), request.partition
     mailbox, task = request.mailbox(), id_in(request.argument)
     partition.check_level(TASK_TOKENS, "tokens of tasks")
-    ttl_ms = bounded("ttl_ms", body.ttl_ms, TOKEN_TTL_S * 1000, 1, TOKEN_TTL_S_MAX * 1000)
+    ttl_ms = TOKEN_TTL_S * 1000 if body.ttl_ms is None else body.ttl_ms
+    if not 1 <= ttl_ms <= TOKEN_TTL_S_MAX * 1000:
+        raise error("INVALID_REQUEST", reason=f"ttl_ms must be from 1 to {TOKEN_TTL_S_MAX * 1000}; it is {ttl_ms}")
     partition.tasks.get(mailbox, task)
     if (refusal := request.broker.access.refusal(request.author, [Need("send", mailbox.address)])) is not None:
         raise error("FORBIDDEN", reason=f"{refusal.reason}; a page does not get the owner token")

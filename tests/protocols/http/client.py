@@ -102,15 +102,19 @@ class Http:
         path = "{mailbox}/objects/{id}?parts={parts}".format(**reference)
         with closing(self.begin(path)) as link, link.getresponse() as response:
             assert response.headers["Content-Type"] == "application/octet-stream", response.read()
-            self.used.add("download")
+            self.used.add(_name_of("download", path))
             return response.read()
 
     @contextmanager
     def follow(self, task: str, last: str = "") -> Iterator[Iterator[Event]]:
         with closing(self.begin(f"{task}/events", None, {"Last-Event-ID": last})) as link, link.getresponse() as response:
             assert response.headers["Content-Type"] == "text/event-stream", response.read()
-            self.used.add("follow")
+            self.used.add(_name_of("follow", task))
             yield _events(response)
+
+
+def _name_of(operation: str, path: str) -> str:
+    return f"page_{operation}" if path.startswith("/v1/pages/") else operation
 
 
 def _full(path: str) -> str:

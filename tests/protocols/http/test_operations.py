@@ -56,6 +56,17 @@ def send_file(site: ServerProcess, http: Http, box: str, content: bytes) -> Any:
     return json.loads(http.fetch(box)[0]["payload"])["scan"]["$object"]
 
 
+async def download_result(site: ServerProcess, http: Http, content: bytes) -> bytes:
+    """As a web page."""
+    async with mq9.connect(site.url) as client:
+        box = await client.mailbox_create(ttl_s=60)
+        async with client.work(box, lambda _: {"scan": mq9.File(content, name="scan.bin")}):
+            task = await client.submit(box, "scan")
+            await task.result()
+        page = f"/v1/pages/{await task.token()}"
+    return http.download(http.get(page)["result"]["scan"]["$object"] | {"mailbox": page})
+
+
 def test_each_described_operation_works(site: ServerProcess, http: Http) -> None:
     http.create("all")
     assert [http.post("all/messages", b"x", KEY).get("duplicate") for _ in range(2)] == [None, True]
@@ -74,7 +85,8 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
         http.post(f"{task}/update", {"fence": fence, "state": "input-required", "event": {"text": "rhymes?"}})
         assert read_reply(waiting)["state"] == "input-required"
         assert next(each for each in stream if each.kind == "question").data["value"]["question"] == {"text": "rhymes?"}
-        assert [http.post(f"{task}/answer", {"answer": True}, KEY).status for _ in range(2)] == [200, 200]
+        page = "/v1/pages/" + http.post(f"{task}/token", {"may_answer": True})["token"]
+        assert [http.post(f"{each}/answer", {"answer": True}, KEY).status for each in (task, page)] == [200, 200]
         (answer,) = http.fetch(address)
         assert answer["payload"] == "true"
         http.post(f"{task}/output", {"fence": answer["fence"], "number": 1, "parts": ["Rain\n"]})
@@ -85,8 +97,11 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
         http.post(f"{task}/update", {"fence": answer["fence"], **done})
         assert list(stream)[-1].data["result"] == http.get(task)["result"] == {"lines": 1}
     assert [http.get(f"{task}/{each}")[each][0]["name"] for each in ("steps", "signals")] == ["write", "stop"]
+    with http.follow(page) as stream:
+        assert list(stream)[-1].data["result"] == http.get(page)["result"] == {"lines": 1}
     http.post(f"{address}/tasks/{best['task']}/retry")
     assert http.download(send_file(site, http, "all", b"poem")) == b"poem"
+    assert asyncio.run(download_result(site, http, b"scan")) == b"scan"
     assert http.used == {each["operationId"] for path in DESCRIPTION["paths"].values() for each in path.values()}
 
 
