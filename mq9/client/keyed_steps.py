@@ -58,6 +58,10 @@ class KeyedSteps:
             for part in (await self._run.value(row)).get("parts", ()):
                 self._task.emit(part)
 
+    def make_final(self, failure: Exception) -> None:
+        """If the function ends with this exception, its task gets no further attempt."""
+        self._link.final_errors += (failure,)
+
     def has_answer(self, name: str) -> bool:
         """Whether the caller has answered the question with this name, and this run has not used the answer."""
         history = self._run.history

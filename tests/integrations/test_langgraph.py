@@ -144,7 +144,6 @@ async def test_answer_decides_at_a_breakpoint_in_a_subgraph(shared_server: Serve
             assert (questions, (await task.status()).state) == (["Continue before ship?"], state)
 
 
-def test_graph_needs_a_checkpointer() -> None:
-    graph = StateGraph(MessagesState).add_node("end", lambda _: {}).add_edge(START, "end").compile()
-    with pytest.raises(mq9.RequestError, match="no checkpointer"):
-        graph_worker(graph)
+def test_graph_must_be_compiled() -> None:
+    with pytest.raises(mq9.RequestError, match="pass the result of `compile"):
+        graph_worker(sequence("charge"))

@@ -9,7 +9,7 @@ from contextlib import aclosing
 
 import anyio
 import pytest
-from mcp import Client
+from mcp import Client, MCPError
 
 import mq9
 from mq9.integrations.mcp import mcp_server
@@ -186,12 +186,17 @@ async def test_cancelled_read_loses_no_message(start_model: MakeModel) -> None:
         ("check_task", {"task": "17"}, "is not the id of a task"),
         ("check_task", {"task": "nobody.here/17"}, "does not exist"),
         ("finish", {"id": 1}, "exactly one of `result`, `question` and `failure`"),
-        ("fly", {}, "there is no tool 'fly'; the tools are find_agents, "),
     ],
 )
 async def test_errors_say_what_to_do(start_model: MakeModel, tool: str, arguments: dict[str, object], expected: str) -> None:
     async with start_model() as ada:
         assert expected in await ada.error(tool, **arguments)
+
+
+async def test_unknown_tool_is_an_error_of_the_protocol(start_model: MakeModel) -> None:
+    async with start_model() as ada:
+        with pytest.raises(MCPError, match="there is no tool 'fly'; the tools are find_agents, "):
+            await ada.call("fly", {})
 
 
 async def test_another_agent_key_is_an_error_of_the_tools(start_model: MakeModel, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -137,7 +137,7 @@ def current_run() -> AgentRun | None:
 
 @asynccontextmanager
 async def open_run(framework: Framework, agent_name: str, prompt: Any, options: AgentOptions) -> AsyncIterator[AgentRun]:
-    """Around the run of the framework. It translates the exceptions: see failures.py."""
+    """Around the run of the framework. failures.py says what its exceptions mean for the task."""
     task = current_task()
     if not isinstance(task, RunningTask):
         raise error("INVALID_REQUEST", reason="an agent must run on the event loop of its worker: use a function with `async`")
@@ -147,10 +147,11 @@ async def open_run(framework: Framework, agent_name: str, prompt: Any, options: 
         with _setting(_current, run), _setting(_scope, scope):
             try:
                 yield run
-            except Exception as failure:  # the worker gets it, or the one that has caused it
-                if (deciding := run.failures.for_worker(failure)) is failure:
-                    raise
-                raise deciding from deciding.__cause__
+            except Exception as failure:  # the program can catch the exceptions of its framework
+                run.failures.check()
+                if run.failures.is_final(failure):
+                    run.steps.make_final(failure)
+                raise
         run.failures.check()
 
 
@@ -255,7 +256,8 @@ class AgentRun:
     ) -> Any:
         """The stored result, or that of the function; of a step, it must be JSON. Raises Refused.
 
-        `variant` distinguishes two steps for the same call. The exceptions in `passing` are no failures: they control the framework.
+        `variant` distinguishes two steps for the same call.
+        The exceptions in `passing` are no failures: they control the framework.
         """
         self.failures.check()
         key = self._key_of(call, scope)

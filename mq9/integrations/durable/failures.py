@@ -15,7 +15,6 @@ from typing import Final
 
 from mq9.client.task import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
-from mq9.protocol.reason import describe
 
 _REFUSED_STATUSES: Final = (400, 404, 413, 422)  # of HTTP: the request is too long or not valid, or the model does not exist
 
@@ -47,14 +46,12 @@ class Failures:
         if self._deciding is not None:
             raise self._deciding
 
-    def for_worker(self, failure: Exception) -> Exception:
-        """The exception that the worker gets in place of this one."""
-        if self._deciding is not None:
-            return self._deciding
+    def is_final(self, failure: Exception) -> bool:
+        """Whether another attempt would end in the same way."""
         of_calls = [each for each in _with_causes(failure) if each in self._of_calls]
-        is_refused = all(getattr(each, "status_code", None) in _REFUSED_STATUSES for each in of_calls)
-        is_final = is_refused if of_calls else isinstance(failure, self._final)
-        return TaskFailed(describe(failure)) if is_final else failure
+        if of_calls:
+            return all(getattr(each, "status_code", None) in _REFUSED_STATUSES for each in of_calls)
+        return isinstance(failure, self._final)
 
 
 def _with_causes(failure: BaseException | None) -> Iterator[BaseException]:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, cast
 
 from agents import Agent, Model, ModelBehaviorError, ModelProvider, ModelResponse, Usage
+from agents.usage import deserialize_usage
 from openai.types.responses import Response, ResponseOutputMessage, ResponseOutputText
 from pydantic_core import to_jsonable_python
 
@@ -44,7 +45,7 @@ class _StepModel:
     async def get_response(self, *args: Any, **keywords: Any) -> ModelResponse:
         stored = await self._run.call_model(self._name, partial(self._reply, *args, **keywords))
         # Other providers return items that the types of OpenAI do not permit, so nothing validates them.
-        response = ModelResponse(output=[], usage=Usage(**stored["usage"]), response_id=stored["id"])
+        response = ModelResponse(output=[], usage=deserialize_usage(stored["usage"]), response_id=stored["id"])
         response.output = Response.construct(output=stored["output"]).output
         return response
 
@@ -80,7 +81,7 @@ def _reply_with(output: list[Any], usage: Any, response_id: str | None, model: s
     items = [
         each.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False) | {"type": each.type} for each in output
     ]
-    value = {"output": items, "usage": {"requests": 1, **to_jsonable_python(fields)}, "id": response_id}
+    value = {"output": items, "usage": {"requests": 1, **to_jsonable_python(fields, exclude_none=True)}, "id": response_id}
     return ModelReply(value, model, fields.get("input_tokens", 0), fields.get("output_tokens", 0))
 
 

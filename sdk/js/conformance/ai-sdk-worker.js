@@ -48,6 +48,5 @@ const work = agentWorker(agent, {
   stream: order.stream,
   tracer: order.has_spans ? spans : undefined,
 });
-const { key_file: keyFile, public_keys: publicKeys, token } = order.connect ?? {};
-const client = await connect(order.url, { keyFile, publicKeys, token });
+const client = await connect(order.url, order.connect);
 await client.work(order.address, work);

@@ -28,6 +28,11 @@ export class KeyedSteps {
     return Boolean(this.#run.link.seal);
   }
 
+  /** If the function ends with this error, its task gets no further attempt. */
+  makeFinal(failure: Error): void {
+    this.#run.link.makeFinal(failure);
+  }
+
   /** Whether the caller runs inside a step. */
   get isInStep(): boolean {
     return Boolean(this.#run.step);

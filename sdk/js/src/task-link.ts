@@ -85,11 +85,14 @@ export class TaskLink {
   noted(failure: unknown): unknown {
     if (!(failure instanceof Mq9Error)) return failure;
     const isTreeFull = failure.code === "LIMIT_EXCEEDED" && failure.text.includes("subtasks");
-    if (FINAL_CODES.includes(failure.code) || isTreeFull) {
-      this.#finalErrors ??= new WeakSet();
-      this.#finalErrors.add(failure);
-    }
+    if (FINAL_CODES.includes(failure.code) || isTreeFull) this.makeFinal(failure);
     return failure;
+  }
+
+  /** If the function ends with this error, its task gets no further attempt. */
+  makeFinal(failure: Error): void {
+    this.#finalErrors ??= new WeakSet();
+    this.#finalErrors.add(failure);
   }
 
   /** Whether `noted` has remembered this error. */

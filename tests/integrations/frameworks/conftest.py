@@ -16,6 +16,7 @@ import anyio
 import pytest
 
 import mq9
+from mq9.client.consumer import GROUP_DEFAULT
 from sdk.conformance.test_documents import source
 from tests.cli.conftest import environment
 from tests.docs.test_quickstart import ROOT
@@ -91,6 +92,14 @@ class Stage:
             self._kill()
         self._kill = None
 
+    async def crash(self) -> None:
+        """Kill a worker that has a task, and start the next one. The broker would wait 10 s for a new connection."""
+        self.kill()
+        ids = [message.msg_id for message in await self.client.query(self.address)]
+        fields = {"group_name": GROUP_DEFAULT, "msg_ids": ids, "outcome": "release"}
+        await self.client.command("MSG.ACK", self.address, fields=fields)
+        self.start()
+
     async def submit(self, text: Any, **options: Any) -> mq9.Task:
         if self._kill is None:
             self.start()
@@ -102,9 +111,11 @@ class Stage:
 
 
 @asynccontextmanager
-async def open_stage(url: str, models: ModelServer, start_worker: StartWorker, **connect: Any) -> AsyncIterator[Stage]:
+async def open_stage(
+    url: str, models: ModelServer, start_worker: StartWorker, name: str | None = None, **connect: Any
+) -> AsyncIterator[Stage]:
     async with mq9.connect(url, **connect) as client:
-        address = await client.mailbox_create(ttl_s=3600, max_deliver=20, retry_delay_s=[0])
+        address = await client.mailbox_create(name, ttl_s=3600, max_deliver=20, retry_delay_s=[0])
         helper = await client.mailbox_create(ttl_s=3600)
         order = {"url": url, "address": address, "helper": helper, "models": models.url, "connect": connect}
         stage = Stage(client, models, start_worker, order)

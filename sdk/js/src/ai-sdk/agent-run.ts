@@ -5,11 +5,10 @@
  * model response, and for a tool the call as the model has written it.
  */
 
-import { Mq9Error, TaskFailed } from "../errors.js";
+import { Mq9Error } from "../errors.js";
 import { hasCode } from "../failures.js";
 import { hash } from "../history.js";
 import { KeyedSteps } from "../keyed-steps.js";
-import { describe } from "../reason.js";
 import type { RunningTask } from "../running-task.js";
 import { newId } from "../sealing.js";
 import type { Tokens, Usage } from "../usage.js";
@@ -96,7 +95,8 @@ export class AgentRun {
     if (this.#deciding) return this.#deciding;
     const { name = "", statusCode = 0 } = Object(failure);
     const isFinal = this.#ofRequest ? REFUSED_STATUSES.includes(statusCode) : name.startsWith("AI_");
-    return isFinal ? new TaskFailed(describe(failure)) : failure;
+    if (isFinal && failure instanceof Error) this.#steps.makeFinal(failure);
+    return failure;
   }
 
   // --- Models -----------------------------------------------------------------------------------------------------

@@ -1,0 +1,163 @@
+"""The MCP extension for tasks, with the requests of a host over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import aiohttp
+import pytest
+import uvicorn
+from mcp import types
+
+import mq9
+from mq9.integrations.mcp import HOST, listen, mcp_server
+from mq9.integrations.mcp_tasks import EXTENSION
+from mq9.integrations.tools import AgentTools
+from tests.support.server import ServerProcess
+
+pytestmark = pytest.mark.anyio
+VERSION = "2026-07-28"
+WITH_FORMS = {"extensions": {EXTENSION: {}}, "elicitation": {}}
+
+
+class Host:
+    def __init__(self, url: str, client: mq9.Client, agent: str) -> None:
+        self.url, self.client, self.agent = url, client, agent
+        self.capabilities: dict[str, Any] = WITH_FORMS
+
+    async def request(self, method: str, name: str, /, **params: Any) -> Any:
+        """The result, or the error."""
+        meta = {
+            "io.modelcontextprotocol/protocolVersion": VERSION,
+            "io.modelcontextprotocol/clientInfo": {"name": "test", "version": "1"},
+            "io.modelcontextprotocol/clientCapabilities": self.capabilities,
+        }
+        headers = {"MCP-Protocol-Version": VERSION, "Mcp-Method": method, "Mcp-Name": name}
+        headers["Accept"] = "application/json, text/event-stream"
+        body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": {**params, "_meta": meta}}
+        async with aiohttp.request("POST", self.url, json=body, headers=headers) as response:
+            reply = json.loads((await response.text()).rpartition("data: ")[2])
+        return reply.get("result") or reply["error"]
+
+    async def ask(self, text: str, **more: Any) -> Any:
+        return await self.request("tools/call", "ask_agent", name="ask_agent", arguments={"to": self.agent, "text": text, **more})
+
+    async def on_task(self, verb: str, task: Any, **params: Any) -> Any:
+        return await self.request(f"tasks/{verb}", task["taskId"], taskId=task["taskId"], **params)
+
+    async def until(self, task: Any, status: str, questions: int = 0) -> Any:
+        while True:
+            state = await self.on_task("get", task)
+            if state["status"] == status and len(state.get("inputRequests", ())) == questions:
+                return state
+
+
+async def agent(text: str, task: mq9.RunningTask) -> Any:
+    if text == "fail":
+        raise mq9.TaskFailed("no idea")
+    if text == "both":
+        address = task.message.mail_address
+        return await asyncio.gather(task.call(address, "approve"), task.call(address, "choose"))
+    if text == "approve":
+        return await task.ask("Delete it?", type=bool)
+    return await task.ask("How many?", choices=[1, 2]) if text == "choose" else text.upper()
+
+
+@asynccontextmanager
+async def serving(client: mq9.Client, name: str) -> AsyncIterator[str]:
+    listener, url = listen(0)
+    app = mcp_server(AgentTools(client, name, "")).streamable_http_app(host=HOST)
+    server = uvicorn.Server(uvicorn.Config(app, log_level="warning"))
+    running = asyncio.create_task(server.serve([listener]))
+    try:
+        yield url
+    finally:
+        server.should_exit = True
+        await running
+
+
+@pytest.fixture
+async def host(shared_server: ServerProcess) -> AsyncIterator[Host]:
+    async with mq9.connect(shared_server.url) as client, serving(client, f"host.{secrets.token_hex(4)}") as url:
+        address = await client.mailbox_create(f"agent.{secrets.token_hex(4)}", ttl_s=600)
+        async with client.work(address, agent):
+            yield Host(url, client, address)
+
+
+def result_in(state: Any) -> Any:
+    return json.loads(state["result"]["content"][0]["text"])
+
+
+def accept(answer: Any) -> dict[str, Any]:
+    return {"action": "accept", "content": {"answer": answer}}
+
+
+async def test_task_survives_its_mcp_server(host: Host) -> None:
+    async with serving(host.client, f"first.{secrets.token_hex(4)}") as url:
+        task = await Host(url, host.client, host.agent).ask("hello")
+    assert (task["resultType"], task["status"]) == ("task", "working")
+    state = await host.until(task, "completed")
+    assert (result_in(state)["result"], state["result"]["isError"]) == ("HELLO", False)
+
+
+async def test_failure_of_the_agent_is_an_error_of_the_tool(host: Host) -> None:
+    state = await host.until(await host.ask("fail"), "completed")
+    assert (result_in(state)["reason"], state["result"]["isError"]) == ("no idea", True)
+
+
+async def test_questions_of_subtasks_are_forms(host: Host) -> None:
+    task = await host.ask("both")
+    forms = (await host.until(task, "input_required", 2))["inputRequests"]
+    keys = {form["params"]["requestedSchema"]["properties"]["answer"]["type"]: key for key, form in forms.items()}
+    for form in forms.values():
+        types.ElicitRequest.model_validate(form)
+    wrong = await host.on_task("update", task, inputResponses={keys["string"]: accept("3")})
+    assert wrong["code"] == types.INVALID_PARAMS
+    await host.on_task("update", task, inputResponses={keys["string"]: accept("2"), "unknown": accept(1)})
+    assert list((await host.until(task, "input_required", 1))["inputRequests"]) == [keys["boolean"]]
+    await host.on_task("update", task, inputResponses={keys["boolean"]: {"action": "decline"}})
+    assert json.loads(str(result_in(await host.until(task, "completed"))["result"]).lower()) == [False, 2]
+
+
+async def test_closed_form_cancels_the_task(host: Host) -> None:
+    task = await host.ask("choose")
+    (key,) = (await host.until(task, "input_required", 1))["inputRequests"]
+    await host.on_task("update", task, inputResponses={key: {"action": "cancel"}})
+    assert (await host.on_task("get", task))["status"] == "cancelled"
+
+
+async def test_cancellation_reaches_the_subtasks(host: Host) -> None:
+    task = await host.ask("both")
+    await host.until(task, "input_required", 2)
+    assert [(await host.on_task("cancel", task))["resultType"] for _ in range(2)] == ["complete"] * 2
+    assert (await host.on_task("get", task))["status"] == "cancelled"
+    while {node.state for node in await host.client.task(task["taskId"]).tree()} != {"canceled"}:
+        pass
+
+
+async def test_host_without_forms_gets_the_question_as_text(host: Host) -> None:
+    host.capabilities = {"extensions": {EXTENSION: {}}}
+    asked = result_in(await host.until(await host.ask("approve"), "completed"))
+    assert asked["question"] == "Delete it?"
+    answered = await host.ask("yes", to=asked["task"])
+    assert json.loads(answered["content"][0]["text"])["state"] == "completed"
+
+
+async def test_other_hosts_keep_the_tools(host: Host) -> None:
+    host.capabilities = {}
+    reply = await host.ask("hello")
+    state = json.loads(reply["content"][0]["text"])
+    assert state["result"] == "HELLO"
+    assert EXTENSION in json.dumps(await host.on_task("get", {"taskId": state["task"]}))
+
+
+@pytest.mark.parametrize("task", ["17", "nobody.here/17"])
+async def test_unknown_task_is_an_error_of_the_protocol(host: Host, task: str) -> None:
+    assert {(await host.on_task(verb, {"taskId": task}))["code"] for verb in ("get", "update", "cancel")} == {
+        types.INVALID_PARAMS
+    }
