@@ -54,6 +54,7 @@ LAYERS: Final = {
 RANKS: Final = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}
 LIBRARIES: Final = [{"msgspec", *names.split()} for names in LAYERS.values()]
 EXTENSIONS: Final = ("broker_node.protocols", "broker_node.features")
+CORE: Final = "broker_node.core"
 
 # Folders that must not use a lower one: separate programs, and parts of the cluster that know nothing of each other.
 SEPARATE: Final = {
@@ -130,6 +131,47 @@ def test_only_the_list_names_extensions() -> None:
     assert folders == set(FOLDERS)
     top = [(source, module) for source, module in _imports() if source.rpartition(".")[0] == "broker_node"]
     assert not [(source, module) for source, module in top if _is_within(module, *EXTENSIONS)]
+
+
+def _names_from_core(tree: ast.Module) -> Iterator[tuple[str, str]]:
+    """Each with its module. A whole module has no name."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from ((each.name, "") for each in node.names if _is_of_core(each.name))
+        elif isinstance(node, ast.ImportFrom) and _is_of_core(module := node.module or ""):
+            yield from ((module, each.name) for each in node.names)
+
+
+@cache
+def _exports() -> set[tuple[str, str]]:
+    """The lists `__all__` in broker_node/core/."""
+    exports = set()
+    for source in python("broker_node"):
+        for node in source.tree.body if _is_within(source.module, CORE) else ():
+            if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
+                exports |= {(source.module, name) for name in ast.literal_eval(node.value)}
+    return exports
+
+
+def test_extensions_import_exactly_the_exports() -> None:
+    sources = [each for each in python("broker_node") if _is_within(each.module, *EXTENSIONS)]
+    used = {(each.module, name) for each in sources for name in _names_from_core(each.tree)}
+    assert not [(source, name) for source, name in used if name not in _exports()]
+    assert not _exports() - {name for _, name in used}, "no extension uses these"
+    of_streams = {source for source, (module, _) in used if module == f"{CORE}.streams"}
+    assert all(_is_within(source, "broker_node.protocols.jetstream") for source in of_streams)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from broker_node.mailbox.model import Mailbox",
+        "from broker_node.core import cluster",
+        "def later():\n import broker_node.core",
+    ],
+)
+def test_import_beside_the_exports_is_found(code: str) -> None:
+    assert set(_names_from_core(ast.parse(code))) - _exports()
 
 
 def _bypasses(tree: ast.Module) -> Iterator[str]:

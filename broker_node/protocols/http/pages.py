@@ -9,13 +9,12 @@ import msgspec
 from aiohttp import web
 from msgspec import Raw
 
-from broker_node.port import Port, failure_in
+from broker_node.core import Port, ServerHost, failure_in
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.headers import command_header
 from broker_node.protocols.http.login import unauthorized
 from broker_node.protocols.http.task_tokens import Opened, Permit, opening_request
 from broker_node.protocols.http.tasks import find_task
-from broker_node.server_extension import ServerHost
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error, error, from_reply

@@ -17,13 +17,24 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from broker_node.access.control import Need
-from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope, id_in
-from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import StepRow, step_key
-from broker_node.storage.records import seal, unseal
+from broker_node.core import (
+    Command,
+    Mailbox,
+    Need,
+    Permission,
+    Repeat,
+    Request,
+    Route,
+    Scope,
+    StepRow,
+    Table,
+    id_in,
+    read_row,
+    seal,
+    stage_rows,
+    step_key,
+    unseal,
+)
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error, NotFound, error
 from mq9.features import TASK_TOKENS
