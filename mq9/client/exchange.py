@@ -30,6 +30,7 @@ from mq9.client.wire import is_streamed
 from mq9.errors import Mq9Error, error
 from mq9.nats import replies
 from mq9.nats.replies import Delivery
+from mq9.protocol.moves import INBOX_SUFFIX, SUGGESTION
 
 TOKEN_CHARS: Final = 32  # 128 random bits in each reply subject
 INBOX_SID: Final = b"1"
@@ -61,12 +62,14 @@ OnReply = Callable[[list[Delivery] | Mq9Error], None]
 class Exchange:
     """The requests and the subscriptions of one connection."""
 
-    def __init__(self, inbox_prefix: str, nats: PubSub) -> None:
+    def __init__(self, inbox_prefix: str, nats: PubSub, on_suggestion: Callable[[bytes], None] | None = None) -> None:
+        """`on_suggestion` gets the address of a broker to which the connection should move."""
         self.link: Link | None = None
         self.connected = asyncio.Event()  # also set when the connection has ended
         self._loop = asyncio.get_running_loop()
         self._nats = nats
-        self._inbox = f"{inbox_prefix}.{secrets.token_hex(11)}.".encode()
+        self._on_suggestion = on_suggestion
+        self._inbox = f"{inbox_prefix}.{secrets.token_hex(11)}{INBOX_SUFFIX if on_suggestion else ''}.".encode()
         self.new_token = chain.from_iterable(_random_tokens()).__next__  # returns a token for one reply subject
         self._requests: dict[bytes, _Request] = {}  # by token
         self._open_requests: dict[bytes, OnReply] = {}  # the same for those that get several replies
@@ -245,6 +248,8 @@ class Exchange:
         for token, arrived in pushed.items():
             if token in self._open_requests:
                 self._open_requests[token](arrived)
+            elif token == SUGGESTION and self._on_suggestion is not None:
+                self._on_suggestion(arrived[-1].payload)
         for sid, batch in others.items():
             self._nats.on_messages(sid, batch)
 
