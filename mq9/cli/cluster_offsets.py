@@ -32,7 +32,9 @@ async def run(session: ClusterSession, mailbox: str | None, *, without_leader: b
         for first in range(0, len(slots), SLOTS_PER_READ):
             groups += await read_offsets(client, slots[first : first + SLOTS_PER_READ])
     names = await asyncio.to_thread(_read_names, _brokers(session, view, monitor), groups)
-    groups = [each for each in with_names(groups, names) if address is None or _may_be_of(address, each)]
+    groups = with_names(groups, names)
+    if address is not None:
+        groups = _of_mailbox(address, groups, names)
     groups.sort(key=lambda each: (each.mail_address, int(each.id), each.group, each.group_id))
     if session.json:
         output.json_line({"groups": msgspec.to_builtins(groups)})
@@ -56,10 +58,12 @@ def _slots_of(view: meta.Delta, address: str | None) -> list[meta.Slot]:
     return [slot for slot in view.slots if slot.slot == number]
 
 
-def _may_be_of(address: str, group: GroupOffsets) -> bool:
-    """The monitoring pages do not tell the address of a private mailbox."""
-    mailbox_id = _id_in(address)
-    return group.mail_address in (address, HIDDEN) if mailbox_id is None else group.id == str(mailbox_id)
+def _of_mailbox(address: str, groups: list[GroupOffsets], names: dict[str, MailboxNames]) -> list[GroupOffsets]:
+    """The monitoring pages do not tell the address of a private mailbox. So each mailbox without a name can be this one."""
+    if (mailbox_id := _id_in(address)) is not None:
+        return [each for each in groups if each.id == str(mailbox_id)]
+    is_public = any(each.mail_address == address for each in names.values())
+    return [each for each in groups if each.mail_address == (address if is_public else HIDDEN)]
 
 
 def _brokers(session: ClusterSession, view: meta.Delta, monitor: str) -> MonitorSession:
