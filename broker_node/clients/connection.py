@@ -128,6 +128,7 @@ class Connection(asyncio.Protocol):
     _is_info_due: bool = False  # TLS only: INFO is not sent yet
     _is_handshaking: bool = False
     _out: list[bytes] = field(default_factory=list)  # whole frames that are not written yet
+    _is_flush_due: bool = False  # the flusher will write them
     _paused_bytes: int = 0  # bytes in the transport that the socket has not accepted; 0: the transport accepts writes
     _flushed_bytes: int = 0  # bytes that the socket had accepted at the last check of its progress
     _progress_s: float = 0.0  # when `_flushed_bytes` last increased
@@ -228,7 +229,8 @@ class Connection(asyncio.Protocol):
 
     def send(self, data: bytes) -> None:
         """Queue one whole frame."""
-        if not self._out:
+        if not self._is_flush_due:
+            self._is_flush_due = True
             self._manager.flusher.add(self)
         self._out.append(data)
         if self.on_sent is not None:
@@ -239,8 +241,17 @@ class Connection(asyncio.Protocol):
         if self.pending_bytes > self._high_water_bytes:
             self._on_high_water()
 
+    def without_flush(self, send: Callable[..., None], *args: Any) -> None:
+        """Call `send(*args)`. The frames that it queues wait for the next other frame, or for a call of `flush`."""
+        was_due, self._is_flush_due = self._is_flush_due, True
+        try:
+            send(*args)
+        finally:
+            self._is_flush_due = was_due and self._is_flush_due
+
     def flush(self) -> None:
         """Write the queued frames, unless the socket is full."""
+        self._is_flush_due = False
         if self._paused_bytes or self._transport is None or self._is_handshaking:
             return
         out = self._out

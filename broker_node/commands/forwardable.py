@@ -85,6 +85,10 @@ class NullClient:
     def reply_to_sends(self, sends: list[Publish], ids: RunReplies) -> None:
         """The same."""
 
+    def queue_replies(self, sends: list[Publish], ids: list[int]) -> None:
+        """There is no socket to wait for."""
+        self.reply_to_sends(sends, ids)
+
     def reject_publish(self, subject: bytes) -> None:
         """The broker of the client has checked the permission."""
 

@@ -21,6 +21,7 @@ from broker_node.access.injection_scores import InjectionScores
 from broker_node.base import dialect
 from broker_node.base.counters import Counters, Durations
 from broker_node.base.dialect import Dialect
+from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.subjects import DONE_PREFIX, QUEUE_COMMAND_PREFIX
 from broker_node.base.tracing import RequestSpan
 from broker_node.client import Client
@@ -138,6 +139,7 @@ class Broker(Protocol):
     access: AccessControl
     audit: Audit | None
     clock: Clock
+    hooks: LoopHooks
     counters: Counters
     injection_scores: InjectionScores
     settings: Settings

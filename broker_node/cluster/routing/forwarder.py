@@ -259,6 +259,7 @@ class Forwarder:
                 here += part
                 slot_here = slot
             elif (row := self._open_row(shard, slot, origin)) is not None:
+                sends.on_forwarded(len(part))
                 row.runs.append((sends, part))
                 row.messages += part
                 row.size += size
@@ -506,13 +507,15 @@ class Forwarder:
             del requests[each]
         self.in_flight -= count
         self._bytes -= found.size if count == len(found.messages) else size_of(found.messages[:count])
-        start, now_s = 0, self._clock.monotonic_s()
+        start = 0
         for sends, run in found.runs:
             stored = run[: count - start]
             stop = start + len(stored)
             if stored and sends.client.id in self._clients:
-                sends.broker.counters.send_seconds.add(now_s - sends.started_s, stop - start)
-                sends.client.reply_to_sends(stored, reply.msg_ids[start:stop] or int(reply.payload))
+                if isinstance(sends, MixedSendRun):
+                    sends.on_part_stored(stored, reply.msg_ids[start:stop])
+                else:
+                    sends.reply(stored, int(reply.payload))
             start = stop
 
     def _on_returned(self, number: int, request: Forwardable) -> None:

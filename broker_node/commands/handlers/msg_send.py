@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
+from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.loops import SEND_REPLY
 from broker_node.base.subjects import FROM_PEER
 from broker_node.commands.quarantine import admit_or_hold
@@ -23,6 +26,11 @@ from mq9.nats.frames import Publish
 from mq9.protocol.headers import IN_MEMORY
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
+
+# How long the replies to the first part of a run wait for the other parts. A forwarded part also waits in the queues of
+# a link and of another broker, so it usually needs two or three times as long.
+_WAIT_FACTOR: Final = 4  # times the time of the first part
+_WAIT_S_MAX: Final = 0.1
 
 
 def handle(request: Request) -> None:
@@ -126,10 +134,17 @@ class SendRun(RequestRun):
         self.client.reply_to_sends(run, first_id)
 
 
+@dataclass(slots=True)
 class MixedSendRun(RequestRun):
-    """Consecutive SENDs of one client to different mailboxes."""
+    """Consecutive SENDs of one client to different mailboxes.
 
-    __slots__ = ()
+    In a cluster, each shard stores its *part* at another moment. A busy client answers each reply with a new request, so
+    separate writes of the replies would make its runs shorter and shorter. Therefore the replies to the earlier parts wait
+    a limited time for the last one (decision 0134).
+    """
+
+    _open: int = field(default=0, init=False)  # messages for whose result earlier replies wait
+    _timer: Cancellable | None = field(default=None, init=False)  # ends this wait
 
     def process(self, partition: Partition, run: list[Publish]) -> int:
         """The audit log gets an event for each message."""
@@ -140,12 +155,45 @@ class MixedSendRun(RequestRun):
         sender = Sender(find, self.route.command, self.id_owner, self.client.actor)
         count = self.broker.cluster.mixed_sends.send(run, sender, self._on_all_stored)
         self.broker.counters.commands += count
+        self._open += count
         return count
+
+    def on_forwarded(self, count: int) -> None:
+        """So many messages go to another broker. `on_part_stored` or `requests` gets each of them later."""
+        self._open += count
+
+    def on_part_stored(self, part: list[Publish], ids: list[int]) -> None:
+        """One shard has stored these messages."""
+        needed_s = self.broker.clock.monotonic_s() - self.started_s
+        self.broker.counters.send_seconds.add(needed_s, len(part))
+        self._open -= len(part)
+        if self._open <= 0:
+            self.client.reply_to_sends(part, ids)
+            if self._timer is not None:
+                self._stop_waiting()
+            return
+        self.client.queue_replies(part, ids)
+        if self._timer is None:
+            wait_s = min(_WAIT_FACTOR * needed_s, _WAIT_S_MAX)
+            self._timer = self.broker.hooks.call_later(wait_s, self._on_wait_over)
+
+    def requests(self, run: list[Publish]) -> Iterator[Request]:
+        """These messages continue alone, so later parts do not wait for them."""
+        self._open -= len(run)
+        return RequestRun.requests(self, run)
+
+    def _on_wait_over(self) -> None:
+        self._stop_waiting()
+        self.client.flush()
+
+    def _stop_waiting(self) -> None:
+        assert self._timer is not None
+        self._timer.cancel()
+        self._open, self._timer = 0, None
 
     def _on_all_stored(self, failure: Mq9Error | None, ids: list[int], run: list[Publish]) -> None:
         if failure is None:
-            self.broker.counters.send_seconds.add(self.broker.clock.monotonic_s() - self.started_s, len(run))
-            self.client.reply_to_sends(run, ids)
+            self.on_part_stored(run, ids)
             return
         for request in self.requests(run):
             request.fail(failure)
