@@ -430,9 +430,10 @@ static int read_number(PyObject *object, PyObject *name, uint64_t *number) {
 }
 
 /* The attributes of a mailbox: first its numbers. */
-enum { ID, LAST_ID, SIZE_BYTES, DELAYED, LAST_MS, EXPIRES_MS, STAGED_OPS, COUNTS, ADDRESS, BACKEND, DEFINITION, IS_STATE_DIRTY };
+enum { ID, LAST_ID, SIZE_BYTES, DELAYED, LAST_MS, EXPIRES_MS, STAGED_OPS, COUNTS, ADDRESS, BACKEND, DEFINITION, IS_STATE_DIRTY,
+       ACCEPTS_RUNS };
 static Slots mailbox_slots = {{"id", "last_id", "size_bytes", "delayed", "last_ms", "expires_ms", "staged_ops", "counts", "address",
-                               "backend", "definition", "is_state_dirty"}};
+                               "backend", "definition", "is_state_dirty", "accepts_runs"}};
 
 /* Reads the numbers of a mailbox, and behind them its counts. Returns -1 with an exception if it is none. */
 static int read_counters(PyObject *mailbox, uint64_t numbers[COUNTS + TIERS]) {
@@ -485,7 +486,7 @@ static PyObject *pack_states(PyObject *module, PyObject *arguments) {
 #define ID_ENTRY_BYTES 25 /* see ENTRY and ENTRIES_MAX in broker_node/mailbox/writing/idempotency.py */
 #define ID_ENTRIES_MAX 128
 
-static Slots definition_slots = {{"stream", "owner_hash"}};
+static Slots definition_slots = {{"owner_hash"}};
 enum { COMMIT, DIRTY_MAILBOXES, IN_MEMORY, IS_WRITABLE, CROWDED_BYTES };
 static Slots backend_slots = {{"commit", "dirty_mailboxes", "in_memory", "is_writable", "crowded_bytes"}};
 enum { TABLES, BYTES_STAGED };
@@ -549,14 +550,13 @@ static int is_same_hash(PyObject *one, PyObject *other) {
     return !difference;
 }
 
-/* Whether a client with this owner token may send messages to the mailbox. */
+/* Whether a client with this owner token may send a run to the mailbox. */
 static int is_open(PyObject *mailbox, PyObject *owner_hash) {
     if (find_slots(&mailbox_slots, mailbox)) return -1;
     PyObject *definition = SLOT(mailbox_slots, mailbox, DEFINITION);
     if (find_slots(&definition_slots, definition)) return -1;
-    PyObject *stream = SLOT(definition_slots, definition, 0);
-    if (!PyUnicode_CheckExact(stream) || PyUnicode_GET_LENGTH(stream)) return 0;
-    return owner_hash == Py_None || is_same_hash(SLOT(definition_slots, definition, 1), owner_hash);
+    if (SLOT(mailbox_slots, mailbox, ACCEPTS_RUNS) != Py_True) return 0;
+    return owner_hash == Py_None || is_same_hash(SLOT(definition_slots, definition, 0), owner_hash);
 }
 
 /* Sets `mailbox` to a new reference or NULL, whatever the result is. */
@@ -614,6 +614,7 @@ static int stage_message(Staging *staging, PyObject *mailbox, PyObject *fields[3
     for (int i = 0; i < 3; i++) size += PyBytes_GET_SIZE(fields[i]);
     for (int tier = 0; tier < TIERS; tier++) messages += numbers[COUNTS + tier];
     if (numbers[EXPIRES_MS] <= staging->now_ms || numbers[LAST_MS] > staging->now_ms) return 0;
+    /* `Room.left` in broker_node/mailbox/writing/room.py */
     if (messages >= staging->messages_max || numbers[SIZE_BYTES] + size > part->bytes_max) return 0;
     if (PyBytes_GET_SIZE(fields[1])) {
         int result = stage_id(staging, mailbox, fields[1], numbers[ID], msg_id);

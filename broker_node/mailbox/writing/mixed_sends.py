@@ -18,6 +18,7 @@ from broker_node.base.loops import PLAIN_RECORD_BYTES, stage_part
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.idempotency import IdempotencyIds, NewIds
+from broker_node.mailbox.writing.room import Room
 from broker_node.mailbox.writing.writer import ROWS_MAX, stage_plain
 from broker_node.storage.commit import Commit
 from broker_node.storage.interface import Table
@@ -70,11 +71,10 @@ class MixedSends:
         self._active: Mapping[bytes, Mailbox] = host.active
         self._clock = host.clock
         self._counters = host.counters
-        self._full_accounts = host.accounts.full
         self._ids = IdempotencyIds(host.clock, host.owner)
         self._has_audit = bool(host.settings.audit_retention_s)
         self._window_ms = 1000 * host.settings.dedup_window_s
-        self._room = host.settings.max_mailbox_messages, host.settings.max_mailbox_bytes
+        self._room = Room(host)
 
     def send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
         """Store the first messages of `run`, and call `done` for each part of them. Returns how many; `MessageWriter.send` must
@@ -104,7 +104,7 @@ class MixedSends:
             (sender.find, sender.command),
             (partial(self._ids.plain_entries, sender.id_owner, until_ms), until_ms),
             self._active,
-            (0, 0) if self._full_accounts else self._room,
+            self._room.limits_for_c(),
             now_ms,
         )
         if len(mailboxes) < len(run):
@@ -139,7 +139,7 @@ class MixedSends:
         if target is None or target.command is not sender.command:
             return None
         mailbox = self._active.get(target.argument)
-        if mailbox is None or mailbox.backend.is_memory or not mailbox.backend.is_writable or mailbox.definition.stream:
+        if mailbox is None or mailbox.backend.is_memory:
             return None
         if mailbox.expires_ms <= now_ms or mailbox.last_ms > now_ms:
             return None
@@ -148,8 +148,9 @@ class MixedSends:
     def _stage(self, mailbox: Mailbox, message: Sent, new_ids: NewIds, now_ms: int) -> bool:
         """Stage a message. False: it has no room, has other options, or is not new."""
         header = message.header
-        size_bytes = mailbox.size_bytes + PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
-        if not self._has_room(mailbox, size_bytes, len(message.payload)):
+        size = PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
+        is_crowded = mailbox.size_bytes > mailbox.backend.crowded_bytes  # `MessageWriter` removes old messages in time
+        if is_crowded or not self._room.fits(mailbox, size):
             return False
         if header:
             idempotency_id = plain_idempotency_id(header)
@@ -157,16 +158,6 @@ class MixedSends:
                 return False
         stage_plain(mailbox, now_ms, header, message.reply, message.payload)
         return True
-
-    def _has_room(self, mailbox: Mailbox, size_bytes: int, payload_bytes: int) -> bool:
-        """Whether the mailbox may have one more message and this size, and its account the payload."""
-        backend, (messages_max, bytes_max) = mailbox.backend, self._room
-        if mailbox.limited_messages >= messages_max or size_bytes > bytes_max:
-            return False
-        if mailbox.size_bytes > backend.crowded_bytes:
-            return False  # messages that are not needed any more can make room
-        account = mailbox.definition.account
-        return account not in self._full_accounts and backend.has_room(account, payload_bytes)
 
     def _on_stored(
         self,

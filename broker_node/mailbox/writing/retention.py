@@ -60,8 +60,9 @@ class Retention:
         self._pace = pace
         self._groups = groups
         self._deleter = deleter
-        self._messages_max = mailboxes.settings.max_mailbox_messages
-        self._bytes_max = mailboxes.settings.max_mailbox_bytes
+        self._room = mailboxes.room
+        self._messages_max = self._room.messages_max
+        self._bytes_max = self._room.bytes_max
         self._spare_messages = max(self._messages_max // _SPARE, 1)
         self._spare_bytes = self._bytes_max // _SPARE
         self._now_s = mailboxes.clock.monotonic_s
@@ -80,8 +81,8 @@ class Retention:
         """
 
         def has_room() -> bool:
-            has_messages = not messages or mailbox.limited_messages + messages <= self._messages_max
-            return has_messages and mailbox.size_bytes + size <= self._bytes_max
+            messages_left, bytes_left = self._room.left(mailbox)
+            return (not messages or messages <= messages_left) and size <= bytes_left
 
         is_searched = self._sweep_until(mailbox, has_room)
         if has_room():
@@ -108,15 +109,14 @@ class Retention:
             self.make_room(mailbox, 0, needed, advice if own else "")
         return account
 
-    def prepare(self, mailbox: Mailbox, messages: int) -> int:
-        """A run of so many messages arrives in a mailbox without much room: remove about as many. Returns their number."""
+    def prepare(self, mailbox: Mailbox, messages: int) -> None:
+        """A run of so many messages arrives in a mailbox without much room: remove about as many."""
         removed = 0
         while removed < messages and self._may_sweep(mailbox):
             step = self.sweep(mailbox, min(messages, self._spare_messages, _STEP))
             removed += step
             if not step:
                 break
-        return removed
 
     def replace(self, mailbox: Mailbox, size: int) -> bool:
         """The disk or the account is full: remove at least `size` bytes of the mailbox, so that a message can replace them."""

@@ -85,6 +85,7 @@ class MessageWriter:
     def __init__(self, mailboxes: Mailboxes, fetcher: Fetcher, deleter: MessageDeleter, retention: Retention) -> None:
         self.mailboxes = mailboxes
         self.retention = retention
+        self.room = mailboxes.room
         self.ids = mailboxes.ids
         self.fetcher = fetcher
         self.deleter = deleter
@@ -168,11 +169,9 @@ class MessageWriter:
         `done` with an error or None, the first msg_id, and the messages.
         """
         backend, commit = mailbox.backend, mailbox.backend.commit
-        if not backend.is_writable or (self.full_accounts and mailbox.definition.account in self.full_accounts):
-            return 0
-        if mailbox.definition.stream or mailbox.keeper is not None:
-            return 0
-        if backend.in_memory is not None and not backend.has_room(mailbox.definition.account, sum([len(m.payload) for m in run])):
+        # Only a store in memory needs the size, and the sum takes time.
+        size = sum([len(message.payload) for message in run]) if backend.in_memory is not None else 0
+        if not self.room.is_open(mailbox, size):
             return 0
         now_ms = self.mailboxes.clock.wall_ms()
         first_id = mailbox.last_id + 1
@@ -198,11 +197,11 @@ class MessageWriter:
     def _stage_ids(self, mailbox: Mailbox, run: list[Publish], id_owner: bytes, until_ms: int) -> int:
         """How many messages at the start of `run` are new, have room, and have no options except an idempotency id.
         Stages these ids."""
-        room = self.max_messages - mailbox.limited_messages
-        if room < len(run) or mailbox.size_bytes > mailbox.backend.crowded_bytes:
-            room += self.retention.prepare(mailbox, len(run))
-        run = run[: max(room, 0)]
-        room_bytes = self.max_bytes - mailbox.size_bytes
+        room_messages, room_bytes = self.room.left(mailbox)
+        if room_messages < len(run) or mailbox.size_bytes > mailbox.backend.crowded_bytes:
+            self.retention.prepare(mailbox, len(run))
+            room_messages, room_bytes = self.room.left(mailbox)
+        run = run[: max(room_messages, 0)]
         next_id = mailbox.last_id + 1
         position = 0
         while position < len(run):
@@ -310,22 +309,17 @@ class MessageWriter:
     def check_room(self, mailbox: Mailbox, size: int, replaced: KeyedMessage | None = None, payload_bytes: int = 0) -> None:
         """Raise STORAGE_FULL, LIMIT_EXCEEDED or MAILBOX_FULL if `size` bytes have no room, even in place of `replaced`, and of
         messages that are not needed any more."""
-        if mailbox.definition.stream:
-            mailbox.check_not_stream()
+        if self.room.fits(mailbox, size):
+            return
+        mailbox.check_not_stream()
         if mailbox.keeper is not None and replaced is None:
             mailbox.keeper.check_room(payload_bytes)
-        backend, account = mailbox.backend, mailbox.definition.account
-        is_full = not backend.is_writable or (self.full_accounts and account in self.full_accounts)
-        if is_full or (backend.in_memory is not None and not backend.has_room(account, size)):
+        if not self.room.has_storage(mailbox, size):
             self._check_full(mailbox, size)
-        counts = mailbox.counts
-        messages = counts[0] + counts[1] + counts[2] + counts[3] + mailbox.delayed
-        if mailbox.archive is not None:
-            messages = mailbox.limited_messages
-        more = 1 if replaced is None else 0
-        more_bytes = size - (replaced.row.size if replaced is not None else 0)
-        if (more and messages >= self.max_messages) or mailbox.size_bytes + more_bytes > self.max_bytes:
-            self.retention.make_room(mailbox, more, more_bytes)
+        messages, size_bytes = (1, size) if replaced is None else (0, size - replaced.row.size)
+        messages_left, bytes_left = self.room.left(mailbox)
+        if (messages and messages_left <= 0) or size_bytes > bytes_left:
+            self.retention.make_room(mailbox, messages, size_bytes)
 
     def check_bytes(self, mailbox: Mailbox, size: int) -> None:
         """`check_room` for bytes that are no new message."""
