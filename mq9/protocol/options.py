@@ -82,7 +82,7 @@ class Trait(Flag):
     """What other code needs to know about an option. An option without traits takes the general path everywhere."""
 
     NONE = 0
-    PLAIN = auto()  # the writer stores the message like one without options
+    PLAIN = auto()  # a waiting window can get the message like one without options, without a search
     SIMPLE_TASK = auto()  # the short way to open a task can handle it
     INHERITED = auto()  # the later messages of a task get it from the first one
     OF_TASK = auto()  # a copy that belongs to no task loses the header

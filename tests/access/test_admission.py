@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker_node.mailbox.writing import admission
-from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer, Origin, admit, admit_usual
+from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer, Origin, admit
 from broker_node.mailbox.writing.sends import is_simple_task
 from broker_node.mailbox.writing.writer import is_plain
 from mq9.access.principal import Author
@@ -123,13 +123,6 @@ def test_fast_paths_leave_what_they_do_not_name(name: str) -> None:
     assert is_simple_task(_only(name)) is (name in {*_OF_ALL, "task", "tier", "tags", "storage"})
     header = header_block(**{"msg_id": "i"} | SAMPLES[name])
     assert (plain_idempotency_id(header) is not None) is (name == "idempotency_id")  # runs
-    assert (admit_usual(b"box", header, b"", b"x", None) is not None) is (name == "idempotency_id")
-
-
-@pytest.mark.parametrize("author", [None, Author("eve", frozenset(), "192.0.2.1")])
-@pytest.mark.parametrize("header", [b"", header_block(msg_id="i")])
-def test_usual_send_has_the_result_of_admit(broker: InProcessBroker, header: bytes, author: Author | None) -> None:
-    assert admit_usual(b"box", header, b"reply", b"x", author) == _admit(broker, header, author=author)
 
 
 @pytest.mark.parametrize("form", [b"%b: x", b" %b: x", b"%b \t: x", b"\xc2\xa0%b\x0b: x", b"a: b\n%b: x", b"a: b\r%b: x"])

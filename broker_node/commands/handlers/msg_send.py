@@ -16,7 +16,7 @@ from broker_node.commands.quarantine import admit_or_hold
 from broker_node.commands.references import attach_upload, find_input_files
 from broker_node.commands.request import Request, RequestRun, Route
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, Offer, admit, admit_usual, prepare
+from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, Offer, admit, prepare
 from broker_node.mailbox.writing.delay_queue import delay_fields
 from broker_node.mailbox.writing.mixed_sends import Sender
 from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
@@ -38,10 +38,6 @@ def handle(request: Request) -> None:
     message has the msg_id -1 and `delay_id`; one in quarantine has -1 and `quarantined`."""
     partition, mailbox, header = request.partition, request.mailbox(), request.header
     mailboxes = partition.mailboxes
-    has_policy = mailboxes.access.checks is not None
-    if not has_policy and (usual := admit_usual(mailbox.address, header, request.reply_to, request.payload, request.author)):
-        partition.writer.send(mailbox, usual, partial(_on_stored, request))
-        return
     origin = RELAYED if request.subject.startswith(FROM_PEER) else CLIENT
     offer = Offer(
         origin, mailbox, mailbox.address, header, request.reply_to, request.payload, author=request.author, request=request

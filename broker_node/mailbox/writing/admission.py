@@ -43,7 +43,6 @@ from mq9.protocol.headers import (
     IN_ARCHIVE,
     NEW_TASK,
     NO_OPTIONS,
-    USUAL_SEND,
     SendOptions,
     cleaned,
     is_for_archive,
@@ -230,16 +229,6 @@ def admit(mailboxes: Mailboxes, offer: Offer) -> NewMessage:
     if not offer.is_prepared and (offer.header or offer.origin.grant):
         prepare(mailboxes, offer)
     return _admitted(offer) if mailboxes.access.checks is None or offer.is_exempt else admit_all(mailboxes, (offer,))[0]
-
-
-def admit_usual(address: bytes, header: bytes, reply: bytes, payload: bytes, author: Author | None) -> NewMessage | None:
-    """The fast path of `admit` for a SEND, if there is no content policy. None: it has more than an idempotency id."""
-    options, account = NO_OPTIONS, "" if author is None else author.name
-    if header:
-        if (usual := USUAL_SEND.fullmatch(header)) is None:
-            return None
-        options = SendOptions(idempotency_id=usual[1] if author is None else owner_of_ids(account) + usual[1])
-    return NewMessage(address, header, reply, payload, options, author, account)
 
 
 def admit_all(mailboxes: Mailboxes, offers: Sequence[Offer]) -> list[NewMessage]:

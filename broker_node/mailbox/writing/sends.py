@@ -41,7 +41,6 @@ from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDo
 from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import Link, message_link_key
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
-from mq9.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.address import new_secret
 from mq9.protocol.broker_headers import RUN_LINES
 from mq9.protocol.headers import (
@@ -91,7 +90,6 @@ class Sends:
         self._transfers = transfers
         self._tasks = tasks
         self._contexts = contexts
-        self._task_dedup_ms = max(writer.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000)
         self._turns = SessionTurns(self._mailboxes.timers, self._mailboxes.clock, contexts.histories.waiting)
 
     def close(self) -> None:
@@ -117,7 +115,7 @@ class Sends:
             self._transfers.check(mailbox, (options.session,), partial(self._store, send), account=message.account)
 
     def open_task(self, mailbox: Mailbox, message: NewMessage, done: TaskDone) -> bool:
-        """`send` in half of the time, for a message that only opens a task. False: it has other options, or is a duplicate.
+        """A faster `send` for a message that only opens a task. False: it has other options, or is a duplicate.
 
         Raises an error before any change if the mailbox has no room.
         """
@@ -137,7 +135,7 @@ class Sends:
                 mailbox.staged_openings[msg_id] = stored
                 writer.fetcher.wake(mailbox)  # before `then`, so that the loop serves the windows before it commits
             if idempotency_id:
-                writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + self._task_dedup_ms)
+                writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + writer.task_dedup_window_ms)
             mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
             opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=message.author)
             self._tasks.open_new(mailbox, opening, options.tier, msg_id)

@@ -35,9 +35,7 @@ from mq9.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import (
     NEW_TASK,
-    NO_OPTIONS,
     TASK_START,
-    SendOptions,
     is_for_archive,
     lines,
     plain_idempotency_id,
@@ -94,6 +92,7 @@ class MessageWriter:
         self.max_messages = mailboxes.settings.max_mailbox_messages
         self.max_bytes = mailboxes.settings.max_mailbox_bytes
         self.dedup_window_ms = mailboxes.settings.dedup_window_s * 1000
+        self.task_dedup_window_ms = max(self.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000)
 
     def send(self, mailbox: Mailbox, message: NewMessage, done: SendDone) -> None:
         """Store one message. Calls `done` when it is durable, is a duplicate, or could not be stored.
@@ -102,9 +101,6 @@ class MessageWriter:
         """
         options = message.options
         if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, done):
-            return
-        if options is NO_OPTIONS or is_plain(options):
-            self.send_plain(mailbox, message, done)
             return
         current = self.current_for_key(mailbox, options.key) if options.key else None
         self.check_room(mailbox, len(message.payload) + len(message.header), current, len(message.payload))
@@ -124,42 +120,16 @@ class MessageWriter:
             if self.reply_if_unchanged(mailbox, current, message, done):
                 return
             replaced = self.stage_replacement(mailbox, current)
-        self.stage(mailbox, message, now_ms)
+        stored = self.stage(mailbox, message, now_ms)
         msg_id = mailbox.last_id
         if options.idempotency_id:
-            window_ms = (
-                max(self.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000) if options.task == NEW_TASK else self.dedup_window_ms
-            )
+            window_ms = self.task_dedup_window_ms if options.task == NEW_TASK else self.dedup_window_ms
             self.ids.stage(mailbox, options.idempotency_id, msg_id, now_ms + window_ms)
-        mailbox.after_commit(self._on_stored, mailbox, options, msg_id, replaced, done)
-
-    def send_plain(self, mailbox: Mailbox, new: NewMessage, done: SendDone) -> None:
-        """`_store` and `stage` in one function for messages without other options: it saves a sixth of the time.
-
-        The idempotency id, if there is one, must be new.
-        """
-        header, reply, payload, idempotency_id = new.header, new.reply, new.payload, new.options.idempotency_id
-        self.check_room(mailbox, len(payload) + len(header), None, len(payload))
-        now_ms = self.mailboxes.clock.wall_ms()
-        create_ms = max(mailbox.last_ms, now_ms)
-        msg_id = stage_plain(mailbox, create_ms, header, reply, payload)
-        if idempotency_id:
-            self.ids.stage(mailbox, idempotency_id, msg_id, now_ms + self.dedup_window_ms)
-        message = StoredMessage(create_ms, 0, header, b"", b"", reply, payload) if mailbox.windows else None
-        mailbox.backend.commit.then(self._on_plain_stored, mailbox, msg_id, message, done)
-
-    def _on_plain_stored(
-        self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, message: StoredMessage | None, done: SendDone
-    ) -> None:
-        mailbox.staged_ops -= 1
-        if failure is None:
-            mailbox.visible_id = msg_id
-            if message is not None:
-                self.fetcher.on_stored(mailbox, msg_id, message)
-            elif mailbox.long_polls or mailbox.has_subscribers:
-                self.fetcher.wake(mailbox)
-            self.counters.sends += 1
-        done(failure, msg_id, False)
+        mailbox.staged_ops += 1  # as in `after_commit`, with one call less
+        if mailbox.windows and is_plain(options):
+            mailbox.backend.commit.then(self._on_stored_for_windows, mailbox, msg_id, stored, done)
+        else:
+            mailbox.backend.commit.then(self._on_stored, mailbox, options.key, msg_id, replaced, done)
 
     def send_run(self, mailbox: Mailbox, run: list[Publish], id_owner: bytes, done: RunDone) -> int:
         """Store the first messages of `run` together, which takes a fraction of the time. Returns how many. `id_owner`: to whom
@@ -293,16 +263,22 @@ class MessageWriter:
             self.fetcher.wake(mailbox)
 
     def _on_stored(
-        self,
-        failure: Mq9Error | None,
-        mailbox: Mailbox,
-        options: SendOptions,
-        msg_id: int,
-        replaced: MessageRef | None,
-        done: SendDone,
+        self, failure: Mq9Error | None, mailbox: Mailbox, key: bytes, msg_id: int, replaced: MessageRef | None, done: SendDone
     ) -> None:
-        self.on_committed(failure, mailbox, options.key, msg_id, replaced)
+        mailbox.staged_ops -= 1
+        self.on_committed(failure, mailbox, key, msg_id, replaced)
         if failure is None:
+            self.counters.sends += 1
+        done(failure, msg_id, False)
+
+    def _on_stored_for_windows(
+        self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, message: StoredMessage, done: SendDone
+    ) -> None:
+        """`_on_stored` for a message that waiting windows can get without a search."""
+        mailbox.staged_ops -= 1
+        if failure is None:
+            mailbox.visible_id = msg_id
+            self.fetcher.on_stored(mailbox, msg_id, message)
             self.counters.sends += 1
         done(failure, msg_id, False)
 
