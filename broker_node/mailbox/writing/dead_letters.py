@@ -34,6 +34,7 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import message_key, tier_range
 from broker_node.storage.records import message_size
+from mq9.backoff import next_pause
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.features import TASKS
@@ -219,7 +220,7 @@ class DeadLetters:
         """An attempt has ended: start the timer for the next letter."""
         waiting = mailbox.waiting_letters
         if waiting is not None and waiting.timer is None:
-            waiting.pause_s = min(max(2 * waiting.pause_s, _RETRY_S), _RETRY_S_MAX) if has_failed else 0.0
+            waiting.pause_s = next_pause(waiting.pause_s, _RETRY_S, _RETRY_S_MAX) if has_failed else 0.0
             due_s = self.mailboxes.clock.monotonic_s() + waiting.pause_s
             waiting.timer = self.mailboxes.timers.at(due_s, self._move_next, mailbox, waiting)
 

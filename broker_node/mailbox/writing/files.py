@@ -24,6 +24,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.writing.unused import count_unused
 from broker_node.storage.interface import Table
@@ -219,7 +220,7 @@ class LargeObjects:
         if not mailbox.is_state_dirty:
             mailbox.backend.mark_dirty(mailbox)
         _write(mailbox.backend, key, None if link is None else _encode(link))
-        mailbox.after_ack_commit(_ignore)
+        mailbox.after_ack_commit(ignore_result)
 
     def hold(self, mailbox: Mailbox, link: Link) -> Link:
         """A link for a copy of a message. The copy must `attach` it, or end its hold."""
@@ -342,7 +343,3 @@ def _write(backend: StorageBackend, key: bytes, payload: bytes | None) -> None:
 def _on_committed(_: Mq9Error | None, backend: StorageBackend, key: bytes, change: list[bytes | None]) -> None:
     if backend.staged_objects.get(key) is change:
         del backend.staged_objects[key]
-
-
-def _ignore(_: Mq9Error | None) -> None:
-    """The mailbox waits for the commit only to return to its stored size after a failure."""
