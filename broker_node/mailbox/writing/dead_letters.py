@@ -22,7 +22,7 @@ from broker_node.access.control import Need
 from broker_node.access.stops import Activity
 from broker_node.base.timers import Timer
 from broker_node.mailbox.mailboxes import ignore_result
-from broker_node.mailbox.model import Definition, Mailbox, MessageRef, Transfer
+from broker_node.mailbox.model import DEAD_LETTERS_DESC, Definition, Mailbox, MessageRef, Transfer
 from broker_node.mailbox.reading.ack_processor import AckProcessor
 from broker_node.mailbox.reading.delivery import DELAYED, Delivery
 from broker_node.mailbox.reading.group import Group
@@ -115,7 +115,7 @@ class DeadLetters:
         # With access control, the owner of the old mailbox may send to the new one, and perhaps not read it.
         is_own = not self.mailboxes.access.has_grants() or letter.address == mailbox.address + b".dead"
         definition = Definition(
-            0, self.mailboxes.clock.wall_ms(), desc="dead letters", memory=source.memory, archive=source.archive,
+            0, self.mailboxes.clock.wall_ms(), desc=DEAD_LETTERS_DESC, memory=source.memory, archive=source.archive,
             owner_hash=source.owner_hash if is_own else b"", account=source.account, is_provisional=not is_own,
         )  # fmt: skip
         done = partial(self._on_checked, mailbox, group, delivery, item)

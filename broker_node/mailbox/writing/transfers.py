@@ -358,11 +358,8 @@ class Transfers:
 
     def _would_divert(self, address: bytes, definition: Definition) -> bool:
         """Whether a client has chosen the name of an agent for its dead letters. This mailbox would get the mail of the agent."""
-        return (
-            definition.desc == "dead letters"
-            and not address.endswith(b".dead")
-            and self._owner.is_name_of_agent(address.decode())
-        )
+        is_chosen = definition.is_for_dead_letters and not address.endswith(b".dead")
+        return is_chosen and self._owner.is_name_of_agent(address.decode())
 
     def _check_others(self, others: dict[SlotPair, list[bytes]], done: Done, missing: Definition | None) -> None:
         """Ask the leaders of the other slots. The first failure ends the check."""
