@@ -102,7 +102,7 @@ def main(rule: str) -> int:
     elif rule == "numbers":
         setattr(Transfers, "_read_last_in", lambda *_: 0)  # noqa: B010  # see above
     elif rule == "fences":
-        setattr(Group, "fenced", lambda group, _, msg_id: group.by_id.get(msg_id) or Delivery(0, 0, msg_id))  # noqa: B010  # see above
+        setattr(Group, "fenced", lambda group, _, msg_id: group.separate_by_id().get(msg_id) or Delivery(0, 0, msg_id))  # noqa: B010  # see above
     elif rule == "patience":
         setattr(node, "SETTLE_S", 30.0)  # noqa: B010  # see above
     elif rule != "correct":

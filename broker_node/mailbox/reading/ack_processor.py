@@ -95,7 +95,7 @@ class AckProcessor:
             return len(ack.msg_ids)  # without a fence and a cluster, such requests succeed, whatever the messages are
         msg_ids: set[int] = set()
         for msg_id in ack.msg_ids:
-            if msg_id in msg_ids or msg_id not in group.by_id or _is_unknown(group.by_id[msg_id], ack.mode):
+            if msg_id in msg_ids or msg_id not in group.separate_by_id() or _is_unknown(group.separate_by_id()[msg_id], ack.mode):
                 break
             if ack.fence and (msg_id in group.stored or group.fenced(ack.fence, msg_id) is None):
                 break
@@ -222,7 +222,7 @@ class AckProcessor:
         for msg_id in ack.msg_ids:
             if msg_id > mailbox.last_id_at_load:
                 continue
-            if (delivery := group.by_id.get(msg_id)) is not None:
+            if (delivery := group.separate_by_id().get(msg_id)) is not None:
                 if _is_unknown(delivery, ack.mode):
                     return msg_id
                 continue
@@ -300,7 +300,11 @@ class AckProcessor:
 
     def _on_loaded(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, failure: Mq9Error | None) -> None:
         """An archived message is in memory, unless there is a failure. Then the group gets it again."""
-        if not mailbox.has_group(group) or group.by_id.get(delivery.msg_id) is not delivery or delivery.state != DELAYED:
+        if (
+            not mailbox.has_group(group)
+            or group.separate_by_id().get(delivery.msg_id) is not delivery
+            or delivery.state != DELAYED
+        ):
             return
         if failure is not None:
             self.nack(mailbox, group, [delivery], _RETRY_S)

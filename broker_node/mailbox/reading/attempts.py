@@ -71,7 +71,7 @@ def definition_for(mailbox: Mailbox, group: Group, msg_id: int) -> Definition:
     max_deliver = _smaller(stored.limits.max_deliver, definition.max_deliver)
     own = replace(definition, max_deliver=max_deliver, retry_delay_ms=stored.limits.retry_delay_ms or definition.retry_delay_ms)
     if stored.limits.retry_delay_ms and is_crowded(group):
-        count = group.by_id[msg_id].count
+        count = group.separate_by_id()[msg_id].count
         return replace(own, retry_delay_ms=(min(own.retry_ms(count), definition.retry_ms(count)),))
     return own
 

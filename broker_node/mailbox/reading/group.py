@@ -220,7 +220,7 @@ class Group:
     def track(self, tier: int, msg_id: int) -> Delivery:
         """The group reaches `msg_id`. The caller leases the delivery, delays it, or calls `skip`."""
         cursor = self.tiers[tier]
-        by_id = self.by_id
+        by_id = self.separate_by_id()
         delivery = Delivery(tier, cursor.last_delivered_id, msg_id)
         delivery.count = int(msg_id <= cursor.last_maybe_delivered_id)
         cursor.last_delivered_id = msg_id
@@ -235,13 +235,13 @@ class Group:
         deliveries = list(map(Delivery, repeat(tier), [cursor.last_delivered_id, *msg_ids], msg_ids, counts))
         cursor.last_delivered_id = msg_ids[-1]
         cursor.order += deliveries
-        self.by_id.update(zip(msg_ids, deliveries, strict=True))
+        self.separate_by_id().update(zip(msg_ids, deliveries, strict=True))
         return deliveries
 
     def track_ahead(self, tier: int, low: int, msg_id: int) -> Delivery:
         """`track` for a message that is not the next one. The tier has no message between `low` and it."""
         cursor = self.tiers[tier]
-        delivery = self.by_id[msg_id] = Delivery(tier, low, msg_id, int(msg_id <= cursor.last_maybe_delivered_id))
+        delivery = self.separate_by_id()[msg_id] = Delivery(tier, low, msg_id, int(msg_id <= cursor.last_maybe_delivered_id))
         cursor.ahead_id = max(cursor.ahead_id, msg_id)
         return delivery
 
@@ -266,6 +266,12 @@ class Group:
         cursor.order.append(delivery)
         lease.deliveries.append(delivery)
         lease.held += len(msg_ids)
+
+    def separate_by_id(self) -> dict[int, Delivery]:
+        """`separate`, and return the unacknowledged deliveries by message id: one for each message."""
+        if self._joined:
+            self.separate()
+        return self._by_id
 
     def separate(self) -> None:
         """Replace each joined delivery by one for each message. Joined ones are always the last of their tier and lease."""
@@ -369,7 +375,7 @@ class Group:
         """End the leases of all connections, before the group object is dropped."""
         for owner in list(self.leases):
             self.end_leases_of(owner)
-        for delivery in self.by_id.values():
+        for delivery in self.separate_by_id().values():
             delivery.lease = None  # ends a reference cycle: the garbage collector rarely examines old objects
         self.fair = None  # the same
 
@@ -431,7 +437,7 @@ class Group:
 
     def still_claimed(self, deliveries: Iterable[Delivery]) -> list[Delivery]:
         """The deliveries that this group still claims. Some may be deleted, or of an earlier group."""
-        return [each for each in deliveries if each.state == CLAIMED and self.by_id.get(each.msg_id) is each]
+        return [each for each in deliveries if each.state == CLAIMED and self.separate_by_id().get(each.msg_id) is each]
 
     def unclaim(self, deliveries: list[Delivery], *, is_known_undelivered: bool) -> None:
         """Deliver claimed messages again. If a client may have received them, they count as delivered."""
@@ -467,7 +473,7 @@ class Group:
         joined = self._joined.get(msg_ids[-1])
         if joined is not None and joined.msg_ids == msg_ids:
             return [joined]
-        deliveries = (self.by_id.get(msg_id) for msg_id in dict.fromkeys(msg_ids))
+        deliveries = (self.separate_by_id().get(msg_id) for msg_id in dict.fromkeys(msg_ids))
         return [each for each in deliveries if each is not None and each.count > 0 and each.state != CLAIMED]
 
     def are_joined(self, msg_ids: tuple[int, ...], fence: int) -> bool:
@@ -477,14 +483,14 @@ class Group:
 
     def fenced(self, fence: int, msg_id: int) -> Delivery | None:
         """The delivery of the message, if the lease with this number still holds it."""
-        delivery = self.by_id.get(msg_id)
+        delivery = self.separate_by_id().get(msg_id)
         if delivery is None or delivery.state != LEASED or delivery.lease is None or delivery.lease.fence != fence:
             return None
         return delivery
 
     def late(self, fence: int, msg_id: int) -> Delivery | None:
         """The delivery of the message, if the lease with this number has expired, and no other worker has the message."""
-        delivery = self.by_id.get(msg_id)
+        delivery = self.separate_by_id().get(msg_id)
         lease = delivery.lease if delivery is not None and delivery.state in (READY, DELAYED) else None
         return delivery if lease is not None and msg_id in lease.late and lease.fence == fence else None
 
@@ -543,7 +549,7 @@ class Group:
     def untrack(self, msg_id: int) -> AckChanges:
         """The message is gone, so that no client can acknowledge it. Returns the rows that this changes."""
         changes = AckChanges()
-        delivery = self.by_id.pop(msg_id, None)
+        delivery = self.separate_by_id().pop(msg_id, None)
         if delivery is not None:
             self._release(delivery)
             delivery.state = ACKED
@@ -618,13 +624,6 @@ class Group:
         """How many messages are leased to a window of this connection."""
         leases = self.leases.get(owner)
         return sum([lease.held for lease in leases if lease.window == window]) if leases else 0
-
-    @property
-    def by_id(self) -> dict[int, Delivery]:
-        """The unacknowledged deliveries, one for each message."""
-        if self._joined:
-            self.separate()
-        return self._by_id
 
     @property
     def floors(self) -> tuple[int, ...]:

@@ -156,4 +156,8 @@ def _has_only_short_fences(group: Group, now_s: float) -> bool:
 def _unsaved(group: Group) -> list[Delivery]:
     """The deliveries without a lease that need a row."""
     group.separate()
-    return [each for each in group.by_id.values() if each.state != LEASED and each.count and each.msg_id not in group.stored]
+    return [
+        each
+        for each in group.separate_by_id().values()
+        if each.state != LEASED and each.count and each.msg_id not in group.stored
+    ]

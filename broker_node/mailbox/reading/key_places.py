@@ -48,7 +48,7 @@ class KeyPlaces:
     def _count_delivered(self, mailbox: Mailbox) -> None:
         """Give places to the messages that workers have, even above a new limit, and then to those that they had."""
         stored = self._group.stored
-        delivered = [each for each in self._group.by_id.values() if each.count or each.lease or each.msg_id in stored]
+        delivered = [each for each in self._group.separate_by_id().values() if each.count or each.lease or each.msg_id in stored]
         delivered.sort(key=_position)
         for delivery in sorted(delivered, key=_is_at_worker, reverse=True):
             row = stored.get(delivery.msg_id)
@@ -111,14 +111,14 @@ class KeyPlaces:
             if next_id in self._parked:
                 self._parked.remove(next_id)
                 self._hold(next_id, digest)
-                self._group.end_delay([self._group.by_id[next_id]])
+                self._group.end_delay([self._group.separate_by_id()[next_id]])
         if not key.used:
             del self._keys[digest]
         self._on_free(digest)
 
     def close(self) -> None:
         """The limit has changed: make the parked messages READY."""
-        by_id = self._group.by_id
+        by_id = self._group.separate_by_id()
         self._group.end_delay([by_id[msg_id] for msg_id in self._parked])
 
 

@@ -188,7 +188,7 @@ class Leases:
         stored = group.stored.get(item.msg_id)
         if limits == NO_ATTEMPTS and (stored is None or stored.limits is None):
             return
-        delivery = group.by_id[item.msg_id]
+        delivery = group.separate_by_id()[item.msg_id]
         if stored is None:
             stored = group.stored[item.msg_id] = StoredDelivery(delivery.tier, delivery.count)
         stored.limits = limits
@@ -354,7 +354,7 @@ class Leases:
         """End the leases of all connections, before the group is replaced or removed."""
         group.end_all_leases()
         if group.stored:
-            self.on_returned(mailbox, group, [each for each in group.by_id.values() if each.msg_id in group.stored])
+            self.on_returned(mailbox, group, [each for each in group.separate_by_id().values() if each.msg_id in group.stored])
 
     def remove_group(self, mailbox: Mailbox, name: str, done: Done) -> None:
         """Remove a group with its position, and call `done` when that is durable. Raises GROUP_NOT_FOUND."""
@@ -478,7 +478,7 @@ class Leases:
         stored = group.stored.get(msg_id)
         if stored is None or stored.limits is None or not stored.limits.retry_delay_ms or not is_crowded(group):
             return
-        delivery = group.by_id[msg_id]
+        delivery = group.separate_by_id()[msg_id]
         pause_ms = mailbox.definition.retry_ms(delivery.count)
         due_ms = self.mailboxes.clock.wall_ms() + pause_ms
         if stored.due_ms > due_ms and delivery.state == DELAYED:
@@ -604,7 +604,7 @@ class Leases:
                 else:
                     yield from group.track_all(tier, list(run))
         for msg_id, stored in rows.items():
-            if stored.replaced is not None and msg_id not in group.by_id:
+            if stored.replaced is not None and msg_id not in group.separate_by_id():
                 yield group.track_ahead(stored.tier, msg_id - 1, msg_id)
 
 

@@ -201,8 +201,8 @@ class Taker:
                 if acked_until:
                     cursor.last_delivered_id = acked_until
                     continue
-                if msg_id <= cursor.ahead_id and msg_id in group.by_id:
-                    self._pass_ahead(mailbox, group, group.by_id[msg_id], batch)
+                if msg_id <= cursor.ahead_id and msg_id in group.separate_by_id():
+                    self._pass_ahead(mailbox, group, group.separate_by_id()[msg_id], batch)
                     continue
                 message = self.reader.live(mailbox, row_key, row, batch.now_ms)
                 if message is None:

@@ -91,7 +91,7 @@ class Turns:
         """The next message of the first key. None: it has none for now, or the search for it must continue."""
         digest, queue = next(iter(self._queues.items()))
         if queue.returned:
-            delivery = self._group.by_id.get(heappop(queue.returned))
+            delivery = self._group.separate_by_id().get(heappop(queue.returned))
         elif batch.places is not None and batch.places.is_full(digest):
             self._blocked[digest] = self._queues.pop(digest)
             batch.is_key_limited = True
@@ -160,7 +160,7 @@ class Turns:
             return
         self._has_returned = False
         for queue in self._queues.values():
-            for delivery in map(self._group.by_id.get, queue.returned):
+            for delivery in map(self._group.separate_by_id().get, queue.returned):
                 if delivery is not None and delivery.state == READY:
                     self._group.skip(delivery)
             queue.returned.clear()
@@ -180,7 +180,7 @@ class Turns:
 def reach_in_order(mailbox: Mailbox, group: Group, tier: int, count: int) -> int:
     """Move the position of the group over the messages that it has reached ahead, and over up to `count` waiting ones, which
     become READY. Returns the work, in rows. It stops at about SCAN_ROWS."""
-    cursor, by_id = group.tiers[tier], group.by_id
+    cursor, by_id = group.tiers[tier], group.separate_by_id()
     rows, limit, is_stopped = 0, count + 2, False
     while not is_stopped and rows < SCAN_ROWS and cursor.last_delivered_id < mailbox.visible_id:
         msg_ids = ids_after(mailbox, tier, cursor.last_delivered_id, min(limit, _CHUNK))

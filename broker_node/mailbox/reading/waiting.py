@@ -67,8 +67,8 @@ def first_waiting(groups: GroupStore, mailbox: Mailbox, name: str, tier: int) ->
             break
         if acked_id := cursor.acked_until(msg_id := int.from_bytes(keys[0][-8:])):
             cursor.last_delivered_id = acked_id
-        elif msg_id in group.by_id:
-            group.catch_up(group.by_id[msg_id])
+        elif msg_id in group.separate_by_id():
+            group.catch_up(group.separate_by_id()[msg_id])
         else:
             delivery = group.track(tier, msg_id)
     if delivery is None:

@@ -131,7 +131,7 @@ class Reasons:
 
     def _held_back(self, task: Task, group: Group) -> Reason | None:
         """The reasons for which a free worker would not get the task."""
-        delivery, stored = group.by_id.get(task.current), group.stored.get(task.current)
+        delivery, stored = group.separate_by_id().get(task.current), group.stored.get(task.current)
         if stored is not None and stored.dead:
             text = "it has failed, and its dead letter"
             if refusal := self._partition.mailboxes.stops.reason(MOVES, self._mailbox.address, ""):
@@ -159,7 +159,7 @@ class Reasons:
         if group not in self._holders:
             self._holders[group] = dict(zip(places.holders.values(), places.holders, strict=True))
         holder = self._holders[group][digest]
-        delivery, stored = group.by_id.get(holder), group.stored.get(holder)
+        delivery, stored = group.separate_by_id().get(holder), group.stored.get(holder)
         if delivery is None or delivery.state == READY:  # it waits for a worker too
             return None
         key = key_of(self._partition, self._mailbox, task)

@@ -147,7 +147,7 @@ class Tasks:
     def _withdraw(self, mailbox: Mailbox, group: Group, task: Task) -> None:
         """Acknowledge the messages of a task that has ended. A later one that is READY stays: a FETCH may be examining it."""
         for _, msg_id in task.head.messages:
-            delivery = group.by_id.get(msg_id)
+            delivery = group.separate_by_id().get(msg_id)
             if delivery is not None and (delivery.state == DELAYED or (msg_id == task.current and delivery.state != CLAIMED)):
                 self._fetcher.leases.withdraw(mailbox, group, delivery, _ended(task))
         self._fetcher.wake(mailbox)
@@ -404,7 +404,7 @@ class Tasks:
             self._waits.remove_continuation(mailbox, head.log)
         head.messages = head.messages[1:]
         head.processed += 1
-        following = group.by_id.get(task.current) if head.messages else None
+        following = group.separate_by_id().get(task.current) if head.messages else None
         if following is not None and following.state == DELAYED:
             group.end_delay([following])
             self._fetcher.wake(mailbox)
@@ -501,7 +501,7 @@ class Tasks:
         """A worker of this group is about to return a message. Does nothing unless it has a task with this token."""
         group = self._fetcher.groups.find(mailbox, name)
         if group is not None and msg_id in group.stored and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,)):
-            for task, _ in self._tasks_of(mailbox, group, [group.by_id[msg_id]]):
+            for task, _ in self._tasks_of(mailbox, group, [group.separate_by_id()[msg_id]]):
                 with mailbox.backend.commit.atomic():
                     put_traceback(mailbox, task, text)
                     self.store.stage(mailbox, task, None)
@@ -514,7 +514,7 @@ class Tasks:
         name, msg_id = task.head.group, task.current
         group = self._fetcher.groups.find(mailbox, name) if name is not None and msg_id else None  # 0: it asks
         is_held = group is not None and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,))
-        delivery = group.by_id[msg_id] if group is not None and is_held else None
+        delivery = group.separate_by_id()[msg_id] if group is not None and is_held else None
         if group is None or delivery is None or delivery.lease is None:
             raise error("DELIVERY_LOST", msg_id=msg_id)
         return group, delivery, delivery.lease

@@ -250,7 +250,7 @@ class DeadLetters:
 
 
 def _is_current(mailbox: Mailbox, group: Group, delivery: Delivery) -> bool:
-    return mailbox.has_group(group) and group.by_id.get(delivery.msg_id) is delivery and delivery.state == DELAYED
+    return mailbox.has_group(group) and group.separate_by_id().get(delivery.msg_id) is delivery and delivery.state == DELAYED
 
 
 def _last_error(group: Group, msg_id: int) -> str:

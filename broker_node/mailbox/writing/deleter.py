@@ -160,7 +160,7 @@ class MessageDeleter:
     def on_deleted(self, mailbox: Mailbox, message: MessageRef) -> None:
         """A removal is durable: the groups forget the message. Their changed rows go with the next commit."""
         for group in mailbox.groups.values():
-            if message.msg_id in group.by_id:
+            if message.msg_id in group.separate_by_id():
                 self._untrack(mailbox, group, message.msg_id)
 
     def on_rows_deleted(self, mailbox: Mailbox, keys: Iterable[bytes]) -> None:
@@ -170,7 +170,7 @@ class MessageDeleter:
             reached = [(cursor.floor, max(cursor.last_delivered_id, cursor.ahead_id)) for cursor in group.tiers]
             for tier, msg_id in ids:
                 floor, last_id = reached[tier]
-                if floor < msg_id <= last_id and msg_id in group.by_id:
+                if floor < msg_id <= last_id and msg_id in group.separate_by_id():
                     self._untrack(mailbox, group, msg_id)
 
     def _untrack(self, mailbox: Mailbox, group: Group, msg_id: int) -> None:

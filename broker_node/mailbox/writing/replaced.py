@@ -24,7 +24,7 @@ def mark_replaced(mailbox: Mailbox, groups: GroupStore, msg_id: int, digest: byt
         groups.load(mailbox)
     running = []
     for group in mailbox.groups.values():
-        delivery = group.by_id.get(msg_id) if group.leases else None
+        delivery = group.separate_by_id().get(msg_id) if group.leases else None
         if delivery is not None and delivery.state == LEASED and not is_replaced(group, msg_id):
             places = group.fair.places if group.fair is not None else None
             stored = group.stored.setdefault(msg_id, StoredDelivery(delivery.tier, delivery.count))

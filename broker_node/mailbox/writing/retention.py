@@ -317,7 +317,7 @@ def _acked_of(group: Group, tier: int, msg_ids: list[int]) -> list[int]:
     cursor = group.tiers[tier]
     if not msg_ids or msg_ids[-1] <= cursor.floor:
         return msg_ids
-    by_id, last_id = group.by_id, cursor.last_delivered_id
+    by_id, last_id = group.separate_by_id(), cursor.last_delivered_id
     return [
         msg_id
         for msg_id in msg_ids

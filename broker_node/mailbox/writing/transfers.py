@@ -21,7 +21,7 @@ each message is stored once. LAST_OUT contains the last number, so that none is 
 so they rise even if an operator lets a broker lead that lacks the latest changes.
 
 After a merge, rows can wait between two slots of this partition. They arrive in the same way, because the target may have some of
-them. Until then, new messages between these slots take this *detour* too, so that they keep their order.
+them. Until then, new messages between these slots wait in the same queue, so that they keep their order.
 
 Mailboxes in memory have their own numbers, which end when the slot leaves the broker. Their `stream` is a random number, which
 follows the number in LAST_OUT; the stream of durable mailboxes is 0.
@@ -34,7 +34,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Iterable
-from functools import cached_property, partial
+from functools import partial
 from typing import Final, Protocol
 
 import msgspec
@@ -169,6 +169,7 @@ class Transfers:
         self._shard = self._mailboxes.durable.shard
         self._backends = self._mailboxes.durable, self._mailboxes.memory
         self._queues: dict[SlotPair, TransferQueue] = {}
+        self._local_queues: set[SlotPair] | None = None  # see `_load_local_queues`
         self._last_in: dict[bytes, int] = {}  # by LAST_IN key: numbers that are staged or stored
         self._objects = self._mailboxes.large_objects
         if self._shard is not None:
@@ -294,13 +295,15 @@ class Transfers:
         if self._shard is None or source is None:
             return None
         pair = SlotPair(backend, source, self._slot_of(address))
-        return None if pair.target in self._shard and pair not in self._detours else pair
+        return None if pair.target in self._shard and pair not in self._load_local_queues() else pair
 
-    @cached_property
-    def _detours(self) -> set[SlotPair]:
-        """The pairs inside this partition between which messages wait."""
-        shard = self._shard or range(0)
-        return {pair for backend in self._backends for source in shard for pair in waiting_pairs(backend, source, shard)}
+    def _load_local_queues(self) -> set[SlotPair]:
+        """The pairs inside this partition between which messages wait. Only the first call reads the store."""
+        if self._local_queues is None:
+            shard = self._shard or range(0)
+            sources = [(backend, source) for backend in self._backends for source in shard]
+            self._local_queues = {pair for backend, source in sources for pair in waiting_pairs(backend, source, shard)}
+        return self._local_queues
 
     def _check_remote(self, source: Mailbox, address: bytes, account: str, missing: Definition | None = None) -> bool:
         """Whether the mailbox is in another cluster. Raises an Mq9Error if the outbox cannot take a message for it."""
@@ -419,7 +422,8 @@ class Transfers:
             done(failure, ObjectReply() if failure is not None else msgspec.msgpack.decode(body, type=ObjectReply))
 
         slot = self._slot_of(inquiry.address)
-        is_here = self._shard is None or (slot in self._shard and not self._detours)  # a request keeps the upload for a detour
+        # If the message may wait in a queue, a request must keep the upload until then.
+        is_here = self._shard is None or (slot in self._shard and not self._load_local_queues())
         if is_here or (inquiry.link is not None and not inquiry.is_searched):
             done(None, self.find_object_here(backend, inquiry))
             return
@@ -494,7 +498,7 @@ class Transfers:
         if self.is_closed or not rows:
             queue.is_active = False
             if not queue.accounts:  # nothing is staged
-                self._detours.discard(pair)
+                self._load_local_queues().discard(pair)
             queue.notify(None, queue.last)
             return
         transfers: list[tuple[int, msgspec.Raw]] = []
