@@ -25,8 +25,8 @@ OF_TASKS: Final = ("default",)
 OF_STREAMS: Final = (
     "Marker-Reason", "Pin-Id", "Last-Consumer", "Last-Stream", "Consumer-Stalled", "Pending-Messages", "Pending-Bytes",
 )  # fmt: skip
-# A sender can write the next ones. The broker has written those of a run if the message has mq9-scheduled.
-OF_RUNS: Final = ("schedule", "due")
+# A sender can write the next ones. The broker has written those of a schedule if the message has mq9-scheduled.
+OF_SCHEDULES: Final = ("schedule", "due")
 # With `Nats-`. The broker has written them in the reply to a DIRECT.GET, and if the message has mq9-republished-by.
 OF_PLACES: Final = ("Stream", "Subject", "Sequence", "Time-Stamp", "Last-Sequence", "Num-Pending", "UpTo-Sequence")
 # The same for a message without its payload, and for one with mq9-copied-from.
@@ -41,7 +41,7 @@ _NAME: Final = rb"(?:%b|%b)" % ("|".join(NAMES).encode(), _ODD_END)
 LINES: Final = re.compile(rb"(?i)\r\n(?:%b*+mq9-%b|%b++mq9-%b)%b*+:[^\r\n]*" % (_SPACE, _NAME, _SPACE, _REPLACED, _SPACE))
 # Also finds mq9-object, whose lines need the same care. It is fast, because it begins with no letter.
 # The names that a sender can write count too, because no such line may hide behind a single CR or LF.
-_OTHERS: Final = "|".join(("object", *OF_TASKS, *OF_RUNS)).encode()
+_OTHERS: Final = "|".join(("object", *OF_TASKS, *OF_SCHEDULES)).encode()
 may_have: Final = re.compile(
     rb"(?i)9-(?:dead-letter-|(?:%b|%b|(?<!\r\nmq9-)%b)%b*+:)" % (_NAME, _OTHERS, _REPLACED, _SPACE)
 ).search
@@ -55,7 +55,7 @@ def _lines(prefix: str, *names: str) -> re.Pattern[bytes]:
 
 
 TASK_LINES: Final = _lines("mq9-", *OF_TASKS)
-RUN_LINES: Final = _lines("mq9-", *OF_RUNS, "scheduled")
+RUN_LINES: Final = _lines("mq9-", *OF_SCHEDULES, "scheduled")
 STREAM_LINES: Final = _lines("Nats-", *OF_STREAMS)
 PLACE_LINES: Final = _lines("Nats-", *OF_PLACES)
 SIZE_LINES: Final = _lines("Nats-", SIZE)

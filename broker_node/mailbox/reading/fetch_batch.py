@@ -106,9 +106,9 @@ class FetchBatch:
         """Whether no more messages match, if the batch is not full of messages."""
         return self.rows_skipped < SCAN_ROWS
 
-    def admit(self, delivery: Delivery, header: bytes) -> bool:
+    def take_place(self, delivery: Delivery, header: bytes) -> bool:
         """Whether `key_limit` lets the group get a READY message. If not, the message waits for a place."""
-        if self.places is None or self.places.admit(delivery, digest_in(header)):
+        if self.places is None or self.places.take(delivery, digest_in(header)):
             return True
         self.is_key_limited = True
         return False

@@ -65,7 +65,7 @@ class KeyPlaces:
         key = self._keys.get(digest)
         return key is not None and key.used >= self.limit
 
-    def admit(self, delivery: Delivery, digest: bytes) -> bool:
+    def take(self, delivery: Delivery, digest: bytes) -> bool:
         """Whether the group may get a READY message: it has no key, has a place, or gets one now. Otherwise it is parked."""
         msg_id = delivery.msg_id
         if not digest:

@@ -147,7 +147,7 @@ class Taker:
         if message is None:
             batch.rows_skipped += 1
             self.groups.stage_changes(mailbox, group, group.untrack(msg_id))
-        elif not batch.admit(delivery, message.header):
+        elif not batch.take_place(delivery, message.header):
             batch.rows_skipped += 1
         elif not has_tags(message, batch.params.tags):
             batch.rows_skipped += 1 + len(message.payload) // SCAN_ROW_BYTES

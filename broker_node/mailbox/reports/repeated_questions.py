@@ -11,7 +11,7 @@ from broker_node.mailbox.tasks.steps import Step, read_steps
 from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskStore
 
 REPEATS: Final = 3  # a person can also give two wrong answers in a row
-_EVENTS_MAX: Final = 10 * REPEATS  # each round has an answer, a run and a question, and perhaps progress
+_EVENTS_MAX: Final = 10 * REPEATS  # each round has an answer, an attempt and a question, and perhaps progress
 _steps: Final = msgspec.json.Decoder(Step)
 
 

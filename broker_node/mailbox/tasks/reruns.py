@@ -28,7 +28,7 @@ class Reruns:
         head = task.head
         letter, head.letter = head.letter, None
         self._store.clear_outcome(mailbox, task)
-        head.run, head.messages, head.processed = msg_id, [(tier, msg_id)], 0
+        head.rerun_id, head.messages, head.processed = msg_id, [(tier, msg_id)], 0
         head.first = head.options = head.input = head.cancel_after = None
         head.start_by_ms, head.check_ms, head.is_rejected, head.dismissal = 0, 0, False, ""
         head.deadline_ms = ttl_ms and self._writer.mailboxes.clock.wall_ms() + ttl_ms
@@ -50,7 +50,7 @@ class Reruns:
     def on_letter_stored(self, mailbox: Mailbox, note: LetterStored) -> None:
         """Keep the place of the letter, unless the task has started again in the meantime."""
         task = self._store.find(mailbox, note.task)
-        if task is not None and note.original_id < task.head.run:
+        if task is not None and note.original_id < task.head.rerun_id:
             self._transfers.send_note(mailbox.backend, mailbox.address, note.letter.address, DropLetter(task.id, note.letter))
         elif task is not None:
             task.head.letter = note.letter

@@ -1,6 +1,6 @@
 """The steps of a task: a list of rows that its workers append and read. Decision 0093 has the reasons.
 
-A row contains the JSON that a worker gets, so that each later run only copies it.
+A row contains the JSON that a worker gets, so that each later attempt only copies it.
 """
 
 from __future__ import annotations

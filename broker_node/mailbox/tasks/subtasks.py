@@ -77,7 +77,7 @@ class Subtasks:
         """The child with this key, unless it must start. Raises LIMIT_EXCEEDED if it cannot."""
         head, node = parent.head, latest_node(mailbox, parent.id, node_id(parent.id, address, key))
         if node is not None:
-            return node if node.run == head.run or node.state is TaskState.COMPLETED else None
+            return node if node.parent_rerun_id == head.rerun_id or node.state is TaskState.COMPLETED else None
         if len(head.opening.ancestors) >= SUBTASK_DEPTH_MAX:
             raise error("LIMIT_EXCEEDED", reason=f"{SUBTASK_DEPTH_MAX} levels of subtasks")
         if head.family is not None and head.family.descendants >= SUBTASKS_MAX:
@@ -88,7 +88,9 @@ class Subtasks:
         """Stage the node of a child, in the atomic block of its message. A child that runs again keeps its id."""
         own, now_ms, child = parent.head.opening, self._clock.wall_ms(), node_id(parent.id, address, key)
         old = latest_node(mailbox, parent.id, child)
-        node = replace(old or Node(child, own.node, opening.key, address, opening.task, now_ms, now_ms), run=parent.head.run)
+        node = replace(
+            old or Node(child, own.node, opening.key, address, opening.task, now_ms, now_ms), parent_rerun_id=parent.head.rerun_id
+        )
         self._put(mailbox, parent, old, node)
         ancestors = (*own.ancestors, (mailbox.address, parent.id))
         return replace(opening, task=node.task, ancestors=ancestors, node=child, parent_node=own.node)
@@ -121,7 +123,13 @@ class Subtasks:
             reply = None if node.state in ENDED else Dismiss(node.task, f"more than {_TOO_MANY}", is_released=False)
         else:
             if old is not None:
-                node = replace(node, times=old.times, position=old.position, run=old.run, usage=node.usage or old.usage)
+                node = replace(
+                    node,
+                    times=old.times,
+                    position=old.position,
+                    parent_rerun_id=old.parent_rerun_id,
+                    usage=node.usage or old.usage,
+                )
             if node != old:
                 self._put(mailbox, task, old, node)
             if report.is_child and node.state in ENDED and task.head.state is TaskState.COMPLETED:
@@ -182,7 +190,7 @@ class Subtasks:
     def on_state(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
         """A staged task with relatives has a new state or a new question."""
         head, family = task.head, task.head.family
-        if head.has_ended and family is not None and (family.open_children or (head.run and family.descendants)):
+        if head.has_ended and family is not None and (family.open_children or (head.rerun_id and family.descendants)):
             self._plan_step(mailbox, task, 0)
         if head.opening.ancestors:
             self._list_if_submitted(mailbox, task)

@@ -158,7 +158,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     files: dict[int, int] | None = None  # how many links it has of each kind in `set_files`
     ask: Ask | None = None  # of its open question
     letter: Letter | None = None
-    run: int = 0  # the id of the message with which it has started again; 0: it has not
+    rerun_id: int = 0  # the id of the message with which it has started again; 0: it has not
     family: Family | None = None
     cancel_after: int | None = None  # its children behind this node must still be canceled
     check_ms: int = 0  # the time of the next step in subtasks.py

@@ -246,7 +246,7 @@ class Tasks:
         elif child.head.state in UNFINISHED:
             child.head.opening = opening
             self.reruns.begin(mailbox, child, transfer.tier, msg_id, transfer.ttl_ms)
-        else:  # it needs no second run, so its group only acknowledges the message
+        else:  # it need not start again, so its group only acknowledges the message
             for link in transfer.files:
                 self._objects.send_hold(mailbox.backend, mailbox.slot, link, -1)
             return

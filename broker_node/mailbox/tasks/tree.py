@@ -37,7 +37,7 @@ class Node(msgspec.Struct, array_like=True):
     ask: Ask | None = None
     times: list[tuple[TaskState, int]] = []  # the ancestor adds this field and the next two
     position: int = 0  # how many nodes it had when this one was added
-    run: int = 0  # `TaskHead.run` of the parent, when this has last submitted it
+    parent_rerun_id: int = 0  # `TaskHead.rerun_id` of the parent, when this has last submitted it
     wait: str = ""  # the code of its wait; empty: it has none
     usage: Usage | None = None  # of its own steps
 
