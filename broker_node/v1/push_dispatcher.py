@@ -156,7 +156,7 @@ class PushDispatcher:
     def on_active(self, mailbox: Mailbox) -> None:
         """A mailbox was created or loaded: it may have subscriptions already."""
         if mailbox.key in self.by_mailbox:
-            mailbox.has_subscribers = True
+            mailbox.waiters.has_subscribers = True
             self.fetcher.wake(mailbox)
 
     def remove(self, push: PushSubscription) -> None:
@@ -171,7 +171,7 @@ class PushDispatcher:
             self.by_mailbox.pop(push.mailbox, None)
             mailbox = self._mailbox_of(push)
             if mailbox is not None:
-                mailbox.has_subscribers = False
+                mailbox.waiters.has_subscribers = False
 
     def _forget_if_flushed(self, push: PushSubscription) -> None:
         """Keep a closed subscription until the socket has accepted all its messages."""

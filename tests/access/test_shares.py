@@ -159,13 +159,13 @@ def test_share_follows_the_client_to_another_broker() -> None:
     assert partition is not None
     mailbox = partition.mailboxes.find(box.encode(), b"")
     assert Counter(group.account for group in mailbox.groups.values()) == {"eve": 900, "bob": 1}
-    assert Counter(poll.params.account for poll in mailbox.long_polls) == {"eve": 900, "bob": 1}
+    assert Counter(poll.params.account for poll in mailbox.waiters.long_polls) == {"eve": 900, "bob": 1}
     forwarder = cluster["a"].router.forwarder
     assert (forwarder.long_polls.of("eve"), forwarder.long_polls.of("bob")) == (900, 1)
     eve.close()
     bob.send(box, b"x")
     assert bob.decode(reply)["messages"]
-    assert forwarder.long_polls.used == len(mailbox.long_polls) == 0
+    assert forwarder.long_polls.used == len(mailbox.waiters.long_polls) == 0
     cluster.close()
 
 

@@ -173,7 +173,7 @@ def test_disconnect_during_a_reply_keeps_other_requests() -> None:
     assert len(patient.replies(waiting)) == 1
     assert broker.broker.partition.fetcher.long_poll_count == 0
     [mailbox] = broker.broker.partition.mailboxes.active.values()
-    assert not mailbox.long_polls
+    assert not mailbox.waiters.long_polls
     broker.close()
 
 

@@ -291,8 +291,8 @@ class Archiver:
     def find_block(self, mailbox: Mailbox, key: bytes) -> Block | None:
         """The block in an ARCHIVE row, with all staged changes."""
         if not (mailbox.staged_ops or mailbox.staged_acks):
-            mailbox.staged_blocks.clear()  # the store has all changes
-        staged = mailbox.staged_blocks.get(key)
+            mailbox.staged.blocks.clear()  # the store has all changes
+        staged = mailbox.staged.blocks.get(key)
         if staged is not None:
             return staged
         row = self.backend.store.get(Table.ARCHIVE, key) if key else None
@@ -301,7 +301,7 @@ class Archiver:
     def stage_block(self, mailbox: Mailbox, key: bytes, block: Block, difference: int = 0) -> None:
         """Write the row of a block with the open batch. `difference`: how many more bytes the mailbox uses on this disk."""
         self.backend.commit.batch.put(Table.ARCHIVE, key, seal(key, encode_block(block)))
-        mailbox.staged_blocks[key] = block
+        mailbox.staged.blocks[key] = block
         mailbox.size_bytes += difference
         if not mailbox.is_state_dirty:
             self.backend.mark_dirty(mailbox)

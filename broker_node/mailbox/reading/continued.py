@@ -27,7 +27,7 @@ def put_continued(mailbox: Mailbox, tier: int, msg_id: int, group: str) -> None:
     """Stage the row, in the atomic block of the message."""
     key = step_key(mailbox.id, StepRow.CONTINUED, tier, msg_id)
     mailbox.backend.commit.batch.put(Table.STEP, key, seal(key, group.encode()))
-    mailbox.continued_id = msg_id
+    mailbox.hints.continued_id = msg_id
 
 
 def delete_continued(mailbox: Mailbox, tier: int, msg_id: int) -> None:
@@ -37,10 +37,10 @@ def delete_continued(mailbox: Mailbox, tier: int, msg_id: int) -> None:
 
 def reach_continued(mailbox: Mailbox, group: Group, batch: FetchBatch) -> None:
     """Make the next continued tasks READY, before the batch is filled."""
-    if mailbox.continued_id is None:
+    if mailbox.hints.continued_id is None:
         start, stop = (step_key(mailbox.id, StepRow.CONTINUED, tier, 0) for tier in (0, TIERS))
-        mailbox.continued_id = mailbox.last_id if mailbox.backend.store.keys(Table.STEP, start, stop, 1) else 0
-    last_id = min(mailbox.continued_id, mailbox.visible_id)
+        mailbox.hints.continued_id = mailbox.last_id if mailbox.backend.store.keys(Table.STEP, start, stop, 1) else 0
+    last_id = min(mailbox.hints.continued_id, mailbox.visible_id)
     limit = max(batch.limit, _READY_MIN)
     for tier, cursor in enumerate(group.tiers):
         has_unread = mailbox.counts[tier] and max(cursor.continued_id, cursor.last_delivered_id) < last_id

@@ -36,12 +36,12 @@ def digest_in(header: bytes) -> bytes:
 
 def last_fair_ids(mailbox: Mailbox) -> tuple[int, ...]:
     """By tier, an id after which no message has a fair key. Empty: no message of the mailbox has one."""
-    if mailbox.fair_ids is None:
+    if mailbox.hints.fair_ids is None:
         store = mailbox.backend.store
         tiers = range(TIERS) if store.keys(Table.FAIR_KEY, *mailbox_range(mailbox.id), 1) else ()
         rows = [store.last(Table.FAIR_KEY, *tier_range(mailbox.id, tier, 0, _LAST_ID)) for tier in tiers]
-        mailbox.fair_ids = tuple(_id_in(row[0]) if row is not None else 0 for row in rows)
-    return mailbox.fair_ids
+        mailbox.hints.fair_ids = tuple(_id_in(row[0]) if row is not None else 0 for row in rows)
+    return mailbox.hints.fair_ids
 
 
 def has_keys_after(mailbox: Mailbox, tier: int, msg_id: int) -> bool:
@@ -56,7 +56,7 @@ def has_keys_after(mailbox: Mailbox, tier: int, msg_id: int) -> bool:
 def stage_key(mailbox: Mailbox, tier: int, msg_id: int, digest: bytes) -> None:
     """Put the rows of a new message into the open batch."""
     last_ids = last_fair_ids(mailbox) or (0,) * TIERS
-    mailbox.fair_ids = (*last_ids[:tier], msg_id, *last_ids[tier + 1 :])
+    mailbox.hints.fair_ids = (*last_ids[:tier], msg_id, *last_ids[tier + 1 :])
     for key in _row_keys(mailbox, tier, msg_id, digest):
         mailbox.backend.commit.batch.put(Table.FAIR_KEY, key, seal(key, b""))
 

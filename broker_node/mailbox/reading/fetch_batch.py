@@ -56,7 +56,7 @@ class LongPoll:
     params: FetchParams
     done: FetchDone | None  # None after the reply, or after the connection has closed
     window: Window | None = None
-    is_waiting: bool = False  # it is one of `Mailbox.long_polls`
+    is_waiting: bool = False  # it is one of `Mailbox.waiters.long_polls`
     after_id: int = 0  # where a reader without a group continues
     timer: Timer | None = None  # ends the wait; a window has none
     is_searching: bool = False
@@ -68,7 +68,7 @@ class LongPoll:
 
 def responding_polls(mailbox: Mailbox) -> list[LongPoll]:
     """The waiting requests of a mailbox, without those of silent workers."""
-    return [poll for poll in mailbox.long_polls if not poll.params.presence.is_silent]
+    return [poll for poll in mailbox.waiters.long_polls if not poll.params.presence.is_silent]
 
 
 class FetchBatch:

@@ -120,7 +120,7 @@ class Fetcher:
         mailbox = poll.mailbox
         if failure is None:
             group.is_start_durable = True
-            if poll.params.restart_group or mailbox.has_subscribers:
+            if poll.params.restart_group or mailbox.waiters.has_subscribers:
                 self.wake(mailbox)  # other clients could get no messages until now
         poll.params = poll.params._replace(restart_group=False)
         self._resume(failure, poll)
@@ -161,7 +161,7 @@ class Fetcher:
             return True
         if not group.is_start_durable:
             return False  # `_on_group_durable` wakes the mailbox
-        if poll.window is not None and group.has_read(mailbox.visible_id) and not mailbox.staged_openings:
+        if poll.window is not None and group.has_read(mailbox.visible_id) and not mailbox.staged.openings:
             self._reply_or_wait(poll, [])
             return False
         try:
@@ -221,21 +221,21 @@ class Fetcher:
 
     def on_stored(self, mailbox: Mailbox, msg_id: int, message: StoredMessage) -> None:
         """A message without options is visible, and windows wait: they get it without a search."""
-        if len(mailbox.long_polls) == 1 and not mailbox.has_subscribers:
-            if not self._deliver_stored(next(iter(mailbox.long_polls)), msg_id, message):
+        if len(mailbox.waiters.long_polls) == 1 and not mailbox.waiters.has_subscribers:
+            if not self._deliver_stored(next(iter(mailbox.waiters.long_polls)), msg_id, message):
                 self.wake(mailbox)
             return
         served: set[str] = set()
         others: set[str] = set()
         of_fetches: set[str] = set()  # groups in which an ordinary FETCH has the next turn
-        for poll in list(mailbox.long_polls):
+        for poll in list(mailbox.waiters.long_polls):
             params = poll.params
             name = params.group
             if name not in served and name not in of_fetches:
                 (served if self._deliver_stored(poll, msg_id, message) else others).add(name)
                 if poll.window is None and not (params.tags or params.presence.is_silent):
                     of_fetches.add(name)
-        if mailbox.has_subscribers or not others <= served:
+        if mailbox.waiters.has_subscribers or not others <= served:
             self.wake(mailbox)
 
     def _deliver_stored(self, poll: LongPoll, msg_id: int, message: StoredMessage) -> bool:
@@ -255,7 +255,7 @@ class Fetcher:
         group.lease_new(lease, messages)
         group.on_read(msg_id)
         self.leases.begin(mailbox, group, lease, params.lease_ms)
-        if len(mailbox.long_polls) > 1:
+        if len(mailbox.waiters.long_polls) > 1:
             _end_turn(poll)
         if window.credit is not None:
             window.credit.use(messages)
@@ -273,7 +273,7 @@ class Fetcher:
 
     def on_room(self, mailbox: Mailbox, group: Group) -> None:
         """The group has acknowledged messages: a window may have room for the next ones."""
-        if mailbox.windows and not group.has_read(mailbox.visible_id):
+        if mailbox.waiters.windows and not group.has_read(mailbox.visible_id):
             self.wake(mailbox)
 
     def on_writable(self, owner: ConnectionId) -> None:
@@ -359,7 +359,7 @@ class Fetcher:
         elif params.shares and (others := _count_sharing(poll)):
             params = params._replace(limit=min(params.limit, share_of_one(mailbox, group, others + 1)))
         batch = self.taker.take(mailbox, group, params, poll.examined if poll.is_searching else None)
-        if poll.window is not None and mailbox.staged_openings:
+        if poll.window is not None and mailbox.staged.openings:
             for delivery, message in reach_staged(mailbox, group, batch):
                 self.taker.lease(mailbox, group, delivery, message, batch)
         if batch.messages:
@@ -396,12 +396,12 @@ class Fetcher:
             self._finish(poll, failure, [])
             return
         if poll.window is not None:
-            mailbox.windows += 1
+            mailbox.waiters.windows += 1
         elif not params.feed:
             deadline_s = self.mailboxes.clock.monotonic_s() + params.wait_ms / 1000
             poll.timer = self.mailboxes.timers.at(deadline_s, self._finish, poll, None, [])
         poll.is_waiting = True
-        mailbox.long_polls[poll] = None
+        mailbox.waiters.long_polls[poll] = None
         self.repeated_polls.add(params.request, poll)
         self.long_polls_of.setdefault(params.owner, set()).add(poll)
         self.long_poll_count += 1
@@ -430,10 +430,10 @@ class Fetcher:
         if poll.timer is not None:
             poll.timer.cancel()
         elif poll.window is not None:
-            poll.mailbox.windows -= 1
+            poll.mailbox.waiters.windows -= 1
         owner = poll.params.owner
         self.long_poll_count -= 1
-        del poll.mailbox.long_polls[poll]
+        del poll.mailbox.waiters.long_polls[poll]
         polls = self.long_polls_of[owner]
         polls.remove(poll)
         if not polls:
@@ -445,9 +445,9 @@ class Fetcher:
         current iteration of the event loop."""
         if mailbox.keeper is not None:
             mailbox.keeper.plan(0)  # returned messages count for its limits
-        if mailbox.is_wake_scheduled or not (mailbox.long_polls or mailbox.has_subscribers):
+        if mailbox.waiters.is_wake_scheduled or not (mailbox.waiters.long_polls or mailbox.waiters.has_subscribers):
             return
-        mailbox.is_wake_scheduled = True
+        mailbox.waiters.is_wake_scheduled = True
         if not self.to_wake:
             self.call_soon(self._wake_all)
         self.to_wake.append(mailbox)
@@ -455,10 +455,10 @@ class Fetcher:
     def _wake_all(self) -> None:
         mailboxes, self.to_wake = self.to_wake, []
         for mailbox in mailboxes:
-            mailbox.is_wake_scheduled = False
-            if mailbox.long_polls:
+            mailbox.waiters.is_wake_scheduled = False
+            if mailbox.waiters.long_polls:
                 self._retry_long_polls(mailbox)
-            if mailbox.has_subscribers:
+            if mailbox.waiters.has_subscribers:
                 try:
                     self.events.on_messages(mailbox)
                 except StorageError as failure:
@@ -467,7 +467,7 @@ class Fetcher:
     def _retry_long_polls(self, mailbox: Mailbox) -> None:
         """Retry the waiting requests of a mailbox, in the order of their turns."""
         empty_groups: set[str] = set()  # they have no messages for later requests either, unless those filter by tags
-        for poll in list(mailbox.long_polls):
+        for poll in list(mailbox.waiters.long_polls):
             params = poll.params
             if poll.done is None or poll.is_searching or (params.group in empty_groups and not params.tags):
                 continue
@@ -483,7 +483,7 @@ class Fetcher:
         """The worker of this lease has not reported in time. If it waits for messages, find out whether it still runs."""
         polls = [*self.long_polls_of.get(lease.owner, ()), *self.long_polls_of.get(lease.former_owner, ())]
         if lease.owner == NO_CONNECTION:  # its request may have followed the mailbox to this leader
-            polls += [poll for poll in mailbox.long_polls if is_same_client(poll.params.request, lease.request)]
+            polls += [poll for poll in mailbox.waiters.long_polls if is_same_client(poll.params.request, lease.request)]
         for poll in polls:
             poll.params.presence.probe()
 
@@ -501,7 +501,7 @@ class Fetcher:
 
     def on_removed(self, mailbox: Mailbox) -> None:
         """A mailbox was removed: reject the requests that wait for its messages."""
-        for poll in list(mailbox.long_polls):
+        for poll in list(mailbox.waiters.long_polls):
             self._finish(poll, error("MAILBOX_NOT_FOUND", name=mailbox.name), [])
 
     def close(self) -> None:
@@ -514,7 +514,7 @@ class Fetcher:
 
 def _count_sharing(poll: LongPoll) -> int:
     """The other waiting requests with which it shares the messages."""
-    others = (each.params for each in poll.mailbox.long_polls if each is not poll)
+    others = (each.params for each in poll.mailbox.waiters.long_polls if each is not poll)
     sharing = (each for each in others if each.shares and each.group == poll.params.group and not each.presence.is_silent)
     return sum(1 for _ in sharing)
 
@@ -522,7 +522,7 @@ def _count_sharing(poll: LongPoll) -> int:
 def _end_turn(poll: LongPoll) -> None:
     """A window has got messages: the other waiting requests come first."""
     if poll.is_waiting:
-        poll.mailbox.long_polls[poll] = poll.mailbox.long_polls.pop(poll)
+        poll.mailbox.waiters.long_polls[poll] = poll.mailbox.waiters.long_polls.pop(poll)
 
 
 def _stopping() -> Mq9Error:

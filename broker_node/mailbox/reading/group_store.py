@@ -123,7 +123,7 @@ class GroupStore:
             group.paced_ms = stored.paced_ms
             group.account = stored.account
             group.saved_ms = stored.used_ms
-            group.used_ms = min(stored.used_ms + mailbox.use_step_ms, now_ms) if stored.used_ms else now_ms
+            group.used_ms = min(stored.used_ms + mailbox.group_upkeep.use_step_ms, now_ms) if stored.used_ms else now_ms
             ranges: list[dict[int, int]] = [{} for _ in range(TIERS)]
             for range_key, range_row in store.scan(Table.ACKED, *acked_range(mailbox.id, stored.group_id), 1 << 30):
                 _, _, tier, low = unpack_acked_key(range_key)
@@ -133,14 +133,16 @@ class GroupStore:
             for cursor, tier_ranges in zip(group.tiers, ranges, strict=True):
                 cursor.load_ranges(tier_ranges)
             mailbox.groups[name] = group
-            mailbox.next_group_id = max(mailbox.next_group_id, stored.group_id + 1)
+            mailbox.group_upkeep.next_id = max(mailbox.group_upkeep.next_id, stored.group_id + 1)
         mailbox.groups_loaded = True
         rows = store.scan(Table.DELIVERY, *mailbox_range(mailbox.id), 1 << 30)
         if rows:
             self.reader.mailboxes.events.on_deliveries_loaded(mailbox, rows)
         if mailbox.definition.group_keep_s:
             timers, clock = self.reader.mailboxes.timers, self.reader.mailboxes.clock
-            mailbox.group_timer = timers.at(clock.monotonic_s(), self._remove_unused, mailbox)  # not now: a request needs a group
+            mailbox.group_upkeep.timer = timers.at(
+                clock.monotonic_s(), self._remove_unused, mailbox
+            )  # not now: a request needs a group
 
     def create_group(self, mailbox: Mailbox, old: Group | None, params: FetchParams) -> Group:
         """Create the group that `params` describes, or replace `old` by it. Raises LIMIT_EXCEEDED."""
@@ -152,14 +154,14 @@ class GroupStore:
         floor = self.start_of(mailbox, params, inclusive=old is None)
         if old is not None:
             self.remove(mailbox, old)
-        group = mailbox.groups[params.group] = Group(params.group, mailbox.next_group_id, (floor,) * TIERS)
+        group = mailbox.groups[params.group] = Group(params.group, mailbox.group_upkeep.next_id, (floor,) * TIERS)
         group.account = params.account if old is None else old.account
         if old is not None:
             group.is_loaded, group.pace, group.paced_ms = old.is_loaded, old.pace, old.paced_ms
         group.used_ms = self.reader.mailboxes.clock.wall_ms()
-        mailbox.next_group_id += 1
+        mailbox.group_upkeep.next_id += 1
         self.stage(mailbox, group)
-        if mailbox.group_timer is None:
+        if mailbox.group_upkeep.timer is None:
             self._remove_unused(mailbox)
         return group
 
@@ -175,14 +177,14 @@ class GroupStore:
             batch.delete(Table.DELIVERY, delivery_key(mailbox.id, group.group_id, msg_id))
         batch.delete(Table.GROUP, group_key(mailbox.id, group.name.encode()))
         del mailbox.groups[group.name]
-        mailbox.acks += 1
+        mailbox.sweep.acks += 1
 
     # --- Unused groups ----------------------------------------------------------------------------------
 
     def on_used(self, mailbox: Mailbox, group: Group, now_ms: int) -> None:
         """A client asks for messages of the group."""
         group.used_ms = now_ms
-        if now_ms - group.saved_ms <= mailbox.use_step_ms:
+        if now_ms - group.saved_ms <= mailbox.group_upkeep.use_step_ms:
             return
         group.saved_ms = now_ms
         if mailbox.backend.is_writable and not self.reader.mailboxes.storage_failure:  # a failed commit would end the leases
@@ -192,14 +194,14 @@ class GroupStore:
     def _remove_unused(self, mailbox: Mailbox) -> None:
         """Remove the groups that no client has used for `group_keep_s`, and look again when the next one may be unused."""
         mailboxes = self.reader.mailboxes
-        if mailbox.group_timer is not None:
-            mailbox.group_timer.cancel()
-            mailbox.group_timer = None
+        if mailbox.group_upkeep.timer is not None:
+            mailbox.group_upkeep.timer.cancel()
+            mailbox.group_upkeep.timer = None
         keep_ms = mailbox.definition.group_keep_s * 1000
         if not keep_ms or mailbox.is_removed or mailboxes.by_id.get(mailbox.id) is not mailbox:
             return
         now_ms = mailboxes.clock.wall_ms()
-        polled = {poll.params.group for poll in mailbox.long_polls}
+        polled = {poll.params.group for poll in mailbox.waiters.long_polls}
         for group in list(mailbox.groups.values()):
             has_client = group.leases or group.claimed or group.name in polled
             if has_client or mailboxes.events.is_subscribed(mailbox, group.name):
@@ -210,7 +212,7 @@ class GroupStore:
         due_ms = min((self._unused_from_ms(group, keep_ms) for group in mailbox.groups.values()), default=0)
         if due_ms:
             deadline_s = mailboxes.clock.monotonic_s() + max(due_ms - now_ms, 0) / 1000
-            mailbox.group_timer = mailboxes.timers.at(deadline_s, self._remove_unused, mailbox)
+            mailbox.group_upkeep.timer = mailboxes.timers.at(deadline_s, self._remove_unused, mailbox)
 
     def _unused_from_ms(self, group: Group, keep_ms: int) -> int:
         """When the group can be removed. After an outage of the broker, its clients get time to come back."""
@@ -236,7 +238,7 @@ class GroupStore:
     @staticmethod
     def stage(mailbox: Mailbox, group: Group) -> None:
         """Write the GROUP row with the open batch: once, also if many clients acknowledge messages."""
-        mailbox.acks += 1
+        mailbox.sweep.acks += 1
         mailbox.backend.changed_groups[group] = mailbox
         mailbox.backend.commit.batch.bytes_staged += GROUP_ROW_BYTES
 

@@ -63,7 +63,7 @@ class HandOver:
             self._pause_claims()
         rows_left = SHARD_DELIVERIES_MAX if is_of_many else DELIVERIES_MAX
         for mailbox, group in self._groups():
-            if mailbox.backend.is_memory and mailbox.windows and mailbox.tasks:
+            if mailbox.backend.is_memory and mailbox.waiters.windows and mailbox.staged.tasks:
                 return "a task in memory is being delivered"  # for one turn: a closed partition could not take it back
             if group.claimed:
                 return "a queue group has not received its messages"

@@ -69,7 +69,7 @@ class Taker:
         if params.is_lasting:
             lease.lasting = StoredLease(batch.now_ms + params.lease_ms, params.fence)
         self.groups.on_used(mailbox, group, batch.now_ms)
-        if mailbox.continued_id != 0 and not params.tags:
+        if mailbox.hints.continued_id != 0 and not params.tags:
             reach_continued(mailbox, group, batch)
         if mailbox.definition.rate_limit or mailbox.definition.overtake_limit or last_fair_ids(mailbox):
             self.fair.take(mailbox, group, batch, examined)

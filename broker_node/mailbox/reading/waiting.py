@@ -38,7 +38,7 @@ def count_waiting(groups: GroupStore, mailbox: Mailbox, name: str) -> int:
 
 def _count_reached(mailbox: Mailbox, group: Group) -> int:
     """The stored messages that the group has reached or acknowledged."""
-    reached, staged = 0, mailbox.staged_deletions
+    reached, staged = 0, mailbox.staged.deletions
     for tier, cursor in enumerate(group.tiers):
         position = cursor.last_delivered_id
         for low, high in [(0, position), *((max(low, position), high) for low, high in cursor.unread_ranges)]:

@@ -44,8 +44,8 @@ class Waits:
     def begin_fetch(self, mailbox: Mailbox, params: FetchParams) -> None:
         """`begin` for a FETCH, which also needs a place in its mailbox."""
         feeds, account = self._feeds_of[mailbox], params.account
-        owners = (each.params.account for each in mailbox.long_polls if bool(each.params.feed) == bool(params.feed))
-        if not params.feed and has_room(account, WAITERS_PER_MAILBOX_MAX, len(mailbox.long_polls) - feeds, owners):
+        owners = (each.params.account for each in mailbox.waiters.long_polls if bool(each.params.feed) == bool(params.feed))
+        if not params.feed and has_room(account, WAITERS_PER_MAILBOX_MAX, len(mailbox.waiters.long_polls) - feeds, owners):
             self.begin(params.owner, account)
         elif params.feed and has_room(account, MQTT_FEEDS_PER_MAILBOX_MAX, feeds, owners) and self._feeds.has_room(account):
             self._feeds.add(account)

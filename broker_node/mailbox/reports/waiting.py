@@ -183,7 +183,9 @@ class Reasons:
     def _workers_of(self, group: Group) -> _Workers:
         if group not in self._workers:
             working = sum([lease.held for owner, leases in group.leases.items() if owner != NO_CONNECTION for lease in leases])
-            self._workers[group] = _Workers(bool(working) or group.name in self._asking or self._mailbox.has_subscribers, working)
+            self._workers[group] = _Workers(
+                bool(working) or group.name in self._asking or self._mailbox.waiters.has_subscribers, working
+            )
         return self._workers[group]
 
     def _no_worker(self) -> Reason:

@@ -20,7 +20,7 @@ from mq9.protocol.priority import NORMAL
 
 def reach_staged(mailbox: Mailbox, group: Group, batch: FetchBatch) -> Iterator[tuple[Delivery, StoredMessage]]:
     """Let the group reach the staged tasks, while the batch has room. The caller leases each one before it takes the next."""
-    staged, definition = mailbox.staged_openings, mailbox.definition
+    staged, definition = mailbox.staged.openings, mailbox.definition
     if len(staged) < mailbox.last_id - mailbox.visible_id or not group.has_read(mailbox.visible_id):
         return  # another message may have to come first
     if batch.params.tags or batch.params.tiers != ALL_TIERS:

@@ -12,7 +12,7 @@
     TASK_ORDER  mailbox, latest event, task   the state
     EXPIRY      the next time when the broker must do something with the task
 
-The functions that change a task use `Mailbox.tasks`, which contains changes that are not durable yet. Replies to
+The functions that change a task use `Mailbox.staged.tasks`, which contains changes that are not durable yet. Replies to
 clients contain only what is durable. A task that has changed recently stays in memory, because its next request comes soon.
 """
 
@@ -297,7 +297,7 @@ class TaskStore:
 
     def find(self, mailbox: Mailbox, task: bytes) -> Task | None:
         """The task with its latest changes, also if they are not durable."""
-        found = mailbox.tasks.get(task) or self._recent.get((mailbox.id, task))
+        found = mailbox.staged.tasks.get(task) or self._recent.get((mailbox.id, task))
         if found is not None:
             return None if found.is_deleted else found
         head = self.read_head(mailbox, task)
@@ -452,7 +452,7 @@ class TaskStore:
         task.head.has_snapshot_object = link is not None
 
     def _await_commit(self, mailbox: Mailbox, task: Task) -> None:
-        mailbox.tasks[task.id] = task
+        mailbox.staged.tasks[task.id] = task
         task.staged += 1
         mailbox.staged_acks += 1
         mailbox.backend.commit.then(self._on_committed, mailbox, task)
@@ -535,13 +535,13 @@ class TaskStore:
     def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, task: Task) -> None:
         mailbox.staged_acks -= 1
         task.staged -= 1
-        if not task.staged and mailbox.tasks.get(task.id) is task:
-            del mailbox.tasks[task.id]
+        if not task.staged and mailbox.staged.tasks.get(task.id) is task:
+            del mailbox.staged.tasks[task.id]
             if failure is None and not task.is_deleted:
                 if len(self._recent) >= self._recent_max:
                     self._recent.clear()
                 self._recent[mailbox.id, task.id] = task
-        if task.id in mailbox.task_watches:
+        if task.id in mailbox.waiters.task_watches:
             self._events.on_committed(mailbox, task.id)
 
     def delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
@@ -561,7 +561,7 @@ class TaskStore:
         start, stop = task_range(mailbox.id, task.id)
         keys = mailbox.backend.store.keys(Table.TASK, start, stop, 2 * TASK_EVENTS_MAX + SUBTASKS_MAX)
         if task.staged:  # a descendant has just reported
-            keys = [*keys, *(key for table, key in mailbox.staged_rows if table is _TASK and start <= key < stop)]
+            keys = [*keys, *(key for table, key in mailbox.staged.rows if table is _TASK and start <= key < stop)]
         for key in keys:
             batch.delete(Table.TASK, key)
         batch.delete(Table.TASK_ORDER, task_order_key(mailbox.id, task.head.updated_ms, task.id))

@@ -86,7 +86,7 @@ class TaskWatches:
             watch.done(None)
             return
         self._mailboxes.waits.begin_watch(watch.account)
-        watch.mailbox.task_watches.setdefault(watch.task, {})[watch] = None
+        watch.mailbox.waiters.task_watches.setdefault(watch.task, {})[watch] = None
         self._by_owner.setdefault(watch.owner, {})[watch] = None
         self._by_reply[watch.owner, watch.request.reply_to] = watch
         if is_due:
@@ -102,12 +102,12 @@ class TaskWatches:
 
     def on_changed(self, mailbox: Mailbox, task: bytes) -> None:
         """A change of the task is durable."""
-        if watches := mailbox.task_watches.get(task):
+        if watches := mailbox.waiters.task_watches.get(task):
             self._wake([each for each in watches if each.timer is not None and self._has_news(each)])
 
     def on_parts(self, mailbox: Mailbox, task: bytes) -> None:
         """The task has new parts of live output."""
-        if watches := mailbox.task_watches.get(task):
+        if watches := mailbox.waiters.task_watches.get(task):
             self._wake([each for each in watches if each.is_for_parts and each.timer is not None and self._has_news(each)])
 
     def end_waits(self, owner: ConnectionId) -> None:
@@ -122,7 +122,7 @@ class TaskWatches:
 
     def on_removed(self, mailbox: Mailbox) -> None:
         """A mailbox was removed with its tasks."""
-        for watches in list(mailbox.task_watches.values()):
+        for watches in list(mailbox.waiters.task_watches.values()):
             for watch in list(watches):
                 self._finish(watch, error("MAILBOX_NOT_FOUND", name=mailbox.name))
 
@@ -195,7 +195,7 @@ class TaskWatches:
             watch.done(failure)
 
     def _drop(self, watch: TaskWatch) -> None:
-        owner, by_task = watch.owner, watch.mailbox.task_watches
+        owner, by_task = watch.owner, watch.mailbox.waiters.task_watches
         if watch.timer is not None:
             watch.timer.cancel()
             watch.timer = None

@@ -396,7 +396,11 @@ class Tasks:
         if not is_last and head.options is None and (first := self.inputs.find(mailbox, task)) is not None:
             head.first, head.options = (first.tier, first.msg_id), options_in(first.message.header)
         # A worker may begin again.
-        if not head.processed and mailbox.has_links is not False and self._objects.keep(mailbox, task.current, is_kept=True):
+        if (
+            not head.processed
+            and mailbox.hints.has_links is not False
+            and self._objects.keep(mailbox, task.current, is_kept=True)
+        ):
             head.kept_id = task.current
         if not head.processed:
             head.input = head.messages[0]
@@ -483,7 +487,7 @@ class Tasks:
         """Renew the lease, or acknowledge the message if the worker has finished with it. Returns the task with its new state."""
         state = update.state or TaskState.WORKING
         group, delivery, lease = self._delivery_of(mailbox, task, update.fence)
-        task = mailbox.tasks.get(task.id, task)  # its lease has perhaps continued, which changes the task
+        task = mailbox.staged.tasks.get(task.id, task)  # its lease has perhaps continued, which changes the task
         if state is TaskState.WORKING and update.wait is None:
             self._fetcher.leases.renew(mailbox, group, lease, update.owner, update.lease_ms)
             return task, state

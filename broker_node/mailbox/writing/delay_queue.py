@@ -208,9 +208,9 @@ class DelayQueue:
         """After a failure, the old row exists, and may have become due meanwhile."""
         if not mailbox.is_removed and (failure is not None or due_ms):
             self._schedule(mailbox, due_ms if failure is None else self.mailboxes.clock.wall_ms() + _RETRY_MS)
-        elif not mailbox.delayed and mailbox.delay_timer is not None:  # a timer keeps the mailbox in memory
-            mailbox.delay_timer.cancel()
-            mailbox.delay_timer = None
+        elif not mailbox.delayed and mailbox.delay.timer is not None:  # a timer keeps the mailbox in memory
+            mailbox.delay.timer.cancel()
+            mailbox.delay.timer = None
         done(failure)
 
     def on_expiry(self, mailbox: Mailbox, delay_id: int) -> None:
@@ -223,25 +223,25 @@ class DelayQueue:
 
     def _schedule(self, mailbox: Mailbox, due_ms: int) -> None:
         """Start the timer of the mailbox for `due_ms`, unless it has an earlier one."""
-        if mailbox.delay_timer is not None:
-            if mailbox.delay_due_ms <= due_ms:
+        if mailbox.delay.timer is not None:
+            if mailbox.delay.due_ms <= due_ms:
                 return
-            mailbox.delay_timer.cancel()
+            mailbox.delay.timer.cancel()
         clock = self.mailboxes.clock
-        mailbox.delay_due_ms = due_ms
+        mailbox.delay.due_ms = due_ms
         wait_s = max(0, due_ms - clock.wall_ms()) / 1000
-        mailbox.delay_timer = self.mailboxes.timers.at(clock.monotonic_s() + wait_s, self._on_due, mailbox)
+        mailbox.delay.timer = self.mailboxes.timers.at(clock.monotonic_s() + wait_s, self._on_due, mailbox)
 
     def on_time_jumped(self) -> None:
         """Start all timers again, because the time until a message is due has changed."""
         for mailbox in list(self.mailboxes.active.values()):
-            if mailbox.delay_timer is not None:
-                mailbox.delay_timer.cancel()
-                mailbox.delay_timer = None
-                self._schedule(mailbox, mailbox.delay_due_ms)
+            if mailbox.delay.timer is not None:
+                mailbox.delay.timer.cancel()
+                mailbox.delay.timer = None
+                self._schedule(mailbox, mailbox.delay.due_ms)
 
     def _on_due(self, mailbox: Mailbox) -> int:
-        mailbox.delay_timer = None
+        mailbox.delay.timer = None
         return 0 if mailbox.is_removed else self.promote_due(mailbox)
 
     def promote_due(self, mailbox: Mailbox) -> int:
@@ -253,9 +253,9 @@ class DelayQueue:
         store = mailbox.backend.store
         rows = store.scan(Table.DELAYED, start, due_stop, _PROMOTE_MAX)
         for row_key, record in rows:
-            if row_key in mailbox.promoting or is_staged(mailbox, Table.DELAYED, row_key):
+            if row_key in mailbox.staged.promotions or is_staged(mailbox, Table.DELAYED, row_key):
                 continue
-            mailbox.promoting.add(row_key)
+            mailbox.staged.promotions.add(row_key)
             try:
                 message = unpack_message(row_key, record)
             except StorageError as failure:
@@ -303,7 +303,7 @@ class DelayQueue:
     def _on_promoted(
         self, failure: Mq9Error | None, mailbox: Mailbox, row_key: bytes, key: bytes, msg_id: int, replaced: MessageRef | None
     ) -> None:
-        mailbox.promoting.discard(row_key)
+        mailbox.staged.promotions.discard(row_key)
         if msg_id:
             self.writer.on_committed(failure, mailbox, key, msg_id, replaced)
         if failure is None:

@@ -1,7 +1,7 @@
 """Removes messages: deleted, expired, replaced by their key, moved as a dead letter, or because the mailbox needs room.
 
 First `stage` or `stage_rows` puts the removal into the open batch. `on_deleted` and `on_rows_deleted` update the groups.
-Until the removal is durable, reads still find the message, and `Mailbox.staged_deletions` contains its id.
+Until the removal is durable, reads still find the message, and `Mailbox.staged.deletions` contains its id.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class MessageDeleter:
             row = store.get(Table.MESSAGE, row_key) if mailbox.counts[tier] else None
             if row is None or mailbox.backend.commit.batch.tables[Table.MESSAGE].get(row_key, row) is None:
                 continue
-            if msg_id in mailbox.staged_deletions:
+            if msg_id in mailbox.staged.deletions:
                 break
             message = unpack_message(row_key, row)
             if message.expires_ms and message.expires_ms <= now_ms:
@@ -86,13 +86,13 @@ class MessageDeleter:
         stage_key_removal(mailbox, tier, msg_id, digest_of(mailbox, tier, msg_id))
         if mailbox.archive is not None and self.archiver.stage_deletion(mailbox, tier, msg_id):
             return
-        if msg_id in mailbox.staged_deletions:
+        if msg_id in mailbox.staged.deletions:
             return  # the store still has the message, but it does not count any more
-        mailbox.staged_deletions.add(msg_id)
+        mailbox.staged.deletions.add(msg_id)
         mailbox.after_ack_commit(_on_durable, mailbox, (msg_id,))
         if expires_ms:
             mailbox.backend.delete_expiry(expires_ms, ExpiryKind.MESSAGE, row_key)
-        if key and key not in mailbox.staged_keys:
+        if key and key not in mailbox.staged.keys:
             key_row_key = compaction_key(mailbox.id, key)
             row = mailbox.backend.store.get(Table.KEY, key_row_key)
             if row is not None and unpack_compaction_value(unseal(key_row_key, row))[1] == msg_id:
@@ -107,7 +107,7 @@ class MessageDeleter:
 
         `has_expiry`: their EXPIRY rows exist, if they have a time to live. Otherwise the caller deletes them.
         """
-        staged, counts = mailbox.staged_deletions, mailbox.counts
+        staged, counts = mailbox.staged.deletions, mailbox.counts
         removed: dict[bytes, None] = {}
         size = others = 0
         for (key, row), head in rows:
@@ -132,14 +132,14 @@ class MessageDeleter:
         Returns 0 if some of these removals are staged already.
         """
         msg_ids = [int.from_bytes(key[-8:]) for key, _ in rows]
-        if not rows or not mailbox.staged_deletions.isdisjoint(msg_ids):
+        if not rows or not mailbox.staged.deletions.isdisjoint(msg_ids):
             return 0
         mailbox.counts[rows[0][0][8]] -= len(rows)
         self._stage_keys(mailbox, dict.fromkeys([key for key, _ in rows]), msg_ids, size)
         return len(rows)
 
     def _stage_keys(self, mailbox: Mailbox, keys: dict[bytes, None], msg_ids: list[int], size: int) -> None:
-        mailbox.staged_deletions.update(msg_ids)
+        mailbox.staged.deletions.update(msg_ids)
         mailbox.size_bytes -= size
         batch = mailbox.backend.commit.batch
         batch.update({Table.MESSAGE: keys})
@@ -181,4 +181,4 @@ class MessageDeleter:
 
 def _on_durable(_: Mq9Error | None, mailbox: Mailbox, msg_ids: Iterable[int]) -> None:
     """The removal of these messages is durable, or has failed."""
-    mailbox.staged_deletions.difference_update(msg_ids)
+    mailbox.staged.deletions.difference_update(msg_ids)

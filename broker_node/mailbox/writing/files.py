@@ -195,9 +195,9 @@ class LargeObjects:
     @staticmethod
     def has_links(mailbox: Mailbox) -> bool:
         """False for mailboxes that do not use objects, after one read."""
-        if mailbox.has_links is None:
-            mailbox.has_links = bool(mailbox.backend.store.keys(Table.OBJECT, *link_range(mailbox.id), 1))
-        return mailbox.has_links
+        if mailbox.hints.has_links is None:
+            mailbox.hints.has_links = bool(mailbox.backend.store.keys(Table.OBJECT, *link_range(mailbox.id), 1))
+        return mailbox.hints.has_links
 
     def link(self, mailbox: Mailbox, key: bytes) -> Link | None:
         """The link of an owner, or None."""
@@ -211,7 +211,7 @@ class LargeObjects:
 
     def _set_link(self, mailbox: Mailbox, key: bytes, link: Link | None) -> None:
         old = self.link(mailbox, key)
-        mailbox.has_links = True
+        mailbox.hints.has_links = True
         mailbox.size_bytes += (link.counted_bytes if link else 0) - (old.counted_bytes if old else 0)
         if key[8] == ObjectRow.UPLOAD:
             for each, sign in ((self._upload(mailbox, key), -1), (link, 1)):

@@ -172,11 +172,11 @@ class MixedSends:
             mailbox.staged_ops -= 1
             if failure is None:
                 mailbox.visible_id = msg_id = msg_ids[position]
-                if mailbox.windows:
+                if mailbox.waiters.windows:
                     message = part[position]
                     plain = StoredMessage(create_ms, 0, message.header, b"", b"", message.reply, message.payload)
                     mailbox.backend.writer.fetcher.on_stored(mailbox, msg_id, plain)
-                elif mailbox.long_polls or mailbox.has_subscribers:
+                elif mailbox.waiters.long_polls or mailbox.waiters.has_subscribers:
                     mailbox.backend.writer.fetcher.wake(mailbox)
         if failure is None:
             self._counters.sends += len(part)

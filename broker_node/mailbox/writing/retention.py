@@ -170,7 +170,7 @@ class Retention:
     @staticmethod
     def on_released(mailbox: Mailbox) -> None:
         """A task does not need an acknowledged message any more, so the next search can find something."""
-        mailbox.acks += 1
+        mailbox.sweep.acks += 1
         if mailbox.definition.retention == UNTIL_ACKED:
             mailbox.backend.crowded[mailbox] = None
 
@@ -224,13 +224,13 @@ class Retention:
         if not mailbox.groups_loaded:
             self._groups.load(mailbox)
         sweep = mailbox.sweep
-        return bool(mailbox.groups) and sweep.found_none_at != mailbox.acks and sweep.rest_until_s <= self._now_s()
+        return bool(mailbox.groups) and sweep.found_none_at != sweep.acks and sweep.rest_until_s <= self._now_s()
 
     def sweep(self, mailbox: Mailbox, limit: int) -> int:
         """Search the next `limit` messages, and remove those that all groups have acknowledged. Returns their number."""
         sweep, started_s = mailbox.sweep, self._now_s()
         if not sweep.after_id:
-            sweep.acks = mailbox.acks
+            sweep.acks_at_start = sweep.acks
         groups = list(mailbox.groups.values())
         rows_by_tier, sweep.after_id = self._next_rows(mailbox, groups, sweep.after_id, limit)
         removed = 0
@@ -254,7 +254,7 @@ class Retention:
         else:
             sweep.fruitless_s += self._now_s() - started_s
         if not sweep.after_id:  # the end of the search
-            sweep.found_none_at = sweep.acks
+            sweep.found_none_at = sweep.acks_at_start
             sweep.rest_until_s = self._now_s() + _REST * sweep.fruitless_s
             sweep.fruitless_s = 0.0
         return removed

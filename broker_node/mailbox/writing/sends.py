@@ -131,8 +131,8 @@ class Sends:
         with mailbox.backend.commit.atomic():
             stored = writer.stage(mailbox, replace(message, header=header), now_ms)
             msg_id = mailbox.last_id
-            if mailbox.windows and options.tier == NORMAL:
-                mailbox.staged_openings[msg_id] = stored
+            if mailbox.waiters.windows and options.tier == NORMAL:
+                mailbox.staged.openings[msg_id] = stored
                 writer.fetcher.wake(mailbox)  # before `then`, so that the loop serves the windows before it commits
             if idempotency_id:
                 writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + writer.task_dedup_window_ms)
@@ -142,7 +142,7 @@ class Sends:
         return True
 
     def _on_opened(self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, task: bytes, done: TaskDone) -> None:
-        mailbox.staged_openings.pop(msg_id, None)
+        mailbox.staged.openings.pop(msg_id, None)
         self._writer.on_committed(failure, mailbox, b"", msg_id, None)
         self._mailboxes.counters.sends += failure is None
         done(failure, b'{"error":"","task":"%b","generation":1,"msg_id":%d}' % (task, msg_id))

@@ -11,13 +11,13 @@ Rows = dict[tuple[Table, bytes], bytes | None]  # sealed values; None deletes th
 
 def read_row(mailbox: Mailbox, table: Table, key: bytes) -> bytes | None:
     """The latest value of a row, also if it is not durable."""
-    staged = mailbox.staged_rows.get((table, key))
+    staged = mailbox.staged.rows.get((table, key))
     return mailbox.backend.store.get(table, key) if staged is None else staged[table, key]
 
 
 def is_staged(mailbox: Mailbox, table: Table, key: bytes) -> bool:
     """Whether the commit of a change of this row has not returned."""
-    return (table, key) in mailbox.staged_rows
+    return (table, key) in mailbox.staged.rows
 
 
 def stage_rows(mailbox: Mailbox, rows: Rows) -> None:
@@ -28,11 +28,11 @@ def stage_rows(mailbox: Mailbox, rows: Rows) -> None:
             batch.delete(table, key)
         else:
             batch.put(table, key, value)
-        mailbox.staged_rows[table, key] = rows
+        mailbox.staged.rows[table, key] = rows
     mailbox.after_ack_commit(_on_committed, mailbox, rows)
 
 
 def _on_committed(_: Mq9Error | None, mailbox: Mailbox, rows: Rows) -> None:
     for place in rows:
-        if mailbox.staged_rows.get(place) is rows:
-            del mailbox.staged_rows[place]
+        if mailbox.staged.rows.get(place) is rows:
+            del mailbox.staged.rows[place]

@@ -126,7 +126,7 @@ class MessageWriter:
             window_ms = self.task_dedup_window_ms if options.task == NEW_TASK else self.dedup_window_ms
             self.ids.stage(mailbox, options.idempotency_id, msg_id, now_ms + window_ms)
         mailbox.staged_ops += 1  # as in `after_commit`, with one call less
-        if mailbox.windows and is_plain(options):
+        if mailbox.waiters.windows and is_plain(options):
             mailbox.backend.commit.then(self._on_stored_for_windows, mailbox, msg_id, stored, done)
         else:
             mailbox.backend.commit.then(self._on_stored, mailbox, options.key, msg_id, replaced, done)
@@ -228,7 +228,7 @@ class MessageWriter:
         if message.key:
             row = compaction_key(mailbox.id, message.key)
             batch.put(Table.KEY, row, seal(row, compaction_value(tier, msg_id)))
-            mailbox.staged_keys[message.key] = KeyedMessage(
+            mailbox.staged.keys[message.key] = KeyedMessage(
                 MessageRef(tier, msg_id, size, message.expires_ms), message.header, message.payload, staged=True
             )
         mailbox.counts[tier] += 1
@@ -252,14 +252,14 @@ class MessageWriter:
             return
         mailbox.visible_id = msg_id
         if key:
-            staged = mailbox.staged_keys.get(key)
+            staged = mailbox.staged.keys.get(key)
             if staged is not None and staged.row.msg_id == msg_id:
-                del mailbox.staged_keys[key]
+                del mailbox.staged.keys[key]
             if replaced is not None:
                 if self._continue_attempts(mailbox, replaced.msg_id, b""):  # they have begun during the commit
                     mailbox.after_ack_commit(ignore_result)
                 self.deleter.on_deleted(mailbox, replaced)
-        if mailbox.long_polls or mailbox.has_subscribers:
+        if mailbox.waiters.long_polls or mailbox.waiters.has_subscribers:
             self.fetcher.wake(mailbox)
 
     def _on_stored(
@@ -330,7 +330,7 @@ class MessageWriter:
 
     def current_for_key(self, mailbox: Mailbox, key: bytes) -> KeyedMessage | None:
         """The newest message with the key, staged or stored, or None."""
-        staged = mailbox.staged_keys.get(key)
+        staged = mailbox.staged.keys.get(key)
         return staged if staged is not None else self.stored_for_key(mailbox, key)
 
     def reply_if_unchanged(self, mailbox: Mailbox, current: KeyedMessage, message: NewMessage, done: SendDone) -> bool:
