@@ -29,6 +29,7 @@ _PUBLISH: Final = re.compile(
     rb"(H?)PUB ([!-~\x80-\xff]{1,1024}+) (?:([!-~\x80-\xff]{1,1024}+) )?([0-9]{1,9}+)(?: ([0-9]{1,9}+))?\r\n"
 ).match
 _ACK_NUMBERS: Final = re.compile(rb"[^.]*\.([0-9]{1,19})(?:\.[^.]*){3}").fullmatch
+_SIZE_DIGITS_MAX: Final = 9  # as in _PUBLISH
 _HEADER_START: Final = b"NATS/1.0"
 _HEADER_END: Final = b"\r\n\r\n"
 _SEND: Final = b"$mq9.AI.MSG.SEND."
@@ -62,31 +63,37 @@ def read_mixed(data: bytes, position: int, header_max: int, payload_max: int, co
 def _read_run(data: bytes, position: int, limits: tuple[int, int, int], *, is_mixed: bool) -> tuple[list[Publish], int]:
     header_max, payload_max, count_max = limits
     messages: list[Publish] = []
-    end = len(data)
+    last = b""  # the subject of the previous message
     while len(messages) < count_max and (match := _PUBLISH(data, position)):
-        h, subject, reply, first, second = match.groups(b"")
-        if h and not second:
-            reply, first, second = b"", reply, first
-        if bool(h) != bool(second) or not first.isdigit() or len(first) > 9:
+        h, subject, reply, header_size, size = match.groups(b"")
+        if not size:  # the line has one word less: the header size of a PUB, or the reply subject of an HPUB
+            reply, header_size, size = (b"", reply, header_size) if h else (reply, b"0", header_size)
+        elif not h:
+            break  # a PUB with two sizes
+        if not header_size.isdigit() or len(header_size) > _SIZE_DIGITS_MAX:
             break
-        start, header_size, size = match.end(), int(first) if h else 0, int(second or first)
-        payload, stop = start + header_size, start + size
-        if header_size > min(size, header_max) or size > payload_max or data[stop : stop + 2] != b"\r\n" or stop + 2 > end:
+        start = match.end()
+        payload_start, stop = start + int(header_size), start + int(size)
+        is_within_limits = payload_start - start <= header_max and payload_start <= stop <= start + payload_max
+        if not is_within_limits or data[stop : stop + 2] != b"\r\n":
             break
-        header = data[start:payload]
+        header = data[start:payload_start]
         if header and not (header.startswith(_HEADER_START) and header.endswith(_HEADER_END)):
             break
-        if messages:
-            last = messages[-1].subject
-            if subject == last:
-                subject = last
-            elif not (subject.startswith(_SEND) and last.startswith(_SEND)) and (
-                not is_mixed or subject.startswith(_COMMAND) or last.startswith(_COMMAND)
-            ):
+        if subject != last:  # otherwise the messages share one object, so that callers can compare with `is`
+            if last and not _may_follow(subject, last, is_mixed=is_mixed):
                 break
-        messages.append(Publish(subject, reply, header, data[payload:stop]))
+            last = subject
+        messages.append(Publish(last, reply, header, data[payload_start:stop]))
         position = stop + 2
     return messages, position
+
+
+def _may_follow(subject: bytes, last: bytes, *, is_mixed: bool) -> bool:
+    """Whether a run continues with another subject."""
+    if subject.startswith(_SEND) and last.startswith(_SEND):
+        return True
+    return is_mixed and not (subject.startswith(_COMMAND) or last.startswith(_COMMAND))
 
 
 def count_plain(messages: list[Publish], position: int, room_bytes: int) -> tuple[int, int, bytes, bytes]:

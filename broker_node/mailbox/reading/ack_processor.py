@@ -31,6 +31,7 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.leases import FAILURES_PER_TURN
 from broker_node.mailbox.reading.taker import MAX_DELIVER
+from broker_node.mailbox.reading.waiting import withhold
 from broker_node.mailbox.writing.replaced import end_replaced, is_replaced
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
@@ -53,6 +54,9 @@ class Outcome(StrEnum):
     RELEASE = "release"
     DEAD = "dead"
     WORKING = "working"
+
+
+_FINAL_OUTCOMES: Final = (Outcome.DONE, Outcome.DEAD)
 
 
 class Ack(NamedTuple):
@@ -117,28 +121,39 @@ class AckProcessor:
         if group is None:
             done(None)
             return
-        if mailbox.slot is not None and (ack.outcome in (Outcome.DONE, Outcome.DEAD) or ack.delay_s):
-            lost_id = self._find_lost(mailbox, group, ack)
-            if lost_id:
-                done = partial(_report_lost, done, lost_id)
+        # An earlier leader may have delivered a message. The client must know that, if it expects the message to stay away.
+        expects_no_delivery = ack.outcome in _FINAL_OUTCOMES or ack.delay_s
+        if mailbox.slot is not None and expects_no_delivery and (lost_id := self._find_lost(mailbox, group, ack)):
+            done = partial(_report_lost, done, lost_id)
         if ack.outcome is not Outcome.DONE:
             group.separate()
         deliveries = group.deliveries_of(ack.msg_ids) if ack.mode == SINGLE else group.deliveries_up_to(ack.msg_ids)
-        if group.stored and (overdue := {each for each in deliveries if self.fetcher.leases.is_overdue(group, each.msg_id)}):
-            deliveries = [each for each in deliveries if each not in overdue]
-            done = partial(_report_lost, done, min(each.msg_id for each in overdue))
+        if group.stored:  # only stored deliveries have a time limit
+            deliveries, done = self._without_overdue(group, deliveries, done)
         if ack.outcome is Outcome.DONE:
             self.mailboxes.counters.acks += requests
             self._acknowledge(mailbox, group, deliveries, done, is_awaited=is_awaited)
         elif ack.outcome is Outcome.WORKING:
-            for lease in {each.lease for each in deliveries if each.lease is not None}:
-                self.fetcher.leases.renew(mailbox, group, lease, ack.owner, ack.lease_ms)
+            self._renew(mailbox, group, deliveries, ack)
             done(None)
         else:
             self.mailboxes.counters.nacks += 1
-            for stored in filter(None, (group.stored.get(each.msg_id) for each in deliveries)):
-                stored.ends_ms = 0  # the attempt has ended in time
+            for delivery in deliveries:
+                if (stored := group.stored.get(delivery.msg_id)) is not None:
+                    stored.ends_ms = 0  # the attempt has ended in time
             self._return(mailbox, group, deliveries, ack, done)
+
+    def _without_overdue(self, group: Group, deliveries: list[Delivery], done: Done) -> tuple[list[Delivery], Done]:
+        """The deliveries within their time limit, and a `done` that reports the first other one as lost."""
+        overdue = {each for each in deliveries if self.fetcher.leases.is_overdue(group, each.msg_id)}
+        if not overdue:
+            return deliveries, done
+        in_time = [each for each in deliveries if each not in overdue]
+        return in_time, partial(_report_lost, done, min(each.msg_id for each in overdue))
+
+    def _renew(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack) -> None:
+        for lease in {each.lease for each in deliveries if each.lease is not None}:
+            self.fetcher.leases.renew(mailbox, group, lease, ack.owner, ack.lease_ms)
 
     def ack_pushed(self, mailbox: Mailbox, fence: int, msg_id: int, owner: ConnectionId) -> bool:
         """Acknowledge a message that is leased to this connection. Returns False if `ack` must do it."""
@@ -242,22 +257,18 @@ class AckProcessor:
     def _return(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack, done: Done) -> None:
         """Deliver the messages again, or move those that were delivered too often."""
         is_changed, moved = False, 0
+        must_survive = bool(ack.reason or ack.fence or ack.has_time)  # a restart
         for delivery in deliveries:
             definition = definition_for(mailbox, group, delivery.msg_id)
-            is_stored = bool(ack.reason or ack.fence or ack.has_time or delivery.msg_id in group.stored)
-            is_last = 0 < definition.max_deliver <= delivery.count
-            is_dead = ack.outcome is Outcome.DEAD or (ack.outcome is Outcome.RETRY and is_last)
-            is_dead = is_dead and not is_replaced(group, delivery.msg_id)
+            is_dead = _is_dead(definition, delivery, ack) and not is_replaced(group, delivery.msg_id)
             if ack.outcome is Outcome.RELEASE:
                 delivery.count -= 1
             delay_s = 0.0 if is_dead else self._delay_s(definition, delivery, ack)
+            is_stored = must_survive or delivery.msg_id in group.stored
             if is_stored:
-                due_ms = self.mailboxes.clock.wall_ms() + round(delay_s * 1000) if delay_s else 0
-                reason = "" if ack.outcome is Outcome.RELEASE else ack.reason or ack.outcome.value
-                self.fetcher.leases.store(mailbox, group, delivery, due_ms=due_ms, reason=reason)
-            if is_dead and moved >= FAILURES_PER_TURN and definition.dead_letter:
-                group.delay([delivery])
-                delivery.lease = None
+                self._store_return(mailbox, group, delivery, ack, delay_s)
+            if is_dead and moved >= FAILURES_PER_TURN and definition.dead_letter:  # it moves in a later turn
+                withhold(group, delivery)
                 self.fetcher.leases.store_dead(mailbox, group, delivery, _reason_of(ack))
                 self.fetcher.events.on_waiting_letter(mailbox, group, delivery)
             elif is_dead:
@@ -274,6 +285,12 @@ class AckProcessor:
             mailbox.after_ack_commit(done)
         else:
             done(None)
+
+    def _store_return(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, delay_s: float) -> None:
+        """Store the time of the next delivery, and the reason if the attempt counts."""
+        due_ms = self.mailboxes.clock.wall_ms() + round(delay_s * 1000) if delay_s else 0
+        reason = "" if ack.outcome is Outcome.RELEASE else ack.reason or ack.outcome.value
+        self.fetcher.leases.store(mailbox, group, delivery, due_ms=due_ms, reason=reason)
 
     @staticmethod
     def _delay_s(definition: Definition, delivery: Delivery, ack: Ack) -> float:
@@ -318,6 +335,12 @@ class AckProcessor:
         else:
             group.nack(deliveries)
             self.fetcher.wake(mailbox)
+
+
+def _is_dead(definition: Definition, delivery: Delivery, ack: Ack) -> bool:
+    """Whether the worker gives up the message, or its last attempt has failed."""
+    is_last = 0 < definition.max_deliver <= delivery.count
+    return ack.outcome is Outcome.DEAD or (ack.outcome is Outcome.RETRY and is_last)
 
 
 def _reason_of(ack: Ack) -> str:

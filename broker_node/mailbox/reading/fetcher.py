@@ -87,34 +87,46 @@ class Fetcher:
     def _begin(self, poll: LongPoll) -> None:
         """All earlier messages are visible."""
         mailbox, params = poll.mailbox, poll.params
-        former = self.repeated_polls.find(params.request)
-        if former is not None and former.done is not None and former.params.owner != params.owner:
-            self._drop(former)  # its client has given up that connection
-        if params.feed and poll.window is None:
-            for former in [each for each in self.long_polls_of.get(params.owner, ()) if each.params.feed == params.feed]:
-                self._finish(former, None, [])
+        if params.request or params.feed:
+            self._end_former(poll)
         if not params.group:
             poll.after_id = self.groups.start_of(mailbox, params, inclusive=False)
             self._search(poll)
             return
         group = self.groups.find(mailbox, params.group)
-        if group is not None and group.is_start_durable and not params.restart_group:
-            if params.stamp and (replaced := group.take_over(params.stamp, params.owner)) is not None:
-                self.on_disconnected(replaced)  # its broker may be silent, and later messages must not overtake its leases
-            if not params.keep_leases and poll.window is None:
-                self.leases.end_of(mailbox, group, params.owner)
-            if params.request or NO_CONNECTION in group.leases:
-                self.leases.end_lost(mailbox, group, params)
+        if group is None:
+            group = self.groups.create_group(mailbox, None, params)
+        elif params.restart_group:
+            self.leases.end_all(mailbox, group)
+            group = self.groups.create_group(mailbox, group, params)
+        elif group.is_start_durable:
+            self._end_replaced_leases(group, poll)
             self._attempt(poll)
             return
-        if group is not None and params.restart_group:
-            self.leases.end_all(mailbox, group)
-        if group is None or params.restart_group:
-            group = self.groups.create_group(mailbox, group, params)
         # The start of a group must be durable before its first delivery. Otherwise a crash could move the
         # start behind messages that the group has not acknowledged.
         self._defer(poll)
         mailbox.after_ack_commit(self._on_group_durable, group, poll)
+
+    def _end_former(self, poll: LongPoll) -> None:
+        """End the waiting requests that this one repeats or replaces."""
+        params = poll.params
+        former = self.repeated_polls.find(params.request)
+        if former is not None and former.done is not None and former.params.owner != params.owner:
+            self._drop(former)  # its client has given up that connection
+        if params.feed and poll.window is None:  # a feed has one request at a time
+            for former in [each for each in self.long_polls_of.get(params.owner, ()) if each.params.feed == params.feed]:
+                self._finish(former, None, [])
+
+    def _end_replaced_leases(self, group: Group, poll: LongPoll) -> None:
+        """End the leases that the client gives up with this request."""
+        mailbox, params = poll.mailbox, poll.params
+        if params.stamp and (replaced := group.take_over(params.stamp, params.owner)) is not None:
+            self.on_disconnected(replaced)  # its broker may be silent, and later messages must not overtake its leases
+        if not params.keep_leases and poll.window is None:
+            self.leases.end_of(mailbox, group, params.owner)
+        if params.request or NO_CONNECTION in group.leases:
+            self.leases.end_lost(mailbox, group, params)
 
     def _on_group_durable(self, failure: Mq9Error | None, group: Group, poll: LongPoll) -> None:
         mailbox = poll.mailbox

@@ -74,8 +74,18 @@ class Taker:
         if mailbox.definition.rate_limit or mailbox.definition.overtake_limit or last_fair_ids(mailbox):
             self.fair.take(mailbox, group, batch, examined)
             return batch
+        has_read_all = self._take_tiers(mailbox, group, batch, examined)
+        has_filter = params.tags or params.tiers != ALL_TIERS
+        if has_read_all and not has_filter and group.unacked_count < UNACKED_PER_GROUP_MAX:
+            group.on_read(mailbox.visible_id)  # until the next message, a FETCH needs no search
+        return batch
+
+    def _take_tiers(self, mailbox: Mailbox, group: Group, batch: FetchBatch, examined: list[int] | None) -> bool:
+        """Returns whether it has reached the end of the last tier."""
+        wanted = batch.params.tiers
         for tier in range(TIERS):
-            if not params.tiers >> tier & 1 or not (mailbox.counts[tier] or group.tiers[tier].ready or examined):
+            may_have_messages = mailbox.counts[tier] or group.tiers[tier].ready or examined
+            if not (may_have_messages and wanted >> tier & 1):
                 continue
             try:
                 self._take_tier(mailbox, group, tier, batch, examined)
@@ -84,17 +94,14 @@ class Taker:
                     raise
                 # The client gets the messages that were read before. The next FETCH gets the error.
                 self.mailboxes.report_damage(mailbox, failure)
-                break
+                return False
             except NotLoaded:
                 if not batch.messages:
                     raise
-                break
+                return False
             if batch.is_full:
-                break
-        else:
-            if not params.tags and params.tiers == ALL_TIERS and group.unacked_count < UNACKED_PER_GROUP_MAX:
-                group.on_read(mailbox.visible_id)
-        return batch
+                return False
+        return True
 
     def _take_tier(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int] | None) -> None:
         if examined is not None or group.tiers[tier].ready:

@@ -63,6 +63,9 @@ REPORTED_GROUPS_MAX: Final = 20  # in one heartbeat
 MAILBOXES_MAX: Final = 1000  # with dead letters, or with tasks that wait for an answer
 LISTED_MAILBOXES_MAX: Final = 100  # in each list of /backlogz
 ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")  # fields that the broker sets
+# How the fields of several brokers combine.
+_SUMS: Final = ("lag", "leased", "tasks", "questions", *ACTIVITY)
+_BY_MAILBOX: Final = ("asking", "dead_letters", "held", "unread", "failed", "stuck", "causes", "holdings", "public")
 ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
 REREAD_S: Final = 60.0  # without commits, the rows are read only so often, to find damage
 REST: Final = 50  # after a round, the reporter rests so many times as long as it has worked
@@ -133,29 +136,21 @@ class Backlog(msgspec.Struct):
 
 def total_backlog(reports: Sequence[Backlog]) -> Backlog:
     """The backlog of all brokers of a cluster."""
-    dead_letters: dict[int, int] = {}
-    for each in reports:
-        dead_letters |= each.dead_letters  # several brokers can count the same dead-letter mailbox
-    return Backlog(
-        lag=sum(each.lag for each in reports),
-        lag_max=max(each.lag_max for each in reports),
-        leased=sum(each.leased for each in reports),
-        oldest_ms=min((each.oldest_ms for each in reports if each.oldest_ms), default=0),
-        tasks=sum(each.tasks for each in reports),
-        questions=sum(each.questions for each in reports),
-        asking={mailbox: count for each in reports for mailbox, count in each.asking.items()},
-        dead_letters=dead_letters,
-        held={mailbox: count for each in reports for mailbox, count in each.held.items()},
-        unread={mailbox: count for each in reports for mailbox, count in each.unread.items()},
-        failed={mailbox: count for each in reports for mailbox, count in each.failed.items()},
-        task_letters=dict(sum((Counter(each.task_letters) for each in reports), Counter[int]())),
-        stuck={mailbox: count for each in reports for mailbox, count in each.stuck.items()},
-        causes={mailbox: code for each in reports for mailbox, code in each.causes.items()},
-        holdings={mailbox: holding for each in reports for mailbox, holding in each.holdings.items()},
-        public={mailbox: address for each in reports for mailbox, address in each.public.items()},
-        **{name: sum(getattr(each, name) for each in reports) for name in ACTIVITY},
-        groups=heapq.nlargest(REPORTED_GROUPS_MAX, (group for each in reports for group in each.groups), key=attrgetter("lag")),
-    )
+    total = Backlog()
+    task_letters: Counter[int] = Counter()
+    for report in reports:
+        for name in _SUMS:
+            setattr(total, name, getattr(total, name) + getattr(report, name))
+        # One count for each mailbox, and no sum: several brokers can count the same dead-letter mailbox.
+        for name in _BY_MAILBOX:
+            getattr(total, name).update(getattr(report, name))
+        task_letters += Counter(report.task_letters)  # each broker knows the letters of its own tasks
+        total.groups += report.groups
+    total.lag_max = max(report.lag_max for report in reports)
+    total.oldest_ms = min((report.oldest_ms for report in reports if report.oldest_ms), default=0)
+    total.task_letters = dict(task_letters)
+    total.groups = heapq.nlargest(REPORTED_GROUPS_MAX, total.groups, key=attrgetter("lag"))
+    return total
 
 
 def largest_counts(counts: Mapping[int, int]) -> list[tuple[int, int]]:

@@ -3,7 +3,7 @@
 There is no index: the search reads the rows of the mailboxes, or those of the tasks, in the order of the mailbox ids. So its
 positions contain no address. One page reads a limited number of rows, and can therefore be empty before the end.
 
-With the prefix `$mqtt.`, it finds the queues of MQTT sessions instead, by a part of their client id.
+With the prefix of hidden mailboxes, it finds those instead. Their extension decides whether they have the text.
 """
 
 from __future__ import annotations
@@ -60,27 +60,26 @@ def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[
 
 def _find_among_all(partition: Partition, page: Page, search: Search, found: Found) -> Generator[int, None, bytes]:
     mailboxes = partition.mailboxes
-    is_of_queues = page.prefix == QUEUE_PREFIX and not search.task_states
-    first, after = (page.after[0], page.after[1:_POSITION_BYTES_MAX]) if page.after else (0, b"")
+    is_of_hidden = page.prefix == QUEUE_PREFIX and not search.task_states
+    table = Table.TASK_ORDER if search.task_states else Table.STATE
+    first, after = int.from_bytes(page.after[:1]), page.after[1:_POSITION_BYTES_MAX]
     for number, backend in enumerate((mailboxes.durable, mailboxes.memory)[first:], first):
         start, stop = slot_range(page.slot)
-        table = Table.TASK_ORDER if search.task_states else Table.STATE
         while rows := backend.store.scan(table, max(start, after + b"\0"), stop, _CHUNK):
             search.rows_left -= len(rows)
             for row in rows:
                 if row[0] <= after:
                     continue  # another task of the last mailbox
                 after = row[0]
-                session = partition.search_hidden(unpack_state(*row).address, search.has_text) if is_of_queues else {}
-                if not (session if is_of_queues else _is_match(row, search)):
+                session = partition.search_hidden(unpack_state(*row).address, search.has_text) if is_of_hidden else {}
+                is_candidate = bool(session) if is_of_hidden else _is_match(row, search)
+                if not is_candidate:
                     continue
                 after = row[0][:_ID_BYTES] + _AFTER_ALL_ROWS
                 if search.having and not (yield from _has(partition, backend, row, search)):
                     continue
                 mailbox = _live_mailbox(mailboxes, backend, unpack_u64(row[0][:_ID_BYTES]))
-                if not mailbox or mailbox.definition.is_mqtt_queue != is_of_queues or mailbox.address.startswith(INTERNAL_PREFIX):
-                    continue
-                if not (is_of_queues or (mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address))):
+                if mailbox is None or not _is_listed(mailbox, page, search, is_of_hidden=is_of_hidden):
                     continue
                 fields = _describe(partition, mailbox, search.having)
                 found.append((bytes((number,)) + after, {"id": str(mailbox.id), **fields, **session}))
@@ -94,6 +93,13 @@ def _find_among_all(partition: Partition, page: Page, search: Search, found: Fou
             partition.check_open()
         after = b""
     return b""
+
+
+def _is_listed(mailbox: Mailbox, page: Page, search: Search, *, is_of_hidden: bool) -> bool:
+    """What only the loaded mailbox decides. The rows of a task do not contain its address."""
+    if mailbox.definition.is_mqtt_queue != is_of_hidden or mailbox.address.startswith(INTERNAL_PREFIX):
+        return False
+    return is_of_hidden or (mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address))
 
 
 def _has(partition: Partition, backend: StorageBackend, row: Row, search: Search) -> Generator[int, None, bool]:

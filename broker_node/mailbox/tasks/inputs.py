@@ -86,7 +86,7 @@ class Inputs:
             self._mailboxes.report_damage(mailbox, failure)
 
     def before_deletion(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> None:
-        """A client deletes a message of a task, in an atomic block. Each later attempt of a task with steps needs the first one."""
+        """A client deletes a message of a task, in an atomic block. With steps, each later attempt needs the first one."""
         task = self._store.find(mailbox, task_id)
         if task is None or task.head.log is None or task.head.has_ended:
             return

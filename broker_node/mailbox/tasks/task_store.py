@@ -202,6 +202,12 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     def has_ended(self) -> bool:
         return self.state in ENDED
 
+    @property
+    def has_times(self) -> bool:
+        """Whether it has an EXPIRY row, or may need one."""
+        has_limit = self.deadline_ms or self.start_by_ms or self.check_ms or self.ask or self.wait
+        return bool(has_limit or self.due_ms or self.state in ENDED)
+
 
 class Task(msgspec.Struct, eq=False, gc=False):
     """A task with its latest changes."""
@@ -254,6 +260,28 @@ def put_row(mailbox: Mailbox, task: Task, kind: TaskRow, number: int, value: byt
     task.head.extra_size += size
     mailbox.resize(size)
     stage_rows(mailbox, {(_TASK, key): row})
+
+
+def _apply_event(mailbox: Mailbox, head: TaskHead, event: TaskEvent, previous: TaskState | None, now_ms: int) -> None:
+    """Set the state, and end what belongs to the previous one. `head.updated_ms` is the time of the event already."""
+    state = head.state = event.state
+    head.reason = event.reason
+    head.generation += 1
+    event.time_ms = head.updated_ms
+    if head.wait is not None and state is not previous:
+        head.wait = None
+    if head.continued is not None and state is not TaskState.SUBMITTED:  # it does not wait for a worker any more
+        delete_continued(mailbox, *head.continued)
+        head.continued = None
+    if head.attempts and head.attempts[-1].number == head.attempt:
+        head.attempts[-1].on_event(event, head.generation)
+    is_asking = state in ASKING
+    if is_asking or head.family:
+        head.family = head.family or Family()
+        head.family.set_question(OWN_NODE, is_open=is_asking)
+        head.ask = event.ask
+    if head.opening.ancestors:  # an open subtask checks regularly whether its parent still exists
+        head.check_ms = 0 if state in ENDED else head.check_ms or now_ms + SUBTASK_CHECK_S * 1000
 
 
 def keep_ms(mailbox: Mailbox) -> int:
@@ -376,27 +404,39 @@ class TaskStore:
         if result:
             head.size += self._put_json(mailbox, task, TaskRow.RESULT, result) - head.result_size
             head.result_size = len(result)
-        has_ended = head.state in ENDED
-        if has_ended:
-            snapshot = b""
-            if head.kept_id:
-                self._objects.keep(mailbox, head.kept_id, is_kept=False)
-                head.kept_id = 0
-            if head.has_snapshot_object:
-                self.set_snapshot_object(mailbox, task, None)
-            if event is not None:
-                self._put_output(mailbox, task)
-        if snapshot or (has_ended and head.snapshot_size):
-            head.size += self._put_json(mailbox, task, TaskRow.SNAPSHOT, snapshot) - head.snapshot_size
-            head.snapshot_size = len(snapshot)
-        if has_ended or head.due_ms or head.deadline_ms or head.start_by_ms or head.check_ms or head.ask or head.wait:
+        if head.state in ENDED:
+            self._release_work(mailbox, task, has_event=event is not None)
+        elif snapshot:
+            self._put_snapshot(mailbox, task, snapshot)
+        if head.has_times:
             self._schedule(mailbox, task)
         key = task.head_key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
         mailbox.backend.commit.batch.put(_TASK, key, seal(key, _encode(head)))
         mailbox.resize(head.size - size_before)
         self._await_commit(mailbox, task)
-        if (head.family or head.opening.ancestors) and event is not None and (event.state is not previous or previous in ASKING):
+        if event is None or not (head.family or head.opening.ancestors):
+            return
+        # Relatives learn each new state. A task that asks can replace its question without one.
+        if event.state is not previous or previous in ASKING:
             self._events.on_related(mailbox, task, event)
+
+    def _release_work(self, mailbox: Mailbox, task: Task, *, has_event: bool) -> None:
+        """The task has ended: drop what only a later attempt would need, and store its live output."""
+        head = task.head
+        if head.kept_id:
+            self._objects.keep(mailbox, head.kept_id, is_kept=False)
+            head.kept_id = 0
+        if head.has_snapshot_object:
+            self.set_snapshot_object(mailbox, task, None)
+        if has_event:
+            self._put_output(mailbox, task)
+        if head.snapshot_size:
+            self._put_snapshot(mailbox, task, b"")
+
+    def _put_snapshot(self, mailbox: Mailbox, task: Task, snapshot: bytes) -> None:
+        head = task.head
+        head.size += self._put_json(mailbox, task, TaskRow.SNAPSHOT, snapshot) - head.snapshot_size
+        head.snapshot_size = len(snapshot)
 
     def save_output(self, mailbox: Mailbox, task: Task) -> None:
         """Let the live output of a task that begins to wait leave the memory, in an atomic block that then stages the task."""
@@ -462,25 +502,12 @@ class TaskStore:
         now_ms = self._clock.wall_ms()
         if previous is None:
             head.size = _ROWS_BYTES
-        elif now_ms > head.updated_ms:
+        elif now_ms > head.updated_ms:  # the key of this row contains the time, so the row moves
             batch.delete(_ORDER, task.order_key or task_order_key(mailbox.id, head.updated_ms, task.id))
         if now_ms > head.updated_ms or not task.order_key:
             head.updated_ms = max(now_ms, head.updated_ms)
             task.order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
-        head.state, head.reason, event.time_ms = state, event.reason, head.updated_ms
-        head.generation += 1
-        if head.wait is not None and state is not previous:
-            head.wait = None
-        if head.continued is not None and state is not TaskState.SUBMITTED:
-            delete_continued(mailbox, *head.continued)
-            head.continued = None
-        if head.attempts and head.attempts[-1].number == head.attempt:
-            head.attempts[-1].on_event(event, head.generation)
-        if head.family or state in ASKING:
-            head.family, head.ask = head.family or Family(), event.ask
-            head.family.set_question(OWN_NODE, is_open=state in ASKING)
-        if head.opening.ancestors:
-            head.check_ms = 0 if state in ENDED else head.check_ms or now_ms + SUBTASK_CHECK_S * 1000
+        _apply_event(mailbox, head, event, previous, now_ms)
         key = task_key(mailbox.id, task.id, _EVENT, head.generation)
         row = seal(key, _encode(event))
         head.size += len(row)

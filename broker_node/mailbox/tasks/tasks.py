@@ -433,16 +433,11 @@ class Tasks:
             task, state = self._update_delivery(mailbox, task, update)
         elif update.if_generation != task.head.generation:
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
-        if update.steps:
-            link = None if update.result or update.snapshot else update.link
-            self._steps.append(mailbox, task, update.steps, link=link, overdraft_bytes=overdraft_bytes)
-        if update.result or update.snapshot:
-            self._attach_objects(mailbox, task, update)
-        if update.traceback:
-            put_traceback(mailbox, task, update.traceback)
-        has_event = update.state or update.reason or update.event or update.result or not task.head.generation
-        if not (has_event or update.snapshot or update.traceback or update.steps or update.wait):
-            done(None)
+        self._stage_attachments(mailbox, task, update, overdraft_bytes)
+        is_first = not task.head.generation  # a task begins with an event
+        has_event = is_first or update.is_event
+        if not (has_event or update.changes_rows):
+            done(None)  # it has only renewed the lease
             return
         event = TaskEvent(state, reason=update.reason, event=update.event, ask=update.ask) if has_event else None
         self.store.stage(mailbox, task, event, update.result, update.snapshot)
@@ -451,6 +446,17 @@ class Tasks:
         elif update.steps and any(step.usage for step in update.steps):
             self.subtasks.report_work(mailbox, task)
         mailbox.backend.commit.then(done)
+
+    def _stage_attachments(self, mailbox: Mailbox, task: Task, update: TaskUpdate, overdraft_bytes: int) -> None:
+        """Stage the steps, the objects and the traceback of an update. The caller then stages the task."""
+        has_value = update.result or update.snapshot
+        if update.steps:
+            link = None if has_value else update.link  # a request has one object, which belongs to the value first
+            self._steps.append(mailbox, task, update.steps, link=link, overdraft_bytes=overdraft_bytes)
+        if has_value:
+            self._attach_objects(mailbox, task, update)
+        if update.traceback:
+            put_traceback(mailbox, task, update.traceback)
 
     def _check_update(self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool) -> int:
         """Raise an error if the update cannot be stored. Returns the result of `Steps.check_room`."""

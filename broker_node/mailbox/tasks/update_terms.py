@@ -32,3 +32,13 @@ class TaskUpdate(msgspec.Struct):
     steps: list[Step] | None = None
     wait: Wait | None = None
     signals_after: int = 0  # a signal with a higher number ends the wait at once
+
+    @property
+    def is_event(self) -> bool:
+        """Whether it contains something that the caller of the task sees as an event."""
+        return bool(self.state or self.reason or self.event or self.result)
+
+    @property
+    def changes_rows(self) -> bool:
+        """Whether it contains something that is stored without an event."""
+        return bool(self.snapshot or self.traceback or self.steps or self.wait)
