@@ -96,7 +96,7 @@ class Stops:
             self._logged_s[activity] = now_s
             reason = _MAILBOX.sub(rf"\1{HIDDEN}", refusal.reason)
             log.warning("%s has stopped: %r", f"{activity.name} {name!r}" if name else activity.name, reason)
-        stops[activity, name] = Stop(activity, address, name, author, needs, resume, refusal.reason)
+        stops[activity, name] = Stop(activity, address, name, author=author, needs=needs, resume=resume, reason=refusal.reason)
         self._access.watchers.add(self._check_soon)
         self._check_at(refusal.until_ms)
         return False

@@ -60,5 +60,7 @@ class Answers:
         if first is not None and is_sealed(first.message.header):
             raise error("INVALID_REQUEST", reason="the task is sealed, so only the client that has submitted it can answer")
         author = task.head.opening.author if answer.is_for_descendant else None
-        message = admit(self._mailboxes, Offer(_CHECKED, mailbox, answer.address, answer.header, b"", answer.payload, author))
+        message = admit(
+            self._mailboxes, Offer(_CHECKED, mailbox, answer.address, answer.header, b"", answer.payload, author=author)
+        )
         self._sends.send(mailbox, message, lambda failure, _: done(failure))

@@ -58,7 +58,7 @@ class SessionCopies:
 
         def stage(**more: object) -> bool:
             payload, options = msgspec.json.encode(fields | more), SendOptions(tags=_EVENT_TAG)
-            copy = Offer(TASK_SESSION, mailbox, opening.session, header, b"", payload, opening.author, options=options)
+            copy = Offer(TASK_SESSION, mailbox, opening.session, header, b"", payload, author=opening.author, options=options)
             return self._transfers.stage_later(copy)
 
         if not result:

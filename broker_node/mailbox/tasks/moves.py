@@ -104,7 +104,7 @@ class Moves:
         ttl_ms = max(task.head.deadline_ms - now_ms, 1) if task.head.deadline_ms else 0
         return [
             Offer(
-                NEXT_AGENT, mailbox, address, each.header, each.reply, each.payload, opening.author,
+                NEXT_AGENT, mailbox, address, each.header, each.reply, each.payload, author=opening.author,
                 options=SendOptions(tier, ttl_ms=ttl_ms, tags=each.tags), account="", opening=opening,
                 link=self._objects.of_message(mailbox, msg_id),
                 files=self._store.files(mailbox, task, ObjectRow.FILE) if msg_id == task.current else (),

@@ -88,9 +88,10 @@ class Subtasks:
         """Stage the node of a child, in the atomic block of its message. A child that runs again keeps its id."""
         own, now_ms, child = parent.head.opening, self._clock.wall_ms(), node_id(parent.id, address, key)
         old = latest_node(mailbox, parent.id, child)
-        node = replace(
-            old or Node(child, own.node, opening.key, address, opening.task, now_ms, now_ms), parent_rerun_id=parent.head.rerun_id
+        node = old or Node(
+            id=child, parent=own.node, key=opening.key, address=address, task=opening.task, created_ms=now_ms, updated_ms=now_ms
         )
+        node = replace(node, parent_rerun_id=parent.head.rerun_id)
         self._put(mailbox, parent, old, node)
         ancestors = (*own.ancestors, (mailbox.address, parent.id))
         return replace(opening, task=node.task, ancestors=ancestors, node=child, parent_node=own.node)

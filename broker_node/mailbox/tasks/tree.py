@@ -64,11 +64,23 @@ def node_of(mailbox: Mailbox, task: bytes, head: TaskHead, event: bytes) -> Node
     """`event`: the JSON of the latest event."""
     opening, question = head.opening, event or b"null" if head.state in ASKING else b""
     return Node(
-        opening.node, opening.parent_node, opening.key, mailbox.address, task, head.created_ms, head.updated_ms, head.state,
-        head.generation, head.attempt, mailbox.definition.agent, head.reason, question, head.ask,
+        id=opening.node,
+        parent=opening.parent_node,
+        key=opening.key,
+        address=mailbox.address,
+        task=task,
+        created_ms=head.created_ms,
+        updated_ms=head.updated_ms,
+        state=head.state,
+        generation=head.generation,
+        attempt=head.attempt,
+        agent=mailbox.definition.agent,
+        reason=head.reason,
+        question=question,
+        ask=head.ask,
         wait=head.wait.code if head.wait is not None and head.is_waiting else "",
         usage=head.log.usage if head.log is not None else None,
-    )  # fmt: skip
+    )
 
 
 def latest_node(mailbox: Mailbox, task: bytes, node: int) -> Node | None:

@@ -218,10 +218,22 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False):
         """The form in which it goes to another mailbox: see `from_transfer`."""
         options = self.options
         return Transfer(
-            self.address, self.header, self.reply, self.payload, options.tier, options.key, options.delay_ms, options.ttl_ms,
-            options.tags, options.idempotency_id, self.opening, None, self.account, self.link, author=self.author,
+            self.address,
+            self.header,
+            self.reply,
+            self.payload,
+            tier=options.tier,
+            key=options.key,
+            delay_ms=options.delay_ms,
+            ttl_ms=options.ttl_ms,
+            tags=options.tags,
+            idempotency_id=options.idempotency_id,
+            opening=self.opening,
+            account=self.account,
+            link=self.link,
+            author=self.author,
             files=self.files,
-        )  # fmt: skip
+        )
 
 
 def admit(mailboxes: Mailboxes, offer: Offer) -> NewMessage:
@@ -300,7 +312,7 @@ def copy_for_session(origin: Origin, source: Mailbox, message: NewMessage, sessi
     header = with_lines(without_task(header), b"mq9-to: %b\r\n" % message.address + lines)
     options = SendOptions(message.options.tier, tags=message.options.tags)
     return Offer(
-        origin, source, session, header, message.reply, message.payload, message.author, None, options, link=message.link
+        origin, source, session, header, message.reply, message.payload, author=message.author, options=options, link=message.link
     )
 
 
@@ -315,9 +327,17 @@ def _admitted(offer: Offer) -> NewMessage:
     if account is None:
         account = "" if author is None else author.name
     return NewMessage(
-        offer.address, offer.header, offer.reply, offer.payload, offer.options, author, account, offer.link, offer.opening,
-        offer.files,
-    )  # fmt: skip
+        offer.address,
+        offer.header,
+        offer.reply,
+        offer.payload,
+        options=offer.options,
+        author=author,
+        account=account,
+        link=offer.link,
+        opening=offer.opening,
+        files=offer.files,
+    )
 
 
 def _marked(message: NewMessage, findings: list[Finding]) -> NewMessage:

@@ -108,10 +108,18 @@ class DeadLetters:
         )
         receipt, files = self.tasks.for_letter(mailbox, group, original)
         letter = Offer(
-            DEAD_LETTER, mailbox, source.dead_letter.encode(), header, message.reply, message.payload, source.author,
-            options=SendOptions(tier, tags=message.tags), account="",
-            link=self.mailboxes.large_objects.of_message(mailbox, msg_id), files=files,
-        )  # fmt: skip
+            DEAD_LETTER,
+            mailbox,
+            source.dead_letter.encode(),
+            header,
+            message.reply,
+            message.payload,
+            author=source.author,
+            options=SendOptions(tier, tags=message.tags),
+            account="",
+            link=self.mailboxes.large_objects.of_message(mailbox, msg_id),
+            files=files,
+        )
         # With access control, the owner of the old mailbox may send to the new one, and perhaps not read it.
         is_own = not self.mailboxes.access.has_grants() or letter.address == mailbox.address + b".dead"
         definition = Definition(

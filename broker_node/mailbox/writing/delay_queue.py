@@ -107,7 +107,15 @@ class DelayQueue:
         due_ms = now_ms + options.delay_ms
         delay_id = _IDS[secrets.randbelow(len(_IDS))] if writer.ids.has_delay_ids else 0
         msg_id = -delay_id or DELAYED_ID
-        message = StoredMessage(now_ms, delay_id, new.header, options.key, options.tags, new.reply, new.payload)
+        message = StoredMessage(
+            create_ms=now_ms,
+            expires_ms=delay_id,
+            header=new.header,
+            key=options.key,
+            tags=options.tags,
+            reply=new.reply,
+            payload=new.payload,
+        )
         with mailbox.backend.commit.atomic():
             self._put(mailbox, message, due_ms)
             if options.idempotency_id:

@@ -266,7 +266,14 @@ class Sends:
             fields.update(task=task_id.decode(), generation=self._tasks.add_message(mailbox, task, options.tier, msg_id))
         elif is_new:
             has_grant = is_by_grant(self._mailboxes.access, message.author, mailbox)
-            opening = TaskOpening(task_id, session, options.alternatives, options.start_within_ms, 0, message.author, has_grant)
+            opening = TaskOpening(
+                task_id,
+                session=session,
+                alternatives=options.alternatives,
+                start_within_ms=options.start_within_ms,
+                author=message.author,
+                is_by_grant=has_grant,
+            )
             if options.task_group:
                 generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)
             else:
