@@ -74,11 +74,11 @@ def _read_run(data: bytes, position: int, limits: tuple[int, int, int], *, is_mi
             break
         start = match.end()
         payload_start, stop = start + int(header_size), start + int(size)
-        is_within_limits = payload_start - start <= header_max and payload_start <= stop <= start + payload_max
+        is_within_limits = payload_start <= min(stop, start + header_max) and stop <= start + payload_max
         if not is_within_limits or data[stop : stop + 2] != b"\r\n":
             break
         header = data[start:payload_start]
-        if header and not (header.startswith(_HEADER_START) and header.endswith(_HEADER_END)):
+        if header and not _is_header_block(header):
             break
         if subject != last:  # otherwise the messages share one object, so that callers can compare with `is`
             if last and not _may_follow(subject, last, is_mixed=is_mixed):
@@ -87,6 +87,10 @@ def _read_run(data: bytes, position: int, limits: tuple[int, int, int], *, is_mi
         messages.append(Publish(last, reply, header, data[payload_start:stop]))
         position = stop + 2
     return messages, position
+
+
+def _is_header_block(header: bytes) -> bool:
+    return header.startswith(_HEADER_START) and header.endswith(_HEADER_END)
 
 
 def _may_follow(subject: bytes, last: bytes, *, is_mixed: bool) -> bool:

@@ -279,12 +279,15 @@ class AckProcessor:
             is_changed |= is_stored or is_dead
         self.fetcher.on_room(mailbox, group)
         if is_changed:
-            stored = [each for each in deliveries if each.msg_id in group.stored]
-            is_released = ack.outcome is Outcome.RELEASE  # not a failed attempt, so the rows do not contain the reason
-            self.fetcher.leases.on_returned(mailbox, group, stored, ack.reason if is_released else None)
+            self._report_return(mailbox, group, deliveries, ack)
             mailbox.after_ack_commit(done)
         else:
             done(None)
+
+    def _report_return(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack) -> None:
+        stored = [each for each in deliveries if each.msg_id in group.stored]
+        is_released = ack.outcome is Outcome.RELEASE  # not a failed attempt, so the rows do not contain the reason
+        self.fetcher.leases.on_returned(mailbox, group, stored, ack.reason if is_released else None)
 
     def _store_return(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, delay_s: float) -> None:
         """Store the time of the next delivery, and the reason if the attempt counts."""
