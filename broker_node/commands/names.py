@@ -42,7 +42,7 @@ def uses_of(text: str, mailboxes: Mailboxes, registry: Registry) -> Uses:
     if mailbox is None:
         return Uses(registered=registered, held=held)
     definition = mailbox.definition
-    is_implicit = definition.is_provisional or definition.is_agent_name or definition.desc == "dead letters"
+    is_implicit = definition.is_provisional or definition.is_agent_name or definition.is_for_dead_letters
     return Uses(order_at(definition.created_ms), is_implicit, definition.agent, registered, held)
 
 

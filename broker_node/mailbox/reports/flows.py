@@ -11,6 +11,7 @@ import msgspec
 
 from broker_node.base.counters import Counters
 from mq9.limits import FLOWS_MAX, FLOWS_SPAN_S
+from mq9.protocol.task_states import ENDED, OUTCOMES, TaskState
 from mq9.shares import share_of_one
 
 if TYPE_CHECKING:
@@ -18,8 +19,7 @@ if TYPE_CHECKING:
     from broker_node.mailbox.tasks.task_store import TaskHead
 
 READ_FLOWS: Final = b"$mq9.IN.TASK.FLOWS"
-_OUTCOMES: Final = ("completed", "failed", "rejected", "canceled")
-STATES: Final = ("submitted", *_OUTCOMES)
+STATES: Final = tuple(state.value for state in (TaskState.SUBMITTED, *OUTCOMES))
 _INTERVALS: Final = 6
 _INTERVAL_MS: Final = FLOWS_SPAN_S * 1000 // _INTERVALS
 
@@ -35,7 +35,7 @@ class Flow(msgspec.Struct, array_like=True):
     address: bytes
     agent: str
     since_ms: int
-    counts: dict[str, int]  # by STATES
+    counts: dict[str, int]  # by STATES; an earlier release can know fewer
 
 
 class FlowReport(msgspec.Struct, array_like=True):
@@ -57,7 +57,7 @@ def total_flows(reports: Iterable[FlowReport]) -> FlowReport:
         for flow in report.flows:
             key = flow.parent, flow.user, flow.mailbox
             if (known := sums.setdefault(key, flow)) is not flow:
-                counts = {state: known.counts[state] + flow.counts[state] for state in STATES}
+                counts = {state: known.counts.get(state, 0) + flow.counts.get(state, 0) for state in STATES}
                 sums[key] = msgspec.structs.replace(flow, since_ms=min(known.since_ms, flow.since_ms), counts=counts)
     busiest = nlargest(FLOWS_MAX, sums.values(), key=lambda flow: sum(flow.counts.values()))
     return FlowReport(busiest, is_partial or len(sums) > FLOWS_MAX)
@@ -76,7 +76,7 @@ class Flows:
     def add(self, mailbox: Mailbox, head: TaskHead, *, begins: bool) -> None:
         """A task has a new event. It counts if the task begins with it, or ends."""
         counters, opening, state = self._counters, head.opening, head.state
-        ends = state in _OUTCOMES
+        ends = state in ENDED
         if not (begins or ends):
             return
         if state == "completed":
