@@ -52,7 +52,8 @@ def _link_of(request: Request, mailbox: Mailbox, task: bytes, update: TaskUpdate
         return link_of_result(request, mailbox, task, update.result)
     if not request.header:
         return None, b""
-    value = update.snapshot or bytes(update.steps[-1].value)
+    steps = update.steps or []
+    value = update.snapshot or bytes(steps[-1].value)
     return link_of_snapshot(request, mailbox, task, value), b""
 
 
