@@ -116,7 +116,16 @@ class Partition:
         self.audit = self.mailboxes.audit  # None: there is no audit log
         self.timers = self.mailboxes.timers
 
-        # Each group gets the earlier ones. It reaches later ones only through the events at the end of this class.
+        self._build_components(host)
+
+        # The extensions.
+        self.parts = Parts()
+        self._attached: list[PartitionPart] = []
+        self._attach(extensions)
+        self.mailboxes.open(host.active)  # last, because a partition that has raised an error is never closed
+
+    def _build_components(self, host: PartitionHost) -> None:
+        """Each component gets earlier ones. It reaches later ones only through the events at the end of this class."""
         # mailbox/reading/.
         self.reader = MessageReader(self.mailboxes)
         self.groups = GroupStore(self.reader)
@@ -148,12 +157,6 @@ class Partition:
         self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)
         self._push_subscriptions: dict[Subscription, PushSubscription] = {}
         self._hand_over = HandOver(self.fetcher.leases, self.push_dispatcher.pause_claims)
-
-        # The extensions.
-        self.parts = Parts()
-        self._attached: list[PartitionPart] = []
-        self._attach(extensions)
-        self.mailboxes.open(host.active)  # last, because a partition that has raised an error is never closed
 
     def _attach(self, extensions: Iterable[PartOpener]) -> None:
         try:

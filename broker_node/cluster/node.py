@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from broker_node.base.callbacks import Done
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
 from broker_node.cluster.membership import disk_identity
-from broker_node.cluster.membership.broker_session import BrokerSession
+from broker_node.cluster.membership.broker_session import BrokerSession, Storage
 from broker_node.cluster.membership.hand_overs import HandOvers
 from broker_node.cluster.membership.isolation import IsolationDetector
 from broker_node.cluster.membership.lost_links import LostLinks
@@ -112,10 +112,8 @@ class ClusterNode:
         self.urls: list[str] = []
         self._websockets: dict[str, str] = {}
         objects = broker.objects
-        self.session = BrokerSession(
-            settings, clock, disk_identity.disk_id(broker.store), broker.lag_reporter, self,
-            store=broker.store, has_archive_problem=lambda: objects is not None and bool(objects.problem),
-        )  # fmt: skip
+        storage = Storage(broker.store, lambda: objects is not None and bool(objects.problem))
+        self.session = BrokerSession(settings, clock, disk_identity.disk_id(broker.store), broker.lag_reporter, self, storage)
         if broker.timekeeper is not None and broker.timekeeper.is_continued:
             self.session.time.resume(broker.timekeeper.doubt_ms)
         self.peers = PeerLinks(settings, self._identity, clock, self, certificates=self.session.certificates)

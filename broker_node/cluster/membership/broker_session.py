@@ -19,7 +19,7 @@ import shutil
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing, suppress
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import anyio
 import msgspec
@@ -68,24 +68,30 @@ class SessionEvents(Protocol):
         """The lease has ended, or is valid again."""
 
 
+class Storage(NamedTuple):
+    """What the session tells the meta service about the data of its broker."""
+
+    store: Store | None = None  # has the view that the broker knew before its start
+    has_archive_problem: Callable[[], bool] = lambda: False  # for heartbeats
+
+
+NO_STORAGE: Final = Storage()
+
+
 class BrokerSession:
     """The session of one broker. Everything except `_on_reply` runs on the event loop."""
 
-    def __init__(  # noqa: PLR0913  # the last two need keywords
+    def __init__(
         self,
         settings: Settings,
         clock: Clock,
         disk_id: bytes,
         lag_reporter: LagReporter,
         events: SessionEvents,
-        *,
-        store: Store | None = None,
-        has_archive_problem: Callable[[], bool] = lambda: False,
+        storage: Storage = NO_STORAGE,
     ) -> None:
-        """Raises INVALID_REQUEST for certificates that cannot be read.
-
-        `store` has the view that the broker knew before its start. Heartbeats contain the result of `has_archive_problem`.
-        """
+        """Raises INVALID_REQUEST for certificates that cannot be read."""
+        store = storage.store
         self.node = settings.node_id
         self.without_storage = not settings.weight
         self.incarnation = 0
@@ -104,7 +110,7 @@ class BrokerSession:
         self._offset_reporter = OffsetReporter(self.client, self.slots)
         self.on_floors_changed = self._offset_reporter.on_floors_changed
         self._lag_reporter = lag_reporter
-        self._has_archive_problem = has_archive_problem
+        self._has_archive_problem = storage.has_archive_problem
         self.other_clusters: Callable[[], list[PeerStatus]] = list  # for heartbeats; federation replaces it
         self._events = events
         self._settings = settings
