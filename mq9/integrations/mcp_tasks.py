@@ -64,7 +64,9 @@ class McpTasks:
         if task is None:
             return None
         async with self._tools.connected():
-            return {"resultType": "task", **_fields_of(await task.status()), "status": "working"}
+            status = await task.status()
+        # With `content`, the result is also valid for programs that know only the schema without extensions.
+        return {"resultType": "task", "content": [], **_fields_of(status), "status": "working"}
 
     async def _get(self, context: Any, params: _TaskParams) -> dict[str, Any]:
         async with self._task(context, params) as task:

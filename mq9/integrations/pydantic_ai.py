@@ -169,12 +169,14 @@ class _StepModel(WrapperModel):
     async def _response(self, *request: Any) -> ModelResponse:
         if self._run.streams:
             with suppress(NotImplementedError):  # the model has no streams
-                async with self.wrapped.request_stream(*request) as stream:
-                    async for event in stream:
-                        if text := _text_in(event):
-                            self._run.emit_text(text)
-                return stream.get()
+                return await self._read_stream(*request)
         return await self.wrapped.request(*request)
+
+    async def _read_stream(self, *request: Any) -> ModelResponse:
+        async with self.wrapped.request_stream(*request) as stream:
+            async for event in stream:
+                self._run.emit_text(_text_in(event))
+        return stream.get()
 
 
 @dataclass

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from langgraph.checkpoint.conformance import checkpointer_test, validate
+from langgraph.func import entrypoint
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
@@ -81,3 +82,11 @@ async def test_graph_without_a_checkpointer_asks_and_continues() -> None:
     graph = StateGraph(MessagesState).add_sequence([draft, send]).add_edge(START, "draft").compile()
     outcome = await simulate(graph_worker(graph), "write", answers={"Send it?": "sent"})
     assert (outcome.result, runs) == ("Dear Ada: sent", ["draft"])
+
+
+async def test_entrypoint_gets_a_text_as_it_is() -> None:
+    @entrypoint()
+    def essay(topic: str) -> str:
+        return f"{interrupt('Title?')} about {topic}"
+
+    assert (await simulate(graph_worker(essay), "tea", answers={"Title?": "Notes"})).result == "Notes about tea"

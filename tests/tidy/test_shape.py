@@ -98,7 +98,7 @@ def test_no_unfinished_work() -> None:
     unfinished = [
         f"{source.path}: {word}"
         for source in python(*CODE)
-        for word in ("TODO", "FIXME", "XXX", "NotImplementedError")
+        for word in ("TODO", "FIXME", "XXX", "raise NotImplementedError")
         if word in source.text
     ]
     assert not unfinished

@@ -9,7 +9,7 @@ from langgraph.types import interrupt
 import mq9
 from mq9.integrations.langgraph import Budget, agent_tool, graph_worker
 
-MODEL = os.environ.get("MODEL", "gpt-5")
+MODEL = os.environ.get("MODEL", "gpt-6.1-sol")
 INSTRUCTIONS = "Search for the topic, let the reader read a source, and publish a short report."
 
 

@@ -8,7 +8,7 @@ from agents import Agent, function_tool
 import mq9
 from mq9.integrations.openai_agents import Budget, agent_tool, agent_worker
 
-MODEL = os.environ.get("MODEL", "gpt-5")
+MODEL = os.environ.get("MODEL", "gpt-6.1-sol")
 INSTRUCTIONS = "Search for the topic, let the reader read a source, and publish a short report."
 
 

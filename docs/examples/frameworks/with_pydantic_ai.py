@@ -8,7 +8,7 @@ from pydantic_ai import Agent
 import mq9
 from mq9.integrations.pydantic_ai import Budget, agent_tool, agent_worker
 
-MODEL = os.environ.get("MODEL", "gpt-5")
+MODEL = os.environ.get("MODEL", "gpt-6.1-sol")
 INSTRUCTIONS = "Search for the topic, let the reader read a source, and publish a short report."
 
 agent = Agent(f"openai:{MODEL}", instructions=INSTRUCTIONS, tools=[agent_tool("reader", "Reads a source")])

@@ -64,7 +64,7 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
             if agent_run.earlier.session:
                 history = await history_of(durable, state)
                 await agent_run.end(lambda: history)
-        return _output(graph, state, is_text=isinstance(payload, str))
+        return _output(graph, state, is_text=_is_message(graph, payload))
 
     return run
 
@@ -90,7 +90,7 @@ async def _run_to_end(graph: Graph, run: AgentRun, payload: Any, options: dict[s
         state = await graph.aget_state(config)
         next_input: Any = None  # continues from the checkpoint
         if state.config["configurable"].get("checkpoint_id") == earlier_id:
-            next_input = _first_input(payload, run.earlier.quotation)
+            next_input = _first_messages(payload, run.earlier.quotation) if _is_message(graph, payload) else payload
         elif state.interrupts:
             next_input = await _resume(task, state.interrupts[0], answers)
         elif not state.tasks:  # `next` lacks the nodes that have ended after the last checkpoint
@@ -103,9 +103,12 @@ async def _run_to_end(graph: Graph, run: AgentRun, payload: Any, options: dict[s
                 await task.progress({"finished": nodes})
 
 
-def _first_input(payload: Any, quotation: str) -> Any:
-    if not isinstance(payload, str):
-        return payload
+def _is_message(graph: Graph, payload: Any) -> bool:
+    """A function with `@entrypoint` has one value and no state, so it gets a text as it is."""
+    return isinstance(payload, str) and not isinstance(graph.output_channels, str)
+
+
+def _first_messages(payload: str, quotation: str) -> Any:
     return {MESSAGES: [{"role": "user", "content": text} for text in ((quotation, payload) if quotation else (payload,))]}
 
 

@@ -12,6 +12,7 @@ from agents.usage import deserialize_usage
 from openai.types.responses import Response, ResponseOutputMessage, ResponseOutputText
 from pydantic_core import to_jsonable_python
 
+from mq9.errors import error
 from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, ask_agent
 
 
@@ -102,7 +103,7 @@ class _AgentModel(Model):
         return ModelResponse(output=[message], usage=Usage(), response_id=None)
 
     def stream_response(self, *_: Any, **__: Any) -> AsyncIterator[Any]:
-        raise NotImplementedError("a hand-off to an agent of mq9 needs `agent_worker` or `run_agent`")
+        raise error("INVALID_REQUEST", reason="a hand-off to an agent of mq9 needs `agent_worker` or `run_agent`")
 
 
 def _transcript(items: str | list[dict[str, Any]]) -> str:

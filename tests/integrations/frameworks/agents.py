@@ -11,6 +11,7 @@ from __future__ import annotations
 
 # ruff: noqa: PLC0415  # a process imports only its own framework
 import asyncio
+import gc
 import json
 import os
 import signal
@@ -205,6 +206,7 @@ def main() -> None:
     make = globals()[sys.argv[1]]
     make(Order("", "", "http://127.0.0.1:1", "helper"))  # the imports take seconds, so all workers share them
     import_module("openai.resources.chat"), import_module("openai.resources.responses")
+    gc.freeze()  # a collection in a worker would copy all pages
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     for line in sys.stdin:
         if pid := os.fork():

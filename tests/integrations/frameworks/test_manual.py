@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ FOLDER = EXAMPLES / "frameworks"
 @pytest.fixture
 def local_models(models: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OPENAI_BASE_URL", models.url)
+    monkeypatch.setenv("MODEL", "small")
     monkeypatch.setenv("OPENAI_API_KEY", "none")
     monkeypatch.setenv("OPENAI_AGENTS_DISABLE_TRACING", "1")  # its traces would go to OpenAI
 
@@ -44,6 +46,7 @@ def folder(page: str, tmp_path: Path) -> Path:
 def test_program_of_the_page(page: str, folder: Path, server: ServerProcess, models: ModelServer) -> None:
     models.default_plan = plan([("refund", {"order": 7})])
     (program,) = programs(f"docs/connect/{page}.md")
+    program.text = re.sub(r"gpt-[\w.-]+", "small", program.text)  # a framework warns when a model gets old
     check_output(program, run(program, server, folder))
     assert models.calls == ["model 0", "model 1"]
 

@@ -87,7 +87,7 @@ async def test_tool_can_need_an_approval_or_another_program() -> None:
         raise CallDeferred({"device": "phone"})
 
     worker = agent_worker(Agent(model, tools=[pay, locate]), stream=False)
-    outcome = await simulate(worker, "go", answers=[True, "Lisbon"])
+    outcome = await simulate(worker, "go", answers=lambda question: "approve" in question or "Lisbon")
     assert [each.value for each in outcome.questions] == [
         {"approve": "pay", "arguments": {}},
         {"call": "locate", "arguments": {}, "metadata": {"device": "phone"}},
@@ -114,7 +114,7 @@ async def test_no_crash_repeats_a_call_of_a_dynamic_toolset() -> None:
 async def test_agent_that_gives_up_gets_no_second_attempt() -> None:
     agent = Agent(Model("missing", "missing", "missing"))
     outcome = await simulate(agent_worker(agent, stream=False), "go", attempts=5)
-    assert (outcome.state, outcome.runs, "UnexpectedModelBehavior" in outcome.reason) == ("failed", 1, True)
+    assert (outcome.state, outcome.runs, "exceeded max retries" in outcome.reason) == ("failed", 1, True)
 
     async def with_a_handler() -> str:
         with pytest.raises(UnexpectedModelBehavior) as caught:
