@@ -527,14 +527,19 @@ class Group:
         for tier, msg_id in highest.items():
             self._advance(tier, changes)
             needs_ranges |= msg_id > self.tiers[tier].floor
-        for tier, low, high in ranges_of(deliveries) if needs_ranges else ():
-            if high > self.tiers[tier].floor:
-                self._add_range(tier, low, high, changes)
-        if changes.delete and changes.put:
-            changes.put = [(tier, low, high) for tier, low, high in changes.put if low in self.tiers[tier].ranges]
+        if needs_ranges:
+            self._add_ranges(deliveries, changes)
         if self.fair is not None:
             self.fair.on_ended([delivery.msg_id for delivery in deliveries])
         return changes
+
+    def _add_ranges(self, deliveries: list[Delivery], changes: AckChanges) -> None:
+        """Store the acknowledgements above the floors."""
+        for tier, low, high in ranges_of(deliveries):
+            if high > self.tiers[tier].floor:
+                self._add_range(tier, low, high, changes)
+        if changes.delete and changes.put:  # a later range can have replaced an earlier one
+            changes.put = [(tier, low, high) for tier, low, high in changes.put if low in self.tiers[tier].ranges]
 
     def _add_range(self, tier: int, low: int, high: int, changes: AckChanges) -> None:
         cursor = self.tiers[tier]

@@ -264,10 +264,8 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
         offer.options = options = origin.parse(header)
         if options.needs_cleaning and not origin.is_clean:
             offer.header = without_lines(cleaned(header), TASK_LINES) if options.task else cleaned(header)
-        if options.files and options.task != NEW_TASK:
-            raise error("INVALID_HEADER", name="mq9-files", reason="only for a message with `mq9-task: new`, and for a result")
-        if options.storage == IN_ARCHIVE and origin.is_for_source and offer.source.definition.memory:
-            raise error("INVALID_HEADER", name="mq9-storage", reason="this mailbox has no archive, because it is in memory")
+        if options.files or options.storage:
+            _check_files_and_storage(offer, options)
         if (level := mailboxes.owner.feature_level) < _LEVEL_MAX:
             _check_level(level, origin, options)
         if offer.author is not None and options.idempotency_id:
@@ -281,6 +279,13 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
         _check_grant(mailboxes.access, offer, offer.author)
     offer.is_prepared = True
     return offer.options
+
+
+def _check_files_and_storage(offer: Offer, options: SendOptions) -> None:
+    if options.files and options.task != NEW_TASK:
+        raise error("INVALID_HEADER", name="mq9-files", reason="only for a message with `mq9-task: new`, and for a result")
+    if options.storage == IN_ARCHIVE and offer.origin.is_for_source and offer.source.definition.memory:
+        raise error("INVALID_HEADER", name="mq9-storage", reason="this mailbox has no archive, because it is in memory")
 
 
 def foreign_header(header: bytes) -> bytes:
