@@ -211,15 +211,20 @@ def _read_line(line: bytes) -> Frame | _Head:
         return _first_frame(line)
     if _CONTROL(line):
         raise ProtocolError(PARSER_ERROR if verb in _VERBS else UNKNOWN_OPERATION)
+    if verb == b"PING":
+        return _PING
+    if verb == b"PONG":
+        return _PONG
+    return _read_arguments(verb, words)
+
+
+def _read_arguments(verb: bytes, words: list[bytes]) -> Frame | _Head:
+    """`words` begin with the verb. The third one is optional: a reply subject, a queue, or a number of messages."""
     count = len(words)
     if verb == b"PUB" and count in {3, 4}:
         return _Head(words[1], words[2] if count == 4 else b"", 0, _size(words[-1]))
     if verb == b"HPUB" and count in {4, 5}:
         return _Head(words[1], words[2] if count == 5 else b"", _size(words[-2]), _size(words[-1]))
-    if verb == b"PING":
-        return _PING
-    if verb == b"PONG":
-        return _PONG
     if verb == b"SUB" and count in {3, 4}:
         return Subscribe(words[1], words[2] if count == 4 else b"", words[-1])
     if verb == b"UNSUB" and count in {2, 3}:
