@@ -5,6 +5,7 @@ cluster/routing/connection_moves.py draws the conclusions.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from broker_node.clients.session import Session
 
 ROUND: Final = 200  # requests between two looks at the counts
+OPEN_MAX: Final = 4096  # requests without a reply. A connection with more does not move, so that a tally stays small
 
 
 class TallyHost(Protocol):
@@ -27,7 +29,7 @@ class TallyHost(Protocol):
         """The broker that serves a command; empty if it concerns no mailbox."""
 
     def on_round(self, session: Session, tally: Tally) -> None:
-        """ROUND more requests are counted."""
+        """ROUND more requests are counted, or the tally is full."""
 
     def on_leaving(self, session: Session, tally: Tally) -> None:
         """The client follows a suggestion, and sends no more requests."""
@@ -40,7 +42,7 @@ class Tally:
     _host: TallyHost
     began_s: float
     is_from_start: bool  # of the connection
-    tried_s: float = 0.0  # when the broker has last tried to move the connection
+    tried_s: float = -math.inf  # when the broker has last tried to move the connection
     total: int = 0
     counts: dict[str, int] = field(default_factory=dict)  # by broker
     open: dict[bytes, float] = field(default_factory=dict)  # by reply subject: when the request has arrived
@@ -65,8 +67,12 @@ class Tally:
         weight = 2 if subject.startswith(DONE_PREFIX) else 1  # the delivery before it had no request
         self.counts[leader] = self.counts.get(leader, 0) + weight
         self.total += weight
-        if self.total % ROUND < weight:
+        if self.total % ROUND < weight or self.is_full:
             self._host.on_round(session, self)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.open) > OPEN_MAX
 
     def on_replies(self, requests: list[Publish]) -> None:
         for each in requests:

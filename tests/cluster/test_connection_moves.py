@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from broker_node.clients.session import Session
+from broker_node.clients.tally import OPEN_MAX, Tally
 from broker_node.cluster.routing.connection_moves import CLIENTS_SLACK, REQUESTS_MIN, REST_S, STEADY_S
 from mq9.features import CONNECTION_MOVES
 from mq9.limits import RECONNECT_S
@@ -121,13 +122,16 @@ def register(client: Client) -> None:
     found: list[Delivery] = []
     client.request("AGENT.REGISTER", {"name": "planner", "mailbox": "planner"}, found.append)
     client.world.advance(0.05)
-    client.world.loop.run_until(lambda: not any(each.tally and each.tally.open for each in sessions_at(client)))
+    client.world.loop.run_until(lambda: not tally_of(client).open)
     client.world.advance(0.05)
     assert not json.loads(found[0].payload)["error"]
 
 
-def sessions_at(client: Client) -> list[Session]:
-    return [each for each in client.world.managers[client.wire.broker].sessions.values() if isinstance(each, Session)]
+def tally_of(client: Client) -> Tally:
+    [session] = client.world.managers[client.wire.broker].sessions.values()
+    assert isinstance(session, Session)
+    assert session.tally is not None
+    return session.tally
 
 
 STAYING: dict[str, Callable[[Client], object]] = {
@@ -162,6 +166,15 @@ def test_nothing_is_suggested(make_world: MakeWorld, options: dict[str, bool], f
     assert (client.suggestions, client.wire.broker) == ([], "a")
 
 
+def test_tally_stays_small(make_world: MakeWorld) -> None:
+    client = Client(make_world(), "a", follows=True)
+    box = box_at(client, "b")
+    tally_of(client).open.update({b"%d" % number: 0 for number in range(OPEN_MAX)})
+    client.call(f"MAILBOX.INFO.{box}", {})
+    work(client, box)
+    assert client.suggestions == []
+
+
 def test_only_steady_work_moves_a_connection(make_world: MakeWorld) -> None:
     client = Client(make_world(), "a", follows=True)
     far, near = box_at(client, "b"), box_at(client, "a")
@@ -181,6 +194,17 @@ def test_suggestions_become_rare(make_world: MakeWorld) -> None:
     assert client.suggestions == ["b"]
     work(client, box)
     assert (client.suggestions, client.wire.broker) == (["b", "b"], "a")
+
+
+def test_client_can_follow_although_its_work_has_changed(make_world: MakeWorld) -> None:
+    client = Client(make_world(), "a", follows=True)
+    client.can_reach_others = False
+    work(client, box_at(client, "b"))
+    work(client, box_at(client, "a"), pause_s=0)
+    client.can_reach_others = True
+    client.wire.to_client(b"MSG %bmove 1 1\r\nb\r\n" % client.inbox)
+    client.world.advance(0.1)
+    assert client.wire.broker == "b"
 
 
 def test_leaving_client_waits_for_no_silent_broker(make_world: MakeWorld) -> None:

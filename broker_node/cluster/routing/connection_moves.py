@@ -43,6 +43,7 @@ STEADY_S: Final = 3.0  # a short program gains nothing from a move
 OBSERVE_S_MAX: Final = 120.0  # then a connection that should move has shown that it cannot
 REST_S: Final = 10.0  # without a tally, for a connection that is in the right place
 LONG_REST_S: Final = 300.0  # the same for one that cannot move
+ANSWER_S: Final = 10.0  # for a client to try the suggested address
 CLIENTS_RATIO_MAX: Final = 1.5  # of the broker that gets a connection, to the one that gives it
 CLIENTS_SLACK: Final = 8  # so few connections need no balance
 RESERVED_S: Final = 3.0  # a connection counts for its next broker for this time before it arrives
@@ -112,15 +113,22 @@ class ConnectionMoves:
             return
         leader = max(tally.counts, key=tally.counts.__getitem__)
         is_elsewhere = leader not in ("", self._view.node) and tally.counts[leader] >= MAJORITY * tally.total
-        can_follow = session.suggestion_subject() or self._can_pass(session)
-        if not can_follow or (is_elsewhere and tally.tried_s > tally.began_s + OBSERVE_S_MAX):
-            self._rest(session, LONG_REST_S)
-        elif not (is_elsewhere and self._may_move(session)):
-            self._rest(session, REST_S)
-        elif self._is_due(tally):
+        rest_s = self._rest_s(session, tally, is_elsewhere=is_elsewhere)
+        may_still_leave = self.now_s() < tally.tried_s + ANSWER_S  # only a tally notices LEAVE
+        if tally.is_full or (rest_s and not may_still_leave):
+            session.tally = None  # counting costs time
+            self._clients.timers.at(self.now_s() + (rest_s or REST_S), self._observe_again, session.id)
+        elif not rest_s and self._is_due(tally):
             tally.tried_s = self.now_s()
             count = len(self._clients.sessions) - self._count_recent(self._leaving)
             self._router.request_node(leader, InternalRequest(ROOM, b"%d" % count, partial(self._on_room, session, tally)))
+
+    def _rest_s(self, session: Session, tally: Tally, *, is_elsewhere: bool) -> float:
+        """For how long the connection needs no tally; 0 if it should move."""
+        can_follow = session.suggestion_subject() or self._can_pass(session)
+        if not can_follow or tally.tried_s > tally.began_s + OBSERVE_S_MAX:
+            return LONG_REST_S
+        return 0 if is_elsewhere and self._may_move(session) else REST_S
 
     def _is_due(self, tally: Tally) -> bool:
         """The time from the start of the tally doubles with each attempt."""
@@ -134,11 +142,6 @@ class ConnectionMoves:
 
     def _can_pass(self, session: Session) -> bool:
         return self._is_worker and session.link.tls is None
-
-    def _rest(self, session: Session, rest_s: float) -> None:
-        """Counting costs time, so the connection has no tally for a while."""
-        session.tally = None
-        self._clients.timers.at(self.now_s() + rest_s, self._observe_again, session.id)
 
     def _observe_again(self, client_id: int) -> None:
         session = self._clients.sessions.get(client_id)
