@@ -11,6 +11,9 @@ next one that needs the connection opens it again; so does a process that was cr
 
 When the link to the server breaks, every waiting request fails at once with `ResponseLost`. `generation` counts the links. When
 it changes, everything that the broker tied to the old one (leases) has ended.
+
+A broker of a cluster can suggest another one, which has the mailboxes of this connection. The client then opens the next link
+before it leaves the present one (decision 0132).
 """
 
 from __future__ import annotations
@@ -37,13 +40,14 @@ from mq9.client.green import log_in_program
 from mq9.client.link import Link
 from mq9.client.pubsub import Msg, PubSub
 from mq9.client.retry import Attempts, Closed, LinkRejected, ResponseLost
-from mq9.client.servers import Server, Servers, redacted, server_list
+from mq9.client.servers import Server, Servers, other_server, redacted, server_list
 from mq9.client.turns import connecting
 from mq9.client.wire import NO_RESPONDERS, STATUS
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
-from mq9.nats.replies import Delivery, header_block, read_headers
+from mq9.nats.replies import Delivery, header_block, publish, read_headers
 from mq9.protocol.address import hide_owner_tokens
+from mq9.protocol.moves import LEAVE
 
 __all__ = ["DEFAULT_URL", "ConnectOptions", "Connection", "nats_connection", "redacted", "server_list"]
 
@@ -55,6 +59,8 @@ DEFAULT_URL: Final = "nats://127.0.0.1:4222"
 NOT_CONNECTED: Final = "not connected yet: write `async with mq9.connect() as client:` or `client = await mq9.connect()`"
 SILENCE_S: Final = 2.0  # see ConnectOptions
 CONNECT_TIMEOUT_S: Final = 5.0
+MOVE_PAUSE_S: Final = 60.0  # between two suggestions that the client follows
+LEAVE_TIMEOUT_S: Final = 2.0  # a broker closes the connection one second after LEAVE at the latest
 SUBJECT_BYTES_MAX: Final = 1024  # four times the longest address; servers close the connection after a line of 4 KiB
 
 
@@ -125,11 +131,15 @@ class Connection:
         self._servers = Servers(urls)
         self._last_failure: Exception | None = None
         self._certificates: Renewed[ssl.SSLContext] | None = None
+        self._next_move_s = 0.0
         # The following belong to one event loop. `_begin` creates them.
         self._process = -1
         self.loop: asyncio.AbstractEventLoop | None = None
         self.exchange: Exchange
         self._task: asyncio.Task[None]  # reconnects
+        self._moving: asyncio.Task[None] | None
+        self._next_link: Link | None  # while the client leaves its broker for this one
+        self._waiting: int  # requests that wait for a link
 
     # --- Opening and closing --------------------------------------------------------------------------------------
 
@@ -138,7 +148,8 @@ class Connection:
         self._process = process_number()
         self.loop = asyncio.get_running_loop()
         self._certificates = self._certificates or _read_certificates(self._options)
-        self.exchange = Exchange(self._inboxes, self.nats)
+        self.exchange = Exchange(self._inboxes, self.nats, self._on_suggestion)
+        self._moving, self._next_link, self._waiting = None, None, 0
 
     async def open(self) -> None:
         """Connect. Raises UNAVAILABLE if no server answers,
@@ -238,15 +249,18 @@ class Connection:
         watcher = asyncio.create_task(self._watch())
         try:
             while True:
-                if self.exchange.link is not None:
-                    await asyncio.wait([self.exchange.link.lost])
-                    self.exchange.on_link_lost(_response_lost(self.exchange.link))
-                link = await self._connect(math.inf if attempts < 0 else attempts, is_first=False)
+                if (former := self.exchange.link) is not None:
+                    await asyncio.wait([former.lost])
+                    self.exchange.on_link_lost(_response_lost(former))
+                link, self._next_link = self._next_link, None
+                if link is None or link.lost.done():
+                    link = await self._connect(math.inf if attempts < 0 else attempts, is_first=False)
                 if link is None:
                     break
                 self._on_link(link)
         finally:
             watcher.cancel()
+            self._stop_moving()
             if not self.is_closed and self.exchange.link is not None:  # the event loop ends, and cancels all tasks
                 self.exchange.link.abort()
         self._on_closed()
@@ -338,6 +352,11 @@ class Connection:
         return ", ".join(map(redacted, self.urls))
 
     @property
+    def is_online(self) -> bool:
+        """Whether a broker is connected, or the connection is just moving to another one."""
+        return self.exchange.link is not None or self._next_link is not None
+
+    @property
     def needs_credentials(self) -> bool:
         """Whether the server checks who its clients are."""
         return self.exchange.link is not None and bool(self.exchange.link.info.get("auth_required"))
@@ -348,10 +367,51 @@ class Connection:
         certificate = self.exchange.link.certificate if self.exchange.link is not None else None
         return ssl.cert_time_to_seconds(certificate["notAfter"]) if certificate else None
 
+    # --- Moving to another broker ---------------------------------------------------------------------------------
+
+    def _on_suggestion(self, payload: bytes) -> None:
+        link, address = self.exchange.link, payload.decode(errors="replace")
+        now_s = asyncio.get_running_loop().time()
+        if link is None or now_s < self._next_move_s:
+            return
+        is_announced = address in (link.info.get("connect_urls") or ())  # other clients can publish to the inbox too
+        if is_announced and (server := other_server(link.server, address)) is not None:
+            self._next_move_s = now_s + MOVE_PAUSE_S
+            self._moving = asyncio.create_task(self._move(link, server))
+
+    async def _move(self, link: Link, server: Server) -> None:
+        """Until the other broker has accepted the login, nothing changes for the program. `_run` continues with its link."""
+        try:
+            async with connecting():
+                other = await self._connect_to(server)
+        except (OSError, Mq9Error) as failure:
+            log.debug("cannot move to %s: %r", server.url, failure)
+            return
+        exchange = self.exchange
+        if exchange.link is not link or not _is_same_cluster(link, other.info):
+            other.abort()
+            return
+        exchange.flush()
+        self._next_link, exchange.link = other, None  # new requests wait, and the replies to the others still arrive
+        exchange.connected.clear()
+        link.write(publish(LEAVE, b"", b"", b""))
+        try:
+            await asyncio.wait([link.lost], timeout=LEAVE_TIMEOUT_S)
+        finally:
+            link.abort()
+
+    def _stop_moving(self) -> None:
+        if self._moving is not None:
+            self._moving.cancel()
+        if self._next_link is not None:
+            self._next_link.abort()
+
     # --- Events of the link ---------------------------------------------------------------------------------------
 
     def on_info(self, server: Server, info: dict[str, Any]) -> None:
         """The server announces the other servers, or wants to stop."""
+        if self.exchange.link is not None and not _is_same_cluster(self.exchange.link, info):
+            return  # a suggested address leads somewhere else from here
         self._servers.on_info(server, info)
         if self.exchange.link is not None:  # a server can change its limit
             self.payload_max = self.exchange.link.info.get("max_payload", PAYLOAD_BYTES_MAX)
@@ -392,13 +452,24 @@ class Connection:
 
     async def _wait_connected(self, attempts: Attempts) -> None:
         """Wait until there is a link. Raises Closed if the client has stopped reconnecting."""
-        while True:
-            self.check_open()
+        self.check_open()
+        if self.exchange.link is not None and not self._waiting:
+            return
+        attempts.set_blocked(f"not connected to {self._where}")
+        await self._wait_in_line()
+        attempts.set_blocked("")
+
+    async def _wait_in_line(self) -> None:
+        """Requests continue in the order of their calls, also one that arrives just after the new link."""
+        self._waiting += 1
+        try:
             if self.exchange.link is not None:
-                return
-            attempts.set_blocked(f"not connected to {self._where}")
-            await self.exchange.connected.wait()
-            attempts.set_blocked("")
+                await asyncio.sleep(0)  # those before it are woken already
+            while self.exchange.link is None and not self.is_closed:
+                await self.exchange.connected.wait()
+        finally:
+            self._waiting -= 1
+        self.check_open()
 
     async def call(
         self,
@@ -437,7 +508,7 @@ class Connection:
             self.loop is asyncio.get_running_loop()
             and self.exchange.link is not None
             and self._process == process_number()
-            and not (self.is_closed or self._task.done() or "opentelemetry.trace" in sys.modules)
+            and not (self.is_closed or self._waiting or self._task.done() or "opentelemetry.trace" in sys.modules)
         )
 
     async def _attempt(
@@ -496,6 +567,8 @@ class Connection:
         This takes a fifth of the processor time of single requests. Call it on the event loop of the connection.
         """
         self.check_open()
+        if self._next_link is not None:
+            await self._wait_in_line()
         payload_max = self.exchange.link.info.get("max_payload", PAYLOAD_BYTES_MAX) if self.exchange.link else PAYLOAD_BYTES_MAX
         results: list[Result | Mq9Error | None] = []
         requests = []
@@ -545,6 +618,10 @@ def _check_sizes(subject: str, headers: dict[str, str] | None, header: bytes, pa
     if len(header) + len(payload) > payload_max:
         size = f"{len(payload)} + {len(header)} header" if len(payload) <= payload_max else len(payload)
         raise error("PAYLOAD_TOO_LARGE", size=size, limit=payload_max)
+
+
+def _is_same_cluster(link: Link, info: Mapping[str, Any]) -> bool:
+    return link.info.get("cluster") == info.get("cluster")
 
 
 def _is_auth_error(failure: Exception) -> bool:

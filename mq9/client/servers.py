@@ -94,17 +94,8 @@ class Servers:
         if "connect_urls" not in info:
             return
         known = {(each.host, each.port) for each in self._given}
-        self._announced = []
-        for address in info["connect_urls"] or ():
-            try:
-                parsed = urlsplit(f"{server.scheme}://{address}")
-                host, port = parsed.hostname or "", parsed.port or DEFAULT_PORTS[server.scheme]
-            except ValueError:
-                continue
-            if host and (host, port) not in known:
-                # A certificate rarely contains an IP address.
-                tls_name = (server.tls_name or server.host) if _is_ip(host) else ""
-                self._announced.append(replace(server, host=host, port=port, path="", tls_name=tls_name))
+        others = [other_server(server, address) for address in info["connect_urls"] or ()]
+        self._announced = [each for each in others if each is not None and (each.host, each.port) not in known]
         random.shuffle(self._announced)
 
     def avoid(self, server: Server) -> None:
@@ -113,6 +104,17 @@ class Servers:
             if server in servers:
                 servers.remove(server)
                 servers.append(server)
+
+
+def other_server(server: Server, address: str) -> Server | None:
+    """The server at an address that `server` has announced; None if the address is not valid."""
+    try:
+        parsed = urlsplit(f"{server.scheme}://{address}")
+        host, port = parsed.hostname or "", parsed.port or DEFAULT_PORTS[server.scheme]
+    except ValueError:
+        return None
+    tls_name = (server.tls_name or server.host) if _is_ip(host) else ""  # a certificate rarely contains an IP address
+    return replace(server, host=host, port=port, path="", tls_name=tls_name) if host else None
 
 
 def _server(url: SplitResult) -> Server:
