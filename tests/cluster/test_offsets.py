@@ -112,7 +112,10 @@ async def test_offsets_outlive_the_leader_but_skip_nothing(tmp_path: Path) -> No
 @pytest.mark.anyio
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-async def test_tenant_sees_only_its_own_offsets(tmp_path: Path) -> None:
+@pytest.mark.parametrize("in_browser", [False, pytest.param(True, marks=pytest.mark.long)])
+async def test_tenant_sees_only_its_own_offsets(tmp_path: Path, in_browser: bool) -> None:
+    if in_browser and browser.find() is None:
+        pytest.skip("there is no chromium on PATH")
     cluster = Cluster(tmp_path, metas=1, brokers=1, meta_settings={"slots": 2, "replication_factor": 1, "min_in_sync": 1})
     cluster.add("b1", weight=0)  # it must ask the other broker for all names
     async with cluster:
@@ -138,7 +141,7 @@ async def test_tenant_sees_only_its_own_offsets(tmp_path: Path) -> None:
             assert (await page(cluster, "/console/offsets", token))[0] == 403
         for path in ("/groupz", "/groupz?ids=1,x", f"/groupz?ids={'9' * 20}", "/offsetz?slot=-1"):
             assert (await page(cluster, path))[0] == 400
-        if browser.find() is not None:
+        if in_browser:
             await asyncio.to_thread(check_console, cluster.running[-1].monitor_url, tmp_path / "browser")
 
 
