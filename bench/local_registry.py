@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from broker_node.registry.embedder import Embedder
-from broker_node.registry.registry import Registry
+from broker_node.registry.registry import Registry, RegistryHost
 from broker_node.registry.sight import PUBLIC, Sight
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.lmdb_store import LmdbStore
@@ -34,7 +34,8 @@ class LocalRegistry:
         self.clock = SystemClock()
         self.store = MemoryStore() if path is None else LmdbStore(path, reserve_bytes=0)
         self.commit = GroupCommit(self.store, self.clock, call_soon=self._calls.put, call_soon_threadsafe=self._calls.put)
-        self.registry = Registry(self.store, self.commit, self.clock, settings, self._calls.put, make_embedder)
+        host = RegistryHost(make_embedder=make_embedder)
+        self.registry = Registry(self.store, self.commit, self.clock, settings, self._calls.put, host)
         self.registry.start()
 
     def close(self) -> None:

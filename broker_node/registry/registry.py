@@ -95,6 +95,7 @@ class RegistryHost(NamedTuple):
     verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys  # with the present keys
     may_hold_names: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
     has_users: Callable[[], bool] = lambda: False  # then an agent without an owner token belongs to its user
+    make_embedder: MakeEmbedder | None = None  # replaces the embedding model of the settings
 
 
 NO_HOST: Final = RegistryHost()
@@ -107,23 +108,20 @@ class Registry:
     Every method runs on the thread of the event loop, and calls `done` there exactly once.
     """
 
-    def __init__(  # noqa: PLR0913  # the last two have defaults
+    def __init__(
         self,
         store: Store,
         commit: Commit,
         clock: Clock,
         settings: Settings,
         call_soon_threadsafe: Callable[[Callable[[], None]], object],
-        make_embedder: MakeEmbedder | None = None,
-        *,
         host: RegistryHost = NO_HOST,
     ) -> None:
-        """`make_embedder` replaces the embedding model of the settings."""
         on_size = ignore_result if host.space is None else host.space.add_bytes
         self.table = AgentTable(settings.max_agents, on_size, host.signer_of)
         self.held = HeldNames(settings.max_agents, host.may_hold_names, host.has_users)
         self._space = host.space
-        self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, make_embedder)
+        self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder)
         self.discovery = Discovery(self.table, store, clock, self.background)
         self.slots: dict[int, int] = {}  # in a cluster: the loaded slots, each with the number of its load
         self._store = store

@@ -17,7 +17,7 @@ import msgspec
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.cluster.discovery.coordinator import RETRY_S, DiscoveryCoordinator
 from broker_node.registry.commits import Commit
-from broker_node.registry.registry import Registry
+from broker_node.registry.registry import Registry, RegistryHost
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_of, slot_range
@@ -90,7 +90,12 @@ class Member(RegistryBroker):
             self.store, self.clock, call_soon=self.loop.call_soon, call_soon_threadsafe=self.loop.call_soon, mode="inline"
         )
         self.registry = Registry(
-            self.store, self.commit, self.clock, self.settings, self.loop.call_soon, make_embedder=self._make_embedder
+            self.store,
+            self.commit,
+            self.clock,
+            self.settings,
+            self.loop.call_soon,
+            RegistryHost(make_embedder=self._make_embedder),
         )
         self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
         self.registry.join_cluster(self._commit_of, SLOTS)

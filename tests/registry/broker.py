@@ -18,7 +18,7 @@ import numpy as np
 
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import EmbeddingFailed, EmbeddingProvider, Vectors, unit
-from broker_node.registry.registry import Registry
+from broker_node.registry.registry import Registry, RegistryHost
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
 from broker_node.storage.lmdb_store import LmdbStore
@@ -115,7 +115,12 @@ class RegistryBroker:
             self.store, self.clock, call_soon=self.loop.call_soon, call_soon_threadsafe=self.loop.call_soon, mode="inline"
         )
         self.registry = Registry(
-            self.store, self.commit, self.clock, self.settings, self.loop.call_soon, make_embedder=self._make_embedder
+            self.store,
+            self.commit,
+            self.clock,
+            self.settings,
+            self.loop.call_soon,
+            RegistryHost(make_embedder=self._make_embedder),
         )
         self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
         self.registry.start()
