@@ -133,7 +133,10 @@ async def gather(starts: Sequence[Start]) -> list[Any]:
 
 async def wait(start: Callable[..., object], *args: object) -> Any:
     """Call a function whose last parameter is a callback, and return its result. Raises the result if it is an error."""
-    results = await gather([partial(start, *args)])
-    if isinstance(results[0], Exception):
-        raise results.pop()
-    return results[0]
+    results = _Results(1)  # without `gather`, because each publication to an exchange of AMQP waits several times
+    start(*args, partial(results.set, 0))
+    if results.missing:
+        await results
+    if isinstance(results.values[0], Exception):
+        raise results.values.pop()
+    return results.values.pop()

@@ -261,7 +261,7 @@ class Subscriptions:
             self.retained.on_live(subject)
         qos = min(packet.qos, filters[0].qos if len(filters) == 1 else max(map(_qos_of, filters)))
         if is_persistent:
-            self._send_in_order(sub, packet, qos, filters, Message(subject, reply, header, payload))
+            self._send_in_order(sub, packet, qos, filters, (subject, reply, header, payload))
         else:
             self._outbox.send_live(_for_filters(packet, qos, filters))
 
@@ -276,14 +276,17 @@ class Subscriptions:
             filters = [wanted for wanted in filters if not wanted.no_local]
         return filters
 
-    def _send_in_order(self, sub: _Live, packet: Publish, qos: int, filters: list[Filter], message: Message) -> None:
+    def _send_in_order(
+        self, sub: _Live, packet: Publish, qos: int, filters: list[Filter], parts: tuple[bytes, bytes, bytes, bytes]
+    ) -> None:
         """A persistent session gets most messages from its queue. Then the live one only reserves their place in the order."""
-        if not qos and is_urgent(message.header):
+        _, reply, header, _ = parts  # of a `Message`, which costs too much for those that need none
+        if not qos and is_urgent(header):
             self._outbox.send_live(_for_filters(packet, qos, filters))
-        elif not qos or is_only_live(message.reply, message.header):
+        elif not qos or is_only_live(reply, header):
             self.order.send(_for_filters(packet, qos, filters))
         elif sub.queue:
-            self._keep(_for_filters(packet, qos, filters), message, sub.wanted)
+            self._keep(_for_filters(packet, qos, filters), Message(*parts), sub.wanted)
         else:
             self.order.expect(packet)
 
