@@ -30,4 +30,5 @@ const agent = new ToolLoopAgent({
 
 const client = await connect();
 const me = await client.agent("researcher", "Writes short reports");
+console.log("The agent waits for tasks.");
 await me.work(agentWorker(agent, { budget: { modelCalls: 20 } }));

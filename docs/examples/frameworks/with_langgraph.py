@@ -30,6 +30,7 @@ graph = create_agent(f"openai:{MODEL}", [search, agent_tool("reader", "Reads a s
 async def main() -> None:
     """Work until the process is stopped."""
     async with mq9.connect() as client, client.agent("researcher", "Writes short reports") as me:
+        print("The agent waits for tasks.", flush=True)
         await me.work(graph_worker(graph, budget=Budget(model_calls=20)))
 
 

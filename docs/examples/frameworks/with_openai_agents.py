@@ -32,6 +32,7 @@ agent = Agent(
 async def main() -> None:
     """Work until the process is stopped."""
     async with mq9.connect() as client, client.agent("researcher", "Writes short reports") as me:
+        print("The agent waits for tasks.", flush=True)
         await me.work(agent_worker(agent, budget=Budget(model_calls=20)))
 
 

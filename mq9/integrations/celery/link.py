@@ -80,7 +80,7 @@ class Link:
     @property
     def is_online(self) -> bool:
         """Whether a broker is connected at this moment."""
-        return self.client.is_connected and self.client._connection.exchange.link is not None  # noqa: SLF001  # our client
+        return self.client.is_connected and self.client._connection.is_online  # noqa: SLF001  # our client
 
     @property
     def nats(self) -> PubSub:

@@ -58,7 +58,9 @@ async def test_killed_worker_repeats_only_the_running_call(stage: Stage) -> None
 
 
 @pytest.mark.parametrize("has_equal_ids", [False, True])
-async def test_parallel_calls_keep_their_own_results(stage: Stage, has_equal_ids: bool) -> None:
+async def test_parallel_calls_keep_their_own_results(stage: Stage, has_equal_ids: bool, framework: str) -> None:
+    if has_equal_ids and framework == "openai_agents":
+        pytest.skip("the SDK itself refuses an id that an earlier call has used")
     stage.models.has_equal_ids = has_equal_ids
     stage.models.held.add("search b")
     task = await stage.submit(plan([("search", "a")], [("search", "b"), ("search", "c"), ("search", "d")]))

@@ -56,8 +56,9 @@ def research_agent(page: str, folder: Path, url: str) -> Iterator[None]:
     command = [sys.executable, str(FOLDER / f"with_{page.replace('-', '_')}.py")]
     if page == "ai-sdk":
         command = ["node", "--input-type=module", "-e", (FOLDER / "with-ai-sdk.mjs").read_text()]
-    with subprocess.Popen(command, cwd=folder, env=user_environment(url)) as agent:
+    with subprocess.Popen(command, cwd=folder, env=user_environment(url), stdout=subprocess.PIPE) as agent:
         try:
+            assert any(b"waits for tasks" in line for line in agent.stdout)
             yield
         finally:
             agent.kill()

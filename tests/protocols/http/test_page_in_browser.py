@@ -44,7 +44,7 @@ def nginx(directory: Path, brokers: list[int], api_port: int, page_port: int) ->
             process.kill()
 
 
-async def test_page_continues_after_each_broker_has_crashed(tmp_path: Path) -> None:
+async def test_page_continues_after_its_broker_has_crashed(tmp_path: Path) -> None:
     api_port, page_port = free_ports(2)
     async with Cluster(tmp_path, metas=1, http_port=0, http_allowed_origins=f"http://127.0.0.1:{page_port}") as cluster:
         await cluster.settled()
@@ -55,7 +55,7 @@ async def test_page_continues_after_each_broker_has_crashed(tmp_path: Path) -> N
         task = http.submit("jobs")
         token = http.post(f"{task}/token", {"may_answer": True})["token"]
         (message,) = http.fetch("jobs", ack_wait_ms=600_000)
-        http.post(f"{task}/output", {"fence": message["fence"], "parts": ["<b>first</b> "]})
+        http.post(f"{task}/output", {"fence": message["fence"], "number": 1, "parts": ["<b>first</b> "]})
         with browser.start(tmp_path) as tab:
             with nginx(tmp_path, [leader_port] * 3, api_port, page_port):
                 tab.open(f"http://127.0.0.1:{page_port}/page.html#http://127.0.0.1:{api_port}/v1/pages/{token}")

@@ -40,7 +40,7 @@ def asking_task(http: Http, box: str) -> str:
     http.create(box)
     task = http.submit(box, {"mq9-session": box})
     (message,) = http.fetch(box)
-    http.post(f"{task}/output", {"fence": message["fence"], "parts": ["Dear "]})
+    http.post(f"{task}/output", {"fence": message["fence"], "number": 1, "parts": ["Dear "]})
     question = {"state": "input-required", "event": "Send it?", "ask": {"type": "boolean"}}
     assert http.post(f"{task}/update", {"fence": message["fence"], **question}).status == 200
     return task
