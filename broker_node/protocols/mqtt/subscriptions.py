@@ -253,7 +253,13 @@ class Subscriptions:
         if self._checked is not self._link.caller.access and not self._may_read(subject):
             return
         is_persistent = self._session.is_persistent
-        filters = self._filters_for(subs, header) if is_persistent or self.own else [each.wanted for each in subs]
+        if is_persistent and not sub.queue:  # until a change is stored, the former filters fill the queue
+            stored = self._session.filters
+            filters = [stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored]
+        else:
+            filters = [each.wanted for each in subs]
+        if self.own:
+            filters = self._without_no_local(filters, header)
         packet = self._converter.packet_of(subject, reply, header, payload) if filters else None
         if packet is None or self._is_closed:
             return
@@ -265,15 +271,10 @@ class Subscriptions:
         else:
             self._outbox.send_live(_for_filters(packet, qos, filters))
 
-    def _filters_for(self, subs: list[_Live], header: bytes) -> list[Filter]:
-        """The filters that want a message. A message of the client itself has a header that `own` knows."""
-        if self._session.is_persistent and not subs[0].queue:  # until a change is stored, the former filters fill the queue
-            stored = self._session.filters
-            filters = [stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored]
-        else:
-            filters = [each.wanted for each in subs]
+    def _without_no_local(self, filters: list[Filter], header: bytes) -> list[Filter]:
+        """Filters with the option No Local do not want a message of the client itself, whose header `own` knows."""
         if self.own and id(header) in self.own:
-            filters = [wanted for wanted in filters if not wanted.no_local]
+            return [wanted for wanted in filters if not wanted.no_local]
         return filters
 
     def _send_in_order(
