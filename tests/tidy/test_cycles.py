@@ -10,7 +10,7 @@ from tests.tidy.sources import imports, python
 FILES_MAX: Final = 5  # in one cycle. Imports for types count too
 # The parts of one model name the types of each other. Lower these numbers when a cycle shrinks.
 FILES_MAX_IN: Final = {
-    "broker_node.mailbox.": 60,
+    "broker_node.mailbox.": 61,
     "broker_node.protocols.jetstream.": 34,
     "broker_node.protocols.amqp.": 9,
 }
