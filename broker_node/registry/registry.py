@@ -24,8 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from broker_node.base.callbacks import Done as Done  # noqa: PLC0414
-from broker_node.base.callbacks import ignore_result
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.registry.agents import Agent, AgentTable, order_at
 from broker_node.registry.background import Background, MakeEmbedder
