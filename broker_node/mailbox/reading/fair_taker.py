@@ -210,7 +210,7 @@ class FairTaker:
         """Store the leases of messages with a place before the reply, so that the next leader counts them too."""
         lease = batch.lease
         stored = [delivery for delivery in lease.deliveries if delivery.msg_id in places.holders]
-        if stored and not (lease.fence or batch.params.feed):  # the lease of an MQTT client has no useful end
+        if stored and not (lease.fence or batch.params.feed):  # the lease of a feed has no useful end
             lease.lasting = StoredLease(batch.now_ms + batch.params.lease_ms, stored[0].msg_id)
             group.separate()
             stored = lease.deliveries  # one ACK can cover all of them

@@ -66,7 +66,7 @@ class FetchParams(NamedTuple):
     budget: int = FETCH_BYTES_MAX  # stop when the messages have this many bytes
     on_leased: Callable[[list[Fetched]], None] = ignore_result  # called in the commit of a lease that changes tasks
     account: str = ""  # the user or network that needs the place of a wait, or of a new group
-    feed: int = 0  # of an MQTT client: the request waits until it has messages, or until the next one of this feed arrives
+    feed: int = 0  # of an extension: the request waits until it has messages, or until the next one of this feed arrives
     after: tuple[int, ...] = (0,) * TIERS  # by tier: the last id that a reader without a group has
     stamp: tuple[int, ...] = ()  # for a group with one reader at a time: each connection has a higher one than the last
     reply_to: bytes = b""  # names the request for WAIT.END

@@ -1,7 +1,7 @@
 """How many requests wait for messages or for events of tasks, on the whole broker.
 
-A connection and an account have limits of their own, so that there always is a place for other clients. The feeds of MQTT
-clients wait as long as they are connected, so they have places of their own. So have the callers of tasks: a message never wakes
+A connection and an account have limits of their own, so that there always is a place for other clients. The feeds of extensions
+wait as long as their client is connected, so they have places of their own. So have the callers of tasks: a message never wakes
 them, and one connection of a web application has thousands.
 """
 

@@ -1,8 +1,8 @@
 """Finds unread mailboxes: a message waits there for more than an hour, and no group has ever read the mailbox.
 
 Groups that have stopped are in lag_reporter.py. Mailboxes with an archive are records, and those with copies or dead letters are
-read by people: they are not reported. Neither are streams, which keep messages for readers that are no groups, nor the queues of
-MQTT sessions. The walk is slower than that of the groups, because there are many more mailboxes.
+read by people: they are not reported. Neither are streams, which keep messages for readers that are no groups, nor
+hidden mailboxes. The walk is slower than that of the groups, because there are many more mailboxes.
 
 The same walk finds the mailboxes that begin with a dead letter. The broker of the original mailbox may have no replica of them.
 """
