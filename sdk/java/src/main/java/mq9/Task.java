@@ -203,7 +203,8 @@ public sealed class Task permits Subtask {
             throw Mq9Exception.invalidRequest("a sealed task has no token, because a page could not decrypt it");
         }
         current(); // finds the current address
-        return client.call("TASK.TOKEN", Map.of("ttl_ms", ttl.toMillis(), "may_answer", mayAnswer), address, task).text("token");
+        return client.call("TASK.TOKEN", Map.of("ttl_ms", ttl.toMillis(), "may_answer", mayAnswer), address, task)
+                .text("token");
     }
 
     private String storedName(String name) {

@@ -146,7 +146,9 @@ final class Waits {
     private void pauseUntilQuiet(BooleanSupplier isNeeded) {
         int known = locked(() -> quietCount);
         boolean wasQuiet = false;
-        for (int pauses = 0; pauses < PAUSES_MAX && locked(() -> quietCount == known) && isNeeded.getAsBoolean(); pauses++) {
+        for (int pauses = 0;
+                pauses < PAUSES_MAX && locked(() -> quietCount == known) && isNeeded.getAsBoolean();
+                pauses++) {
             boolean isQuiet = locked(() -> workCount == patientCount);
             if (isQuiet && wasQuiet) {
                 change(() -> quietCount = Math.max(quietCount, known + 1));
