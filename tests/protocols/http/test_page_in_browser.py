@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -69,5 +70,6 @@ async def test_page_continues_after_its_broker_has_crashed(tmp_path: Path) -> No
                 tab.wait_for("question.textContent === 'Which?'")
                 tab.run("answer.value = 'tea'; form.requestSubmit()")
                 (message,) = http.fetch("jobs", max_wait_ms=20_000)
-                http.post(f"{task}/update", {"fence": message["fence"], "state": "completed", "result": message["payload"]})
+                answer = json.loads(message["payload"])
+                http.post(f"{task}/update", {"fence": message["fence"], "state": "completed", "result": answer})
                 tab.wait_for("state.textContent === 'completed: tea'")
