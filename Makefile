@@ -84,6 +84,7 @@ lint: $(VENV)/.installed-dev ## check formatting and the rules for the source
 
 types: $(VENV)/.installed-dev ## run mypy in strict mode, for Linux and macOS
 	$(BIN)/mypy
+	$(BIN)/mypy docs/examples/support-desk/*.py
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin mq9 broker_node meta_service
 
 format: $(VENV)/.installed-dev ## fix lint errors and format the code

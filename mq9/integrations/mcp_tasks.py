@@ -20,7 +20,7 @@ from typing import Any, Final
 from mcp import MCPError, types
 from mcp.server.lowlevel import Server
 from mcp.server.mcpserver import require_client_extension
-from mcp.shared.inbound import HEADER_MISMATCH, MCP_NAME_HEADER, decode_header_value
+from mcp.shared.inbound import MCP_NAME_HEADER, decode_header_value
 
 from mq9.client.task import Task, TaskStatus
 from mq9.client.task_records import Question
@@ -103,7 +103,7 @@ class McpTasks:
         require_client_extension(context, EXTENSION)
         is_http = context.request is not None
         if is_http and decode_header_value(context.request.headers.get(MCP_NAME_HEADER)) != params.task_id:
-            raise MCPError(HEADER_MISMATCH, "the header Mcp-Name must be the id of the task")
+            raise MCPError(types.HEADER_MISMATCH, "the header Mcp-Name must be the id of the task")
         try:
             async with self._tools.connected() as client:
                 yield client.task(params.task_id)

@@ -7,6 +7,7 @@ get the answer for another tool that has finished, and that a later run skips.
 from __future__ import annotations
 
 import json
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -58,13 +59,14 @@ async def _invoke(tool: BaseTool, call: Any, config: RunnableConfig | None = Non
         return await tool.ainvoke(call, config, **options)
     node, call_id = get_config()["metadata"]["langgraph_checkpoint_ns"], call["id"] or ""
 
-    @task(name=f"{TASK_PREFIX}{tool.name} {call_id.encode(errors='replace').hex()}")
     async def own_task() -> Any:
         is_step = not (run.has_steps(tool.name) or _SUBTASK in (tool.metadata or {}))
         outcome, named = partial(_outcome_of, tool, call), ToolCall(tool.name, call_id, _arguments_in(tool, call))
         return await run.call_tool(named, outcome, is_step=is_step, scope=node, passing=(GraphBubbleUp, ValidationError))
 
-    return _result_in(await own_task())
+    name = f"{TASK_PREFIX}{tool.name} {call_id.encode(errors='replace').hex()}"
+    as_task: Callable[..., Callable[[], Awaitable[Any]]] = task(name=name)  # the types of LangGraph fail for a coroutine function
+    return _result_in(await as_task(own_task)())
 
 
 async def _outcome_of(tool: BaseTool, call: dict[str, Any]) -> dict[str, Any]:

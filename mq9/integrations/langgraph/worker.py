@@ -54,7 +54,7 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
     make_tools_steps(graph)
 
     async def run(payload: Any, task: RunningTask) -> Any:
-        async with open_run(_FRAMEWORK, graph.name, None, own) as agent_run:
+        async with open_run(_FRAMEWORK, graph.get_name(), None, own) as agent_run:
             await agent_run.steps.repeat_output()
             with closing(await ModelSteps.open(agent_run)) as models:
                 config: RunnableConfig = {"configurable": {"thread_id": _thread_id(task)}, "callbacks": [models]}
