@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 
 
 async def test_token_reads_or_also_answers(start_server: MakeServer, sdk: Driver) -> None:
+    """O5: each client asks for the rights and the lifetime that its program gives."""
     server = start_server(http_port=0)
     client, http = await sdk.connect(server.url), Http(server.values["http_port"])
     http.create("pages")
