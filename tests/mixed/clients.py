@@ -36,11 +36,12 @@ class Clients:
         self._tasks: set[asyncio.Future[Any]] = set()
 
     async def open(self) -> None:
-        self.us = [await self._connect(self._cluster.urls(number)) for number in range(REPLICAS)]
+        self.us = [await self.connect(self._cluster.urls(number)) for number in range(REPLICAS)]
         self.streams = [await self.nats(self._cluster.urls(number)) for number in range(REPLICAS)]
-        self.eu = await self._connect([self._cluster.peer.url], token=self._cluster.token)
+        self.eu = await self.connect([self._cluster.peer.url], token=self._cluster.token)
 
-    async def _connect(self, urls: list[str], **options: Any) -> mq9.Client:
+    async def connect(self, urls: list[str], **options: Any) -> mq9.Client:
+        """A new client of mq9."""
         client = await mq9.connect(urls, timeout_s=TIMEOUT_S, connect_timeout_s=PATIENCE_S, **options)
         self._connections.append(client)
         return client

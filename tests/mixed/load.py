@@ -17,6 +17,7 @@ from tests.mixed.history import PATIENCE_S, now
 from tests.mixed.verdict import Kind, Verdict
 from tests.mixed.workloads.base import Context, Workload
 from tests.mixed.workloads.mailboxes import Federation, Pipeline, Schedules, Transfers
+from tests.mixed.workloads.moving import Moving
 from tests.mixed.workloads.protocols import Amqp, Http, Kafka
 from tests.mixed.workloads.register import Register
 from tests.mixed.workloads.steps import Steps
@@ -24,7 +25,7 @@ from tests.mixed.workloads.streams import Watch, WorkQueue
 from tests.mixed.workloads.workers import FairKeys, Files, Groups, Tasks
 
 WORKLOADS: Final[list[type[Workload]]] = [
-    Pipeline, Transfers, Schedules, Federation, Tasks, Steps, Groups, Files, FairKeys, Watch, WorkQueue,
+    Pipeline, Transfers, Schedules, Federation, Tasks, Steps, Groups, Files, FairKeys, Moving, Watch, WorkQueue,
     *(each for each in (Amqp, Http, Kafka) if f"protocols.{each.__name__.lower()}" in FOLDERS),
 ]  # fmt: skip
 if "protocols.mqtt" in FOLDERS:

@@ -96,7 +96,8 @@ class Run:
         self._history.say(f"all jobs have ended after {now() - begin_s:.0f} s")
         await load.end()
         self._cluster.check_logs()
-        self._history.say(f"round {number} is checked; {self._history.summary()}")
+        moves = self._history.operations["connection move"]
+        self._history.say(f"round {number} is checked; {moves} moves of connections; {self._history.summary()}")
 
     async def _fault(self, name: str, load: Load) -> None:
         history, begin_s = self._history, now()
