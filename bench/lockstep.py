@@ -1,6 +1,6 @@
 """What an operation costs in clusters of several sizes, with three replicas: counts and processor time of all brokers.
 
-    python -m bench.lockstep [--brokers 3 6 12] [--workloads send tasks ...] [--profile FILE]
+    python -m bench.lockstep [--brokers 3 6 12] [--workloads send tasks ...] [--profile FILE] [--moved]
 
 The brokers take turns in one process (lockstep_cluster.py), so the counts do not depend on the machine. The processor time
 leaves out sockets and the meta service. The load is the same for each size, and the clients are spread over all brokers.
@@ -9,6 +9,8 @@ send, send-1    64 clients with 16 open SENDs each, with ids and 256 bytes, to 1
 fetch-N         exchanges of N pairs among 1,000 agents: two SENDs, two FETCH requests and two ACKs
 window-N        the same with windows, as the SDKs do it
 tasks           48 open tasks for 30 workers, with the requests of the Python client
+
+With --moved, the connections of agents and workers are at the leaders of their mailboxes, as after a move (decision 0132).
 """
 
 from __future__ import annotations
@@ -56,8 +58,9 @@ def _ignore(_: Reply) -> None: ...
 class Load:
     """What the clients of one measurement share."""
 
-    def __init__(self, cluster: LockstepCluster) -> None:
+    def __init__(self, cluster: LockstepCluster, *, has_moved: bool = False) -> None:
         self.cluster = cluster
+        self.has_moved = has_moved
         self.random = random.Random(1)  # the counts must repeat
         self.members = itertools.cycle(cluster.members)
         self.completed = 0
@@ -73,13 +76,14 @@ class Load:
 
 
 class Client:
-    """A connection to the next broker."""
+    """A connection to the next broker. One with a `mailbox` of its own may have moved to its leader."""
 
-    def __init__(self, load: Load) -> None:
+    def __init__(self, load: Load, mailbox: bytes = b"") -> None:
+        member = load.cluster.leader_of(mailbox) if mailbox and load.has_moved else next(load.members)
         self._name = b"%022x" % load.random.getrandbits(88)
         self._requests, self._ids = itertools.count(), itertools.count(1)
         self._handlers: dict[bytes, Handler] = {}
-        self.socket = Socket(load.cluster, next(load.members), self._on_data)
+        self.socket = Socket(load.cluster, member, self._on_data)
         self.socket.send(b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\nSUB _INBOX.%b.* 1\r\n' % self._name)
 
     def request(self, command: bytes, body: bytes, on_reply: Handler = _ignore, header: bytes = b"") -> None:
@@ -132,7 +136,8 @@ class Agent:
     """One with an even number asks the next one, which acknowledges when its answer is stored."""
 
     def __init__(self, load: Load, number: int, config: bytes) -> None:
-        self._load, self._number, self._mailbox, self._client = load, number, b"m.%d" % number, Client(load)
+        self._load, self._number, self._mailbox = load, number, b"m.%d" % number
+        self._client = Client(load, self._mailbox)
         self._fetch = partial(self._client.fetch, self._mailbox, config, self._on_message)
         self.send = partial(self._client.request_with_id, b"MSG.SEND.m.%d" % (number ^ 1), PAYLOAD)
         self._fetch()
@@ -182,6 +187,8 @@ def start_tasks(load: Load) -> None:
     config = b'{"window":8,"num_msgs":8,"max_wait_ms":5000,"fence":true,"hold":true,"ack_wait_ms":30000}'
     for number in range(WORKERS):
         mailbox, host = next(mailboxes), number % len(readers)
+        if load.has_moved:  # one connection to each broker, as without a move
+            host = load.cluster.members.index(load.cluster.leader_of(mailbox))
         readers[host].fetch(mailbox, config, partial(work, writers[host], mailbox))
     for number in range(48):
         submit(callers[number % len(callers)])
@@ -191,6 +198,7 @@ class Workload(NamedTuple):
     start: Callable[[Load], None]
     operations: int = 1000
     operation_s: float = 500e-6  # how far each operation moves the clock
+    has_moved: bool = False
 
 
 WORKLOADS: Final = {
@@ -210,7 +218,7 @@ async def measure(workload: Workload, brokers: int, slots: int, profile: cProfil
     with tempfile.TemporaryDirectory(prefix="mq9-bench-") as directory:
         cluster = LockstepCluster(Path(directory), brokers, slots)
         try:
-            load = Load(cluster)
+            load = Load(cluster, has_moved=workload.has_moved)
             client = Client(load)
             for number in range(MAILBOXES):
                 client.request(b"MAILBOX.CREATE", b'{"name":"m.%d"}' % number)
@@ -232,12 +240,13 @@ def main() -> None:
     parser.add_argument("--slots", type=int, default=SLOTS, help="at least one for each broker")
     parser.add_argument("--operations", type=int, help="in each measurement")
     parser.add_argument("--profile", metavar="FILE", help="write a profile of the brokers, and print its top")
+    parser.add_argument("--moved", action="store_true", help="connect agents and workers to the leaders of their mailboxes")
     options = parser.parse_args()
     profile = cProfile.Profile() if options.profile else None
     gc.set_threshold(*program._THRESHOLDS)  # noqa: SLF001  # as in a real broker
     gc.callbacks.append(program.ShortCollections())
     for row, (name, brokers) in enumerate(itertools.product(options.workloads, options.brokers)):
-        workload = WORKLOADS[name]._replace(operations=options.operations or WORKLOADS[name].operations)
+        workload = WORKLOADS[name]._replace(operations=options.operations or WORKLOADS[name].operations, has_moved=options.moved)
         counts = asyncio.run(measure(workload, brokers, max(options.slots, brokers), profile))
         if not row:
             print(f"{'for each':12}brokers", *(f"{title:>14}" for title in counts))

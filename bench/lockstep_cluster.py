@@ -166,6 +166,9 @@ class LockstepCluster:
             member.dial(other)
         self.settle()
 
+    def leader_of(self, mailbox: bytes) -> Member:
+        return next(member for member in self.members if member.broker.find_partition(mailbox)[1] is not None)
+
     def step(self) -> None:
         """The next broker has its turn, and then the clients react."""
         member, started_s = next(self._turns), time.process_time()

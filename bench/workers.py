@@ -1,19 +1,25 @@
 """What a message costs with `mq9 server --workers`: on one broker, on the worker that has the mailbox, and on another worker.
 
-    python -m bench.workers [--seconds 2] [--rounds 5]
+    python -m bench.workers [--seconds 2] [--rounds 5] [--exchanges]
 
 The three are measured in turn, so that other programs disturb all of them. Printed are medians of the processor time of all
 processes for 100,000 messages of 256 bytes, without the time that they need at rest. Two workers on two processors also compete
 with the load generator, so the message rate says little. The processor time shows how many messages a larger machine can process.
+
+With --exchanges, plain NATS clients ask each other: two SENDs, two FETCH requests and two ACKs. Printed is the processor time of
+the whole server for one exchange, after the workers have passed the sockets, and with --keep-connections.
 """
 
 from __future__ import annotations
 
 import argparse
+import re
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
@@ -21,14 +27,19 @@ from typing import Final
 
 from bench.broker import BATCH, Load, Target
 from bench.cluster import end
-from bench.mq9_cluster import Mq9Cluster
-from bench.systems import used_s, wait_for_rest
-from tests.support.server import ServerProcess
+from bench.mq9_cluster import Mq9Cluster, add_mailboxes
+from bench.systems import HOST, used_s, wait_for_rest
+from tests.support.process import Process
+from tests.support.raw import RawClient
+from tests.support.server import ServerProcess, environment
 
 SENDS: Final = ((4, 16), (64, 16))  # connections x outstanding requests
 REST_S: Final = 5.0
 CONSUMERS: Final = (1, 8)
 COLUMNS: Final = {"leader": "two workers, its mailbox", "other": "two workers, forwarded"}  # by place
+SERVERS: Final = ((1, False), (2, True), (2, False), (4, True), (4, False))  # workers, and whether they keep their connections
+AGENTS: Final = 40
+MOVED_S: Final = 12.0  # all sockets are passed by then
 
 
 class Place:
@@ -82,13 +93,76 @@ def _round(load: Load, target: Target, workers: Mq9Cluster, rest: float, seconds
         workers.drop(boxes)
 
 
+def exchange_us(load: Load, directory: Path, workers: int, seconds: float, *, keeps_connections: bool) -> float:
+    """Processor time for one exchange, on a new server."""
+    flags = [
+        "--workers",
+        str(workers),
+        "--port",
+        "0",
+        "--monitor-port",
+        "-1",
+        "--embedding",
+        "none",
+        "--data-dir",
+        str(directory),
+    ]
+    flags += ["--keep-connections"] * keeps_connections
+    server = Process([sys.executable, "-m", "mq9.cli", "server", *flags], directory.with_suffix(".log"), environment({}))
+    server.spawn()
+    try:
+        ready = re.search(r"nats://\S+:(\d+)", server.read_line())
+        assert ready is not None, server.log
+        server.drain_output()
+        port = int(ready[1])
+        pids = [server.pid, *map(int, Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text().split())]
+        add_mailboxes([port], "agent", AGENTS)
+        rest, whole_s = measure_rest(pids), MOVED_S + seconds + 2
+        with ThreadPoolExecutor() as pool:
+            arguments = "ask-mq9", port, "agent", AGENTS, AGENTS // 2, 256, whole_s, '"error":""', Mq9Cluster.id_header
+            running = pool.submit(load.run, *arguments, seconds=whole_s)
+            time.sleep(MOVED_S)  # the length of the warm-up
+            exchanges, started_s, before_s = _exchanges(port), time.monotonic(), used_s(pids)
+            time.sleep(seconds)  # that of the measurement
+            exchanges = _exchanges(port) - exchanges
+            busy_s = used_s(pids) - before_s - rest * (time.monotonic() - started_s)
+            running.result()
+        return 1e6 * busy_s / exchanges
+    finally:
+        server.stop()
+
+
+def _exchanges(port: int) -> int:
+    """So far: each one stores one message for an agent with an even number."""
+    with RawClient(HOST, port) as client:
+        client.connect()
+        return sum(client.call(b"$mq9.AI.MAILBOX.INFO.agent.%d" % number)["messages"] for number in range(0, AGENTS, 2))
+
+
+def print_exchanges(rounds: int, seconds: float) -> None:
+    results: dict[tuple[int, bool], list[float]] = {each: [] for each in SERVERS}
+    with tempfile.TemporaryDirectory(prefix="mq9-bench-") as name:
+        load = Load(Path(name))
+        for number, (workers, keeps) in enumerate(SERVERS * rounds):
+            found = exchange_us(load, Path(name, f"server{number}"), workers, seconds, keeps_connections=keeps)
+            results[workers, keeps].append(found)
+    print(f"workers{'sockets':>10}{'processor µs':>16}{'to one broker':>16}")
+    for (workers, keeps), costs in results.items():
+        ratio = median(costs) / median(results[SERVERS[0]])
+        print(f"{workers:7}{'stay' if keeps or workers == 1 else 'passed':>10}{median(costs):16,.0f}{ratio:16.2f}")
+
+
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=2.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--exchanges", action="store_true", help="measure exchanges between agents instead")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, end)
+    if options.exchanges:
+        print_exchanges(options.rounds, options.seconds)
+        return
     results: dict[str, dict[str, list[float]]] = {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
