@@ -77,6 +77,14 @@ def test_current_tls_versions_are_accepted(
     assert hosted.on_loop(session.link.tls_info) == (client.socket.version(), client.socket.cipher()[0])  # type: ignore[attr-defined]
 
 
+def test_info_is_repeated_inside_tls(host: Host, authority: Authority, server_pair: Pair) -> None:
+    """As in nats-server. Without it, async-nats waits for its whole timeout, and learns of no other broker."""
+    client = host(**_files(server_pair)).dial()
+    client.start_tls(client_context(authority), "localhost")
+    client.connect()
+    assert client.frame().verb == b"INFO"
+
+
 def test_old_tls_versions_are_rejected(host: Host, authority: Authority, server_pair: Pair) -> None:
     assert server_certificates(Settings(**_files(server_pair))).latest().minimum_version == ssl.TLSVersion.TLSv1_2  # type: ignore[union-attr]
     hosted = host(**_files(server_pair))
