@@ -5,6 +5,7 @@ To add a language, write its driver (README.md) and add a row here.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import subprocess
@@ -15,6 +16,7 @@ from typing import Final
 
 import pytest
 
+from sdk.conformance.driver import Driver
 from tests.interop.programs import COPY_JARS, JVM, MAVEN, Program, prepare
 
 SDK: Final = Path(__file__).parents[1]
@@ -137,3 +139,19 @@ def driver_command(language: str) -> list[str]:
     if language == "python":
         return [sys.executable, "-m", "sdk.conformance.python_driver"]
     return prepare(PROGRAMS[language])
+
+
+async def trusting_driver(language: str, certificate: Path, directory: Path) -> Driver:
+    """A new driver whose clients trust this certificate authority. The caller closes it."""
+    trust = [f"SSL_CERT_FILE={certificate}", f"NODE_EXTRA_CA_CERTS={certificate}"]
+    if language == "java":
+        store, password = directory / "store", "a password"
+        keytool = ("keytool", "-importcert", "-noprompt", "-file", certificate, "-keystore", store, "-storepass", password)
+        await asyncio.to_thread(subprocess.run, keytool, check=True, capture_output=True)
+        (directory / "java.txt").write_text(
+            f'-Djavax.net.ssl.trustStore="{store}"\n-Djavax.net.ssl.trustStorePassword="{password}"\n'
+        )
+        trust.append(f"JDK_JAVA_OPTIONS=@{directory}/java.txt")
+    driver = Driver(language, ["env", *trust, *driver_command(language)])
+    driver.attach()
+    return driver

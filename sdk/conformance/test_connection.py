@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
-import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import Any
 import pytest
 
 from sdk.conformance.driver import Driver, DriverError
-from sdk.conformance.sdks import driver_command
+from sdk.conformance.sdks import trusting_driver
 from tests.client.proxy import Proxy
 from tests.conftest import MakeServer
 from tests.support.certificates import Authority
@@ -114,17 +113,7 @@ async def test_certificates(sdk: Driver, start_server: MakeServer, tmp_path: Pat
     for host in ("localhost", "another.example", "127.0.0.1"):
         pair = authority.issue(host, hosts=(host,))
         servers.append(start_server(tls_cert=str(pair.cert), tls_key=str(pair.key)))
-    trust = [f"SSL_CERT_FILE={authority.cert}", f"NODE_EXTRA_CA_CERTS={authority.cert}"]
-    if sdk.language == "java":
-        store, password = tmp_path / "store", "a password"
-        keytool = ("keytool", "-importcert", "-noprompt", "-file", authority.cert, "-keystore", store, "-storepass", password)
-        await asyncio.to_thread(subprocess.run, keytool, check=True, capture_output=True)
-        (tmp_path / "java.txt").write_text(
-            f'-Djavax.net.ssl.trustStore="{store}"\n-Djavax.net.ssl.trustStorePassword="{password}"\n'
-        )
-        trust.append(f"JDK_JAVA_OPTIONS=@{tmp_path}/java.txt")
-    driver = Driver(sdk.language, ["env", *trust, *driver_command(sdk.language)])
-    driver.attach()
+    driver = await trusting_driver(sdk.language, authority.cert, tmp_path)
     try:
         with suppress(DriverError):  # a JVM may need longer for its first handshake than the server allows
             await driver.connect(f"tls://localhost:{servers[0].port}")

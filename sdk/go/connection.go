@@ -107,10 +107,14 @@ type dialer struct {
 	timeout time.Duration
 	mu      sync.Mutex
 	latest  net.Conn
+	only    string // while the connection moves: the IP address and port of its next broker
 }
 
 // Dial opens a socket. nats.go calls it.
 func (d *dialer) Dial(network, address string) (net.Conn, error) {
+	if !d.permits(address) {
+		return nil, errors.New("the connection moves to another broker")
+	}
 	socket, err := net.DialTimeout(network, address, d.timeout)
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -158,6 +162,9 @@ type connection struct {
 	attempts  int           // how often to try it; unlimited if negative
 	checking  chan struct{} // contains an item while a suspect is being checked
 	sockets   *dialer
+	urls      []string
+	login     []nats.Option // the settings that each connection needs
+	nextMove  time.Time     // only the goroutine for replies uses it
 	inbox     string
 	where     string // the servers, for messages
 	silence   time.Duration
@@ -186,7 +193,7 @@ func openConnection(servers string, options ConnectOptions, logger *slog.Logger)
 		silence: orDefault(options.Silence, 2*time.Second), logger: logger, connected: newEvent(), ended: newEvent(),
 		pending: map[string]*pendingRequest{}, opened: map[string]*openRequest{}, idle: newEvent(), generations: 1,
 		sockets: &dialer{timeout: orDefault(options.ConnectTimeout, 5*time.Second)},
-		inbox:   orDefault(options.InboxPrefix, "_INBOX") + "." + randomHex(11) + ".",
+		inbox:   orDefault(options.InboxPrefix, "_INBOX") + "." + randomHex(11) + "-" + suggestion + ".",
 	}
 	names := make([]string, len(urls))
 	for index, server := range urls {
@@ -196,8 +203,11 @@ func openConnection(servers string, options ConnectOptions, logger *slog.Logger)
 	// Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
 	delay := time.Duration(float64(orDefault(options.ReconnectDelay, 250*time.Millisecond)) * (0.9 + 0.2*rand.Float64()))
 	c.reopening = delay
+	c.urls = urls
+	if c.login, err = loginSettings(options); err != nil {
+		return nil, err
+	}
 	settings := []nats.Option{
-		nats.Name(orDefault(options.Name, "mq9-go")), nats.Timeout(orDefault(options.ConnectTimeout, 5*time.Second)),
 		nats.MaxReconnects(orDefault(options.ReconnectAttempts, -1)), nats.ReconnectWait(delay), nats.ReconnectJitter(0, 0),
 		nats.IgnoreAuthErrorAbort(), nats.ReconnectBufSize(-1), nats.SetCustomDialer(c.sockets),
 		nats.DisconnectErrHandler(func(link *nats.Conn, _ error) { c.onDisconnected(link) }),
@@ -205,22 +215,7 @@ func openConnection(servers string, options ConnectOptions, logger *slog.Logger)
 		nats.ClosedHandler(c.onClosed),
 		nats.ErrorHandler(func(_ *nats.Conn, _ *nats.Subscription, err error) { c.onError(err) }),
 	}
-	if options.User != "" {
-		settings = append(settings, nats.UserInfo(options.User, options.Password))
-	}
-	if options.Token != "" {
-		settings = append(settings, nats.Token(options.Token))
-	}
-	if options.Credentials != "" {
-		credentials, err := credentialsOption(options.Credentials)
-		if err != nil {
-			return nil, err
-		}
-		settings = append(settings, credentials)
-	}
-	if options.TLS != nil {
-		settings = append(settings, nats.Secure(options.TLS))
-	}
+	settings = append(settings, c.login...)
 	c.dial = func() (*nats.Conn, error) {
 		link, err := nats.Connect(strings.Join(urls, ","), settings...)
 		if err != nil {
@@ -239,6 +234,29 @@ func openConnection(servers string, options ConnectOptions, logger *slog.Logger)
 	c.connected.set()
 	go c.watch()
 	return c, nil
+}
+
+func loginSettings(options ConnectOptions) ([]nats.Option, error) {
+	settings := []nats.Option{
+		nats.Name(orDefault(options.Name, "mq9-go")), nats.Timeout(orDefault(options.ConnectTimeout, 5*time.Second)),
+	}
+	if options.User != "" {
+		settings = append(settings, nats.UserInfo(options.User, options.Password))
+	}
+	if options.Token != "" {
+		settings = append(settings, nats.Token(options.Token))
+	}
+	if options.Credentials != "" {
+		credentials, err := credentialsOption(options.Credentials)
+		if err != nil {
+			return nil, err
+		}
+		settings = append(settings, credentials)
+	}
+	if options.TLS != nil {
+		settings = append(settings, nats.Secure(options.TLS))
+	}
+	return settings, nil
 }
 
 func (c *connection) connectError(err error) *Error {
@@ -378,6 +396,9 @@ func (c *connection) onReply(msg *nats.Msg) {
 	token := msg.Subject[len(c.inbox):]
 	request, open := c.pending[token], c.opened[token]
 	c.mu.Unlock()
+	if token == suggestion {
+		c.onSuggestion(string(msg.Data))
+	}
 	if open != nil {
 		open.onReply(msg)
 	}

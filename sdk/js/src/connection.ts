@@ -4,6 +4,9 @@
  * All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the connection breaks,
  * every waiting request fails at once with `ResponseLost`, and nats.js reconnects. `generation` counts the connections.
  *
+ * A broker of a cluster can suggest another one, which has the mailboxes of this connection. If a login there succeeds, new
+ * requests wait, the broker closes the connection after its last reply, and nats.js reconnects to the suggested one.
+ *
  * A server closes the connection after some errors, for example if a request exceeds a limit that the client does not know. All
  * requests that were waiting are then repeated, one of them for ever the wrong one. So the client sends each of these *suspects*
  * alone, with a PING. If the server closes the connection again before its PONG, only this request fails.
@@ -14,6 +17,7 @@ import {
   headers,
   type Msg,
   type NatsConnection,
+  type Server as NatsServer,
   PermissionViolationError,
   wsconnect,
 } from "@nats-io/nats-core";
@@ -30,6 +34,10 @@ const FETCH = "$mq9.AI.MSG.FETCH.";
 /** The subjects of the requests that can wait, with their address. */
 const WAITS = /^\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)$/;
 const LATE_MS = 10_000; // in a cluster, a message of a window can follow its last reply
+const SUGGESTION = "move"; // the token of the subject that gets the address of a better broker, and the end of the inbox's name
+const LEAVE = "$mq9.AI.CONNECTION.MOVE";
+const MOVE_PAUSE_MS = 60_000; // between two suggestions that the client follows
+const LEAVE_TIMEOUT_MS = 2000; // a broker closes the connection one second after LEAVE at the latest
 const SUBJECT_BYTES_MAX = 1024; // four times the longest address
 const HEADERS_BYTES_MAX = 16 * 1024; // the broker rejects a command with more
 
@@ -158,6 +166,8 @@ export class Connection {
   #firstPayloadMax = 0; // nats.js does not know the setting while it reconnects
   #serverError = ""; // the last one of this connection
   #checking: Promise<void> = Promise.resolve(); // one suspect at a time
+  #nextMoveMs = 0;
+  #target = ""; // the server for the next attempt to reconnect
   #nats?: NatsConnection;
   #watcher?: ReturnType<typeof setInterval>;
 
@@ -182,6 +192,11 @@ export class Connection {
       maxReconnectAttempts: options.reconnectAttempts ?? -1,
       // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
       reconnectDelayHandler: () => delayMs * (0.9 + 0.2 * Math.random()),
+      reconnectToServer: (pool) => {
+        const server = pool.find(({ listen }) => listen === this.#target);
+        this.#target = "";
+        return server ?? null;
+      },
       ignoreAuthErrorAbort: true,
       inboxPrefix: options.tenant ? `_INBOX_TENANT.${options.tenant}` : (options.inboxPrefix ?? "_INBOX"),
       ...(token === undefined ? { user, pass: password } : { token }),
@@ -207,7 +222,7 @@ export class Connection {
     } finally {
       clearTimeout(timer);
     }
-    this.#inbox = `${this.#options.inboxPrefix}.${randomHex(11)}.`;
+    this.#inbox = `${this.#options.inboxPrefix}.${randomHex(11)}-${SUGGESTION}.`;
     this.#nats.subscribe(`${this.#inbox}*`, { callback: (_, msg) => this.#onReply(msg) });
     this.#firstPayloadMax = this.#nats.info?.max_payload ?? 0;
     this.generation = 1;
@@ -300,6 +315,7 @@ export class Connection {
 
   #onReply(msg: Msg): void {
     const token = msg.subject.slice(this.#inbox.length);
+    if (token === SUGGESTION) void this.#move(msg.string());
     (this.#pending.get(token) ?? this.#late.get(token))?.resolve(msg);
   }
 
@@ -340,6 +356,36 @@ export class Connection {
         nats.flush().then(end, end); // it fails if the connection breaks, and never ends if the client is closed
       }
     }, this.#silenceMs);
+  }
+
+  // --- Moving to another broker ---------------------------------------------------------------------------------
+
+  async #move(address: string): Promise<void> {
+    const { generation } = this;
+    const nats = this.#nats;
+    const server = nats?.getServers().find(({ listen }) => listen === address); // others can publish to the inbox too
+    if (!nats || !server || performance.now() < this.#nextMoveMs) return;
+    this.#nextMoveMs = performance.now() + MOVE_PAUSE_MS;
+    const isSameCluster = (await this.#clusterAt(server)) === (nats.info?.cluster ?? "");
+    if (!isSameCluster || generation !== this.generation || !this.publish(LEAVE)) return;
+    this.#target = address;
+    this.#connected.clear();
+    const timer = setTimeout(() => this.#target && !nats.isClosed() && abortConnection(nats), LEAVE_TIMEOUT_MS);
+    (timer as { unref?(): void }).unref?.();
+  }
+
+  /** The cluster of the server at this address, if the client can log in there as nats.js would after a reconnect. */
+  async #clusterAt({ listen, hostname, port, tlsName }: NatsServer): Promise<string | undefined> {
+    const tls = this.#options.tls && { ...(tlsName ? { servername: tlsName } : {}), ...this.#options.tls };
+    try {
+      if (!(await speaks(hostname, port, this.#options.timeout))) return undefined;
+      const other = await dial({ ...this.#options, tls, reconnect: false, ignoreClusterUpdates: true }, listen);
+      const cluster = other.info?.cluster;
+      await other.close();
+      return cluster;
+    } catch {
+      return undefined;
+    }
   }
 
   // --- Requests -------------------------------------------------------------------------------------------------
@@ -442,11 +488,12 @@ export class Connection {
   }
 }
 
-/** Connect with the transport for the scheme of the servers. */
-async function dial(options: ConnectionOptions): Promise<NatsConnection> {
+/** Connect with the transport for the scheme of the servers, or only to `address`, which one of them has announced. */
+async function dial(options: ConnectionOptions, address?: string): Promise<NatsConnection> {
   if (String(options.servers).startsWith("ws")) return wsconnect(options);
+  const servers = address ?? options.servers;
   const { connect } = await import("@nats-io/transport-node"); // browsers do not have it
-  if (!options.tls) return connect(options);
+  if (!options.tls) return connect({ ...options, servers });
   // nats.js passes no host if it is an IP address. Then Node.js would accept any certificate for "localhost".
   const { checkServerIdentity } = await import(/* webpackIgnore: true */ "node:tls" as string);
   const hosts = (options.servers as string[]).map((url) =>
@@ -456,7 +503,17 @@ async function dial(options: ConnectionOptions): Promise<NatsConnection> {
     const failures = (host === "localhost" ? hosts : [host]).map((each) => checkServerIdentity(each, certificate));
     return failures.includes(undefined) ? undefined : failures[0];
   };
-  return connect({ ...options, tls: { checkServerIdentity: check, ...options.tls } as TlsOptions });
+  return connect({ ...options, servers, tls: { checkServerIdentity: check, ...options.tls } as TlsOptions });
+}
+
+/** Whether a server sends anything. nats.js never closes a socket that stays silent, and this would keep the program alive. */
+async function speaks(host: string, port: number, timeout?: number): Promise<boolean> {
+  const { connect } = await import(/* webpackIgnore: true */ "node:net" as string);
+  const socket = connect({ host: host.replace(/^\[|\]$/g, ""), port, timeout }).unref();
+  return new Promise<boolean>((resolve) => {
+    socket.on("data", () => resolve(true));
+    for (const event of ["timeout", "error", "close"]) socket.on(event, () => resolve(false));
+  }).finally(() => socket.destroy());
 }
 
 /** A server closes the connection of a client that exceeds its limits, so the client must know them. */

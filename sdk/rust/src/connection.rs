@@ -2,6 +2,9 @@
 //!
 //! All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the connection
 //! breaks, every waiting request fails at once, and async-nats reconnects.
+//!
+//! A broker of a cluster can suggest another one, which has the mailboxes of this connection. If a login there succeeds, new
+//! requests wait, the broker closes the connection after its last reply, and async-nats reconnects to the suggested one.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -9,11 +12,12 @@ use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_nats::client::PublishErrorKind;
 use async_nats::{
-    ClientError, ConnectErrorKind, HeaderMap, HeaderName, HeaderValue, ServerAddr, ServerError, StatusCode, Subject,
+    ClientError, ConnectErrorKind, HeaderMap, HeaderName, HeaderValue, ReconnectToServer, ServerAddr, ServerError, StatusCode,
+    Subject,
 };
 use percent_encoding::percent_decode_str;
 use tokio::runtime::{self, Handle};
@@ -31,6 +35,10 @@ use crate::wire::random_hex;
 const FETCH: &str = "$mq9.AI.MSG.FETCH.";
 // An address and an id follow.
 const TASK_WAITS: [&str; 4] = ["$mq9.AI.TASK.GET.", "$mq9.AI.TASK.STREAM.", "$mq9.AI.TASK.SIGNALS.", "$mq9.AI.TASKGROUP.GET."];
+const SUGGESTION: &str = "move"; // the token of the subject that gets the address of a better broker; it also ends the inbox
+const LEAVE: &str = "$mq9.AI.CONNECTION.MOVE";
+const MOVE_PAUSE: Duration = Duration::from_secs(60); // between two suggestions that the client follows
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2); // a broker closes the connection one second after LEAVE at the latest
 const SUBJECT_BYTES_MAX: usize = 1024; // four times the longest address
 const HEADERS_BYTES_MAX: usize = 16 * 1024;
 const USUAL_PAYLOAD_MAX: usize = 1024 * 1024;
@@ -59,6 +67,7 @@ struct Shared {
     status: watch::Sender<(Status, u64)>, // with the number of connections so far
     pending: Mutex<HashMap<Token, Pending>>,
     open: Mutex<HashMap<Token, mpsc::UnboundedSender<Option<async_nats::Message>>>>, // see `OpenRequest`
+    target: Mutex<Option<ServerAddr>>,                                               // for the next attempt to reconnect
 }
 
 /// Returns the reply for the subject, the headers and the payload of a request.
@@ -112,7 +121,7 @@ impl Connection {
             }
             options.inbox_prefix = Some(format!("_INBOX_TENANT.{name}"));
         }
-        let inbox = format!("{}.{}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
+        let inbox = format!("{}.{}-{SUGGESTION}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
         let shared = Shared::new(inbox, names, Status::Disconnected);
         let (stop, stopped) = oneshot::channel();
         let (opened, opening) = oneshot::channel();
@@ -328,7 +337,7 @@ impl Drop for Forget<'_> {
 impl Shared {
     fn new(inbox: String, servers: String, status: Status) -> Arc<Self> {
         let status = watch::Sender::new((status, 0));
-        Arc::new(Self { inbox, servers, status, pending: Mutex::default(), open: Mutex::default() })
+        Arc::new(Self { inbox, servers, status, pending: Mutex::default(), open: Mutex::default(), target: Mutex::default() })
     }
 
     fn pending(&self) -> MutexGuard<'_, HashMap<Token, Pending>> {
@@ -351,11 +360,7 @@ impl Shared {
         opened: oneshot::Sender<Result<(async_nats::Client, Handle), Error>>,
     ) {
         let connecting = async {
-            let credentials = options.credentials.as_deref().map(Credentials::read).transpose()?;
-            let mut settings = nats_options(self.clone(), &servers, options);
-            if let Some(credentials) = credentials {
-                settings = credentials.add_to(settings);
-            }
+            let settings = self.with_callbacks(nats_options(&servers, options.clone())?);
             let client = settings.connect(&servers[..]).await;
             let client = client.map_err(|failure| match failure.kind() {
                 ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
@@ -370,14 +375,57 @@ impl Shared {
         match connecting.await {
             Err(failure) => drop(opened.send(Err(failure))),
             Ok((client, mut replies)) => {
-                if opened.send(Ok((client, Handle::current()))).is_err() {
+                if opened.send(Ok((client.clone(), Handle::current()))).is_err() {
                     return; // the program has canceled `connect`
                 }
+                let mut next_move = Instant::now();
                 while let Some(message) = next(&mut replies).await {
-                    self.on_reply(message);
+                    if message.subject.strip_prefix(&self.inbox) != Some(SUGGESTION) {
+                        self.on_reply(message);
+                    } else if Instant::now() >= next_move
+                        && let Ok(settings) = nats_options(&servers, options.clone())
+                    {
+                        next_move = Instant::now() + MOVE_PAUSE;
+                        let address = String::from_utf8_lossy(&message.payload).into_owned();
+                        tokio::spawn(self.clone().move_to(address, client.clone(), settings));
+                    }
                 }
             }
         }
+    }
+
+    fn with_callbacks(self: &Arc<Self>, settings: async_nats::ConnectOptions) -> async_nats::ConnectOptions {
+        let (for_events, for_reconnects) = (self.clone(), self.clone());
+        settings
+            .event_callback(move |event| {
+                for_events.on_event(event);
+                async {}
+            })
+            .reconnect_to_server_callback(move |_, _| {
+                let target = for_reconnects.target.lock().unwrap().take();
+                async move { target.map(|addr| ReconnectToServer { addr, delay: Some(Duration::ZERO) }) }
+            })
+    }
+
+    /// Follow a suggestion. `None`: the connection stays.
+    async fn move_to(
+        self: Arc<Self>, address: String, client: async_nats::Client, settings: async_nats::ConnectOptions,
+    ) -> Option<()> {
+        let before = *self.status.borrow();
+        let wanted: ServerAddr = address.parse().ok()?;
+        let mut known = client.server_pool().await.ok()?.into_iter().map(|server| server.addr);
+        // Other clients can publish to the inbox too.
+        let server = known.find(|each| (each.host(), each.port()) == (wanted.host(), wanted.port()))?;
+        let cluster = settings.ignore_discovered_servers().connect(server.clone()).await.ok()?.server_info().cluster;
+        if cluster != client.server_info().cluster || *self.status.borrow() != (Status::Connected, before.1) {
+            return None;
+        }
+        *self.target.lock().unwrap() = Some(server);
+        self.status.send_modify(|status| status.0 = Status::Disconnected);
+        client.publish(LEAVE, Default::default()).await.ok()?;
+        tokio::time::sleep(LEAVE_TIMEOUT).await;
+        let is_late = self.target.lock().unwrap().is_some();
+        if is_late { client.force_reconnect().await.ok() } else { Some(()) }
     }
 
     fn on_event(&self, event: async_nats::Event) {
@@ -435,7 +483,7 @@ impl Shared {
     }
 }
 
-fn nats_options(shared: Arc<Shared>, servers: &[ServerAddr], options: ConnectOptions) -> async_nats::ConnectOptions {
+fn nats_options(servers: &[ServerAddr], options: ConnectOptions) -> Result<async_nats::ConnectOptions, Error> {
     let delay = options.reconnect_delay.unwrap_or(Duration::from_millis(250));
     // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
     let delay = delay.mul_f64(0.9 + 0.2 * rand::random::<f64>());
@@ -447,11 +495,7 @@ fn nats_options(shared: Arc<Shared>, servers: &[ServerAddr], options: ConnectOpt
         .max_reconnects(options.reconnect_attempts.map(|attempts| attempts * servers.len()))
         .reconnect_delay_callback(move |attempts| if attempts > 1 { delay } else { Duration::ZERO })
         .ping_interval(silence * 2 / 3)
-        .require_tls(options.tls.unwrap_or_default())
-        .event_callback(move |event| {
-            shared.on_event(event);
-            async {}
-        });
+        .require_tls(options.tls.unwrap_or_default());
     let from_url = servers.iter().find_map(|server| Some((decoded(server.username()?), server.password().map(decoded))));
     let (user, password) = from_url.unwrap_or_default();
     if let Some(user) = options.user.or(Some(user).filter(|user| !user.is_empty())) {
@@ -466,7 +510,10 @@ fn nats_options(shared: Arc<Shared>, servers: &[ServerAddr], options: ConnectOpt
     if let (Some(cert), Some(key)) = (options.tls_cert, options.tls_key) {
         settings = settings.add_client_certificate(cert.into(), key.into());
     }
-    settings
+    if let Some(path) = options.credentials {
+        settings = Credentials::read(&path)?.add_to(settings);
+    }
+    Ok(settings)
 }
 
 /// The URLs in a text, separated by commas, and the same without the credentials.

@@ -1,5 +1,6 @@
 using System.Net.Sockets;
 using System.Security.Authentication;
+using System.Text;
 using System.Text.Json.Nodes;
 
 namespace Mq9.Nats;
@@ -7,10 +8,15 @@ namespace Mq9.Nats;
 /// <summary>A NATS connection that reconnects automatically. The rest of the client uses only this class of the folder.</summary>
 /// <remarks>
 /// When the link to the server breaks, every waiting request fails at once. <see cref="Generation"/> counts the links. When it
-/// changes, the broker has ended everything that it tied to the old one.
+/// changes, the broker has ended everything that it tied to the old one. A broker of a cluster can suggest another one, which has
+/// the mailboxes of this connection. The client then opens the next link before it leaves the present one.
 /// </remarks>
 internal sealed class Connection : ILinkEvents
 {
+    private const long MovePauseMs = 60_000; // between two suggestions that the client follows
+
+    private static readonly TimeSpan LeaveTimeout = TimeSpan.FromSeconds(2); // a broker needs at most one second
+
     private readonly ConnectOptions _options;
     private readonly Log _log;
     private readonly Servers _servers;
@@ -21,6 +27,8 @@ internal sealed class Connection : ILinkEvents
     private readonly Lock _gate = new();
     private volatile Link? _link;
     private volatile int _generation;
+    private volatile bool _isMoving; // `_link` is the next one, and writes nothing before the end of the present one
+    private long _nextMoveMs;
     private Task? _opening;
     private Task _running = Task.CompletedTask;
     private Exception? _lastFailure;
@@ -80,16 +88,29 @@ internal sealed class Connection : ILinkEvents
 
     /// <summary>Sends a request whose replies go to the listener. Returns false if the client is not connected.</summary>
     public bool Open(string token, Request request, IListener listener) =>
-        _link is { } link && _exchange.Open(link, token, request, listener);
+        _link is { } link && !_isMoving && _exchange.Open(link, token, request, listener);
 
     public void StopListening(string token) => _ = _exchange.StopListeningAsync(token);
 
     /// <summary>Publishes an empty message without a reply, if the client is connected.</summary>
     public void Publish(string subject) => _link?.Write(Frames.Publish(subject, "", [], []));
 
-    void ILinkEvents.OnMessage(Frame message) => _exchange.OnMessage(message);
+    void ILinkEvents.OnMessage(Frame message)
+    {
+        if (_exchange.IsSuggestion(message))
+        {
+            OnSuggestion(Encoding.UTF8.GetString(message.Payload.Span));
+        }
+        _exchange.OnMessage(message);
+    }
 
-    void ILinkEvents.OnInfo(Server server, ServerInfo info) => _servers.OnInfo(server, info);
+    void ILinkEvents.OnInfo(Server server, ServerInfo info)
+    {
+        if (_link is not { } link || link.Info.Cluster == info.Cluster) // a suggested address can lead somewhere else from here
+        {
+            _servers.OnInfo(server, info);
+        }
+    }
 
     void ILinkEvents.OnServerError(string text) => _exchange.OnServerError(text);
 
@@ -141,11 +162,16 @@ internal sealed class Connection : ILinkEvents
             {
                 await WatchAsync(link).ConfigureAwait(false);
             }
-            _connected.Clear();
-            _link = null;
+            var next = TakeNextLink();
             var outage = link.IsRejected ? Outage.LinkRejected : Outage.ResponseLost;
             _exchange.FailAll(
-                () => IsClosed ? ClosedError() : Errors.Unavailable($"the connection broke: {link.LastError}", outage));
+                () => IsClosed ? ClosedError() : Errors.Unavailable($"the connection broke: {link.LastError}", outage), next);
+            if (next is not null)
+            {
+                _generation++;
+                (link, _isMoving) = (next, false);
+                continue;
+            }
             link = await ConnectAsync(_options.ReconnectAttempts ?? long.MaxValue, _closing.Token).ConfigureAwait(false);
             if (link is not null)
             {
@@ -154,6 +180,62 @@ internal sealed class Connection : ILinkEvents
         }
         await _closing.CancelAsync().ConfigureAwait(false);
         _connected.Set();
+    }
+
+    /// <summary>The present link has ended. Returns the one to which the client moves, or null.</summary>
+    private Link? TakeNextLink()
+    {
+        lock (_gate)
+        {
+            if (!_isMoving)
+            {
+                _connected.Clear();
+                _link = null;
+            }
+            return _link;
+        }
+    }
+
+    private void OnSuggestion(string address)
+    {
+        // Other clients can publish to the inbox too.
+        if (Environment.TickCount64 >= _nextMoveMs && _link is { } link && (link.Info.ConnectUrls ?? []).Contains(address)
+            && link.Server.Other(address) is { } server)
+        {
+            _nextMoveMs = Environment.TickCount64 + MovePauseMs;
+            _ = Task.Run(() => MoveAsync(link, server));
+        }
+    }
+
+    /// <summary>Until the other broker has accepted the login, nothing changes for the program.</summary>
+    private async Task MoveAsync(Link link, Server server)
+    {
+        var next = new Link(server, this) { Predecessor = link.Lost };
+        try
+        {
+            using var deadline = CancellationTokenSource.CreateLinkedTokenSource(_closing.Token);
+            deadline.CancelAfter(_options.ConnectTimeout);
+            await next.OpenAsync(_tls, info => ConnectFields(server, info), deadline.Token).ConfigureAwait(false);
+        }
+        catch (Exception failure) // as in ConnectAsync
+        {
+            _log.Verbose($"cannot move to {server}: {failure.Message}");
+            return;
+        }
+        lock (_gate)
+        {
+            if (_link != link || next.Info.Cluster != link.Info.Cluster)
+            {
+                next.Abort();
+                return;
+            }
+            next.Write(_exchange.Subscription);
+            _isMoving = true;
+            (MaxPayload, _link) = (next.Info.MaxPayload ?? Exchange.PayloadBytesMax, next);
+        }
+        link.Write(Frames.Publish("$mq9.AI.CONNECTION.MOVE", "", [], []));
+        await link.Lost.EndsWithinAsync(LeaveTimeout).ConfigureAwait(false);
+        link.Abort();
     }
 
     private void OnLink(Link link)

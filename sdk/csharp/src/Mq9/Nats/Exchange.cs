@@ -33,13 +33,14 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     public const int PayloadBytesMax = 1024 * 1024; // of a server that does not say it
 
     private const string Fetch = "$mq9.AI.MSG.FETCH.";
+    private const string Suggestion = "move"; // the token for the address of a better broker, and the end of the inbox's name
     private const int SubjectBytesMax = 1024; // four times the longest address
     private const int HeadersBytesMax = 16 * 1024; // the broker rejects a command with more
 
     private static readonly TimeSpan Late = TimeSpan.FromSeconds(10); // in a cluster, a message can follow the last reply
     private static readonly TimeSpan EndPause = TimeSpan.FromMilliseconds(250); // a FETCH may not wait yet, or be repeated
 
-    private readonly string _inbox = $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}.";
+    private readonly string _inbox = $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}-{Suggestion}.";
     private readonly Lock _gate = new(); // protects the next field
     private readonly Dictionary<string, Waiting> _waiting = []; // by reply subject
     private readonly ConcurrentDictionary<string, IListener> _listeners = []; // the same
@@ -112,6 +113,9 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
         }
     }
 
+    public bool IsSuggestion(Frame message) =>
+        message.Argument.Length == _inbox.Length + Suggestion.Length && message.Argument == _inbox + Suggestion;
+
     public void OnMessage(Frame message)
     {
         if (_listeners.TryGetValue(message.Argument, out var listener))
@@ -144,9 +148,11 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     }
 
     /// <summary>Each request gets its own exception, because an exception contains the stack of one caller.</summary>
-    public void FailAll(Func<Exception> failure)
+    /// <param name="failure">Creates it.</param>
+    /// <param name="next">The requests for this link continue.</param>
+    public void FailAll(Func<Exception> failure, Link? next)
     {
-        foreach (var request in AllWaiting())
+        foreach (var request in AllWaiting().Where(each => next is null || each.Link != next))
         {
             request.TrySetException(failure());
         }
@@ -182,6 +188,7 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     {
         var header = Frames.HeaderBlock(request.Headers);
         CheckSizes(request, header.Length, link.Info.MaxPayload ?? PayloadBytesMax);
+        waiting.Link = link;
         lock (_gate)
         {
             _waiting[replySubject] = waiting;
@@ -191,7 +198,6 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
             throw Errors.Unavailable($"the connection broke: {link.LastError}", Outage.ResponseLost);
         }
         link.Write(Frames.Publish(request.Subject, replySubject, header, request.Payload.Span));
-        waiting.Link = link;
     }
 
     private async Task SendAloneAsync(Attempts attempts, Request request, string replySubject, Waiting waiting)

@@ -5,7 +5,8 @@ namespace Mq9.Nats;
 
 /// <summary>The fields of INFO that the client uses.</summary>
 internal sealed record ServerInfo(
-    int? MaxPayload, bool TlsRequired, bool TlsAvailable, bool AuthRequired, string? Nonce, string[]? ConnectUrls, bool Ldm);
+    int? MaxPayload, bool TlsRequired, bool TlsAvailable, bool AuthRequired, string? Nonce, string[]? ConnectUrls, bool Ldm,
+    string? Cluster);
 
 /// <summary>A frame of the server. The argument of MSG and HMSG is the subject; that of others is the rest of the line.</summary>
 internal sealed record Frame(string Verb, string Argument, byte[] Content, int HeaderBytes)

@@ -36,6 +36,11 @@ internal sealed class Link(Server server, ILinkEvents events)
     private Stream _stream = Stream.Null;
     private FrameReader _reader = null!; // the handshake creates it
 
+    public Server Server => server;
+
+    /// <summary>Frames wait until this task has ended. Set it before the first one.</summary>
+    public Task Predecessor { get; set; } = Task.CompletedTask;
+
     public ServerInfo Info { get; private set; } = null!; // the handshake reads it
 
     /// <summary>Ends when the link has ended, after all messages that have arrived.</summary>
@@ -210,6 +215,7 @@ internal sealed class Link(Server server, ILinkEvents events)
         {
             while (await _outbox.Reader.WaitToReadAsync().ConfigureAwait(false))
             {
+                await Predecessor.ConfigureAwait(false);
                 batch.ResetWrittenCount();
                 while (_outbox.Reader.TryPeek(out var frame) && batch.WrittenCount + frame.Length <= WriteBytes)
                 {

@@ -13,6 +13,17 @@ internal sealed record Server(string Scheme, string Host, int Port, string Path,
     /// <summary>The URL without credentials.</summary>
     public override string ToString() => $"{Scheme}://{(Host.Contains(':') ? $"[{Host}]" : Host)}:{Port}{Path}";
 
+    /// <summary>The server at an address that this one has announced, or null if the address is not valid.</summary>
+    public Server? Other(string address)
+    {
+        if (Parse($"{Scheme}://{address}") is not { } other)
+        {
+            return null;
+        }
+        var isIp = IPAddress.TryParse(other.Host, out _); // a certificate rarely contains an IP address
+        return this with { Host = other.Host, Port = other.Port, TlsName = isIp ? TlsName : other.Host };
+    }
+
     /// <summary>The server of a URL with a scheme, or null if it is no server URL.</summary>
     public static Server? Parse(string url)
     {
@@ -76,10 +87,9 @@ internal sealed class Servers
             }
             _announced = [..
                 from address in info.ConnectUrls
-                let other = Server.Parse($"{server.Scheme}://{address}")
+                let other = server.Other(address)
                 where other is not null && !_given.Any(each => (each.Host, each.Port) == (other.Host, other.Port))
-                let isIp = IPAddress.TryParse(other.Host, out _) // a certificate rarely contains an IP address
-                select server with { Host = other.Host, Port = other.Port, TlsName = isIp ? server.TlsName : other.Host }];
+                select other];
             Random.Shared.Shuffle(_announced);
         }
     }

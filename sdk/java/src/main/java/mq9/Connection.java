@@ -9,6 +9,7 @@ import io.nats.client.Message;
 import io.nats.client.Nats;
 import io.nats.client.Options.HostnameResolveMode;
 import io.nats.client.impl.Headers;
+import io.nats.client.support.NatsUri;
 import java.io.IOException;
 import java.net.URI;
 import java.net.URISyntaxException;
@@ -47,6 +48,10 @@ import javax.net.ssl.SSLContext;
  *
  * <p>All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the
  * connection breaks, every waiting request fails at once, and jnats reconnects.
+ *
+ * <p>A broker of a cluster can suggest another one, which has the mailboxes of this connection. If a login there
+ * succeeds, new requests wait, the broker closes the connection after its last reply, and jnats reconnects to the
+ * suggested one.
  */
 sealed class Connection implements ConnectionListener, ErrorListener permits SimulatedBroker {
     private static final System.Logger LOGGER = System.getLogger("mq9");
@@ -59,6 +64,13 @@ sealed class Connection implements ConnectionListener, ErrorListener permits Sim
     /** The subjects of the requests that can wait, with their address. */
     private static final Pattern WAITS = Pattern.compile(
             "\\$mq9\\.AI\\.(?:MSG\\.FETCH\\.(.+)|(?:TASK\\.GET|TASK\\.STREAM|TASK\\.SIGNALS|TASKGROUP\\.GET)\\.(.+)\\.[^.]+)");
+
+    /** The token of the subject that gets the address of a better broker, and the end of the name of the inbox. */
+    private static final String SUGGESTION = "move";
+    /** Between two suggestions that the client follows. */
+    private static final Duration MOVE_PAUSE = Duration.ofMinutes(1);
+    /** A broker closes a connection that wants to move after one second at the latest. */
+    private static final Duration LEAVE_TIMEOUT = Duration.ofSeconds(2);
 
     private static final long LATE_S = 10; // in a cluster, a message of a window can follow the last reply
     private static final int SUBJECT_BYTES_MAX = 1024; // four times the longest address
@@ -93,6 +105,8 @@ sealed class Connection implements ConnectionListener, ErrorListener permits Sim
     final Semaphore partPlaces = new Semaphore(Transfers.CLIENT_PARTS_MAX, true);
 
     private final io.nats.client.Connection nats;
+    private final Servers pool = new Servers();
+    private long nextMoveNs = System.nanoTime(); // only the thread for replies uses it
     private final String inbox;
     final String where; // the servers, for messages
     private final Duration silence;
@@ -108,7 +122,7 @@ sealed class Connection implements ConnectionListener, ErrorListener permits Sim
     Connection(String servers, ConnectOptions options) {
         List<String> urls = serverList(servers);
         where = String.join(", ", urls.stream().map(Connection::redacted).toList());
-        inbox = Environment.inboxPrefix(options) + "." + Wire.randomHex(11) + ".";
+        inbox = Environment.inboxPrefix(options) + "." + Wire.randomHex(11) + "-" + SUGGESTION + ".";
         silence = options.get("silence", Duration.ofSeconds(2));
         executor = options.get("executor", EXECUTOR);
         nats = connect(urls, options);
@@ -149,6 +163,7 @@ sealed class Connection implements ConnectionListener, ErrorListener permits Sim
                 .scheduledExecutor(TIMER)
                 .connectThreadFactory(THREADS)
                 .callbackThreadFactory(THREADS)
+                .serverPool(pool)
                 .connectionListener(this)
                 .errorListener(this);
         if (options.fields.containsKey("user")) {
@@ -352,6 +367,9 @@ sealed class Connection implements ConnectionListener, ErrorListener permits Sim
     private void onReply(Message message) {
         replies.incrementAndGet();
         String token = message.getSubject().substring(inbox.length());
+        if (token.equals(SUGGESTION)) {
+            onSuggestion(new String(message.getData(), StandardCharsets.UTF_8));
+        }
         Listener listener = listeners.get(token);
         if (listener != null && message.getReplyTo() != null) {
             listener.onMessage(message.getData(), message.getReplyTo());
@@ -390,11 +408,15 @@ sealed class Connection implements ConnectionListener, ErrorListener permits Sim
                 continue;
             }
             LOGGER.log(System.Logger.Level.WARNING, "no response from " + where + "; reconnecting");
-            try {
-                nats.forceReconnect(ForceReconnectOptions.FORCE_CLOSE_INSTANCE);
-            } catch (IOException | InterruptedException failure) {
-                log("cannot reconnect", failure);
-            }
+            reconnect();
+        }
+    }
+
+    private void reconnect() {
+        try {
+            nats.forceReconnect(ForceReconnectOptions.FORCE_CLOSE_INSTANCE);
+        } catch (IOException | InterruptedException failure) {
+            log("cannot reconnect", failure);
         }
     }
 
@@ -415,6 +437,54 @@ sealed class Connection implements ConnectionListener, ErrorListener permits Sim
             return false;
         } catch (Exception failure) {
             return true;
+        }
+    }
+
+    // --- Moving to another broker -----------------------------------------------------------------------------------
+
+    private void onSuggestion(String address) {
+        NatsUri server = pool.find(address); // other clients can publish to the inbox too
+        if (server != null && System.nanoTime() - nextMoveNs >= 0) {
+            nextMoveNs = System.nanoTime() + MOVE_PAUSE.toNanos();
+            EXECUTOR.execute(() -> move(server));
+        }
+    }
+
+    private void move(NatsUri server) {
+        int before = generation.get();
+        if (!isInCluster(server) || before != generation.get() || !isConnected()) {
+            return;
+        }
+        pool.target.set(server);
+        connected.clear();
+        try {
+            nats.publish(Wire.PREFIX + "CONNECTION.MOVE", null);
+        } catch (IllegalStateException notConnected) {
+            // jnats reconnects already, or is closed.
+        }
+        if (ended.await(LEAVE_TIMEOUT)) {
+            connected.set(); // wakes the callers that wait for a connection
+        } else if (pool.target.get() != null) {
+            reconnect();
+        }
+    }
+
+    /** Whether the client can log in at this server, and finds its cluster there. */
+    private boolean isInCluster(NatsUri server) {
+        io.nats.client.Options settings = new io.nats.client.Options.Builder(nats.getOptions())
+                .serverPool(new Servers(server))
+                .ignoreDiscoveredServers()
+                .noReconnect()
+                .connectionListener(null)
+                .errorListener(new ErrorListener() {})
+                .build();
+        try {
+            io.nats.client.Connection other = Nats.connect(settings);
+            String cluster = other.getServerInfo().getCluster();
+            other.close();
+            return cluster != null && cluster.equals(nats.getServerInfo().getCluster());
+        } catch (IOException | InterruptedException unreachable) {
+            return false;
         }
     }
 
