@@ -38,8 +38,8 @@ REST_S: Final = 5.0
 CONSUMERS: Final = (1, 8)
 COLUMNS: Final = {"leader": "two workers, its mailbox", "other": "two workers, forwarded"}  # by place
 SERVERS: Final = ((1, False), (2, True), (2, False), (4, True), (4, False))  # workers, and whether they keep their connections
-AGENTS: Final = 40
-MOVED_S: Final = 12.0  # all sockets are passed by then
+AGENTS: Final = 20
+MOVED_S: Final = 16.0  # each agent has sent enough requests for a move by then, also on a slow machine
 
 
 class Place:
