@@ -152,7 +152,8 @@ def attempt_failure(failure: BaseException) -> RuntimeError:
 def _parameters(function: Callable[..., Any]) -> tuple[Any, bool]:
     """The annotation of the first parameter, and whether there is a second one for the task."""
     if not callable(function):
-        raise error("INVALID_REQUEST", reason=f"{function!r} is not a function: pass the function itself, without calling it")
+        hint = "pass the function itself, without calling it. An agent of a framework needs `agent_worker` or `graph_worker`"
+        raise error("INVALID_REQUEST", reason=f"this {type(function).__name__} is not a function: {hint}")
     try:
         parameters = inspect.signature(function, eval_str=True).parameters.values()
     except NameError as failure:

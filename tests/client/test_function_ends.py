@@ -173,6 +173,7 @@ async def test_calls_that_cannot_work_say_so(client: mq9.Client, box: mq9.Mailbo
         (lambda: None, "needs one parameter for the payload"),
         (lambda a, b, c: (a, b, c), "it has 3"),
         ("the result of a call", "without calling it"),
+        (type("Agent", (), {})(), "this Agent is not a function.*agent_worker"),
     ],
 )
 async def test_wrong_function_is_rejected_at_once(client: mq9.Client, function: Any, reason: str) -> None:

@@ -35,6 +35,7 @@ const functions = {
   },
   cut: () => "\u{1F600}".slice(0, 1), // half an emoji
 };
+assert.throws(() => client.work(box, { tools: {} }), /needs `agentWorker`/);
 client.work(box, (name, task) => functions[name](task));
 
 const canceled = await client.submit(box, "canceled");

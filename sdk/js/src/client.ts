@@ -8,6 +8,7 @@ import { type ConsumeOptions, Consumer, type WorkOptions } from "./consumer.js";
 import { Attachment, type FileSource } from "./content.js";
 import { isInFunction, runOutside } from "./context.js";
 import { withEnvironment } from "./environment.js";
+import { invalidRequest } from "./errors.js";
 import { variable } from "./files.js";
 import { LeaseKeeper } from "./leases.js";
 import { type Address, type Capability, type Message, type Payload, publicAddress } from "./message.js";
@@ -167,6 +168,9 @@ export class Client extends CommandClient {
    * With a pattern such as `jobs.>`, each matching mailbox gets a worker with these options, also one that is created later.
    */
   work(mailAddress: Address, work: WorkFunction, options: WorkOptions = {}): Consumer {
+    if (typeof work !== "function") {
+      throw invalidRequest("`work` needs a function. An agent of the AI SDK needs `agentWorker`");
+    }
     const consumer = new Consumer(this, this.#keeper, mailAddress, options, work, (started) =>
       this.#onConsumerStarted(started),
     );
