@@ -11,7 +11,7 @@ from broker_node.base.timers import TimerHeap
 from broker_node.client import Client
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.connection import ConnectionHost
-from broker_node.clients.turns import Turns
+from broker_node.clients.input_scheduler import InputScheduler
 from broker_node.commands.audit import Audit
 from broker_node.commands.request import Request
 from broker_node.extension import Api
@@ -81,7 +81,7 @@ class SessionHost(ConnectionHost, Protocol):
     info: dict[str, object]
     websockets: Mapping[str, str]
     timers: TimerHeap
-    turns: Turns
+    turns: InputScheduler
     subscriptions: Shares
     new_tally: Callable[[], Tally | None]
 

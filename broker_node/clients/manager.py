@@ -24,9 +24,9 @@ from broker_node.clients.base_session import AnySession, Refusal
 from broker_node.clients.connection import Connection, LingeringSocket, ServerEvents, Timing
 from broker_node.clients.flusher import Flusher
 from broker_node.clients.host import Commands
+from broker_node.clients.input_scheduler import InputScheduler
 from broker_node.clients.session import Session
 from broker_node.clients.tally import Tally
-from broker_node.clients.turns import Turns
 from broker_node.mailbox.quota_use import Use
 from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT, Actor, Principal
@@ -83,7 +83,7 @@ class ConnectionManager:
         self._unauthenticated_by_network: dict[str, dict[int, AnySession]] = {}  # oldest first
         self._connections = Shares(settings.max_connections)  # of clients with an account
         self.subscriptions = Shares(memory * limits.BUFFER_MEMORY_SHARE // limits.SUBSCRIPTION_BYTES)  # of all clients
-        self.turns = Turns(hooks, self._connections)
+        self.turns = InputScheduler(hooks, self._connections)
         self.new_tally: Callable[[], Tally | None] = lambda: None  # for a new session; only a cluster moves connections
         self._last_id = 0
         self._has_rejected = False  # a client, because all places are taken

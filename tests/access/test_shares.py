@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from broker_node.base.scans import Scan, ScanQueue
-from broker_node.clients.turns import Turns
+from broker_node.clients.input_scheduler import InputScheduler
 from broker_node.clients.websocket import WebSocketConnection
 from broker_node.mailbox.model import Transfer
 from broker_node.mailbox.reading.waits import Waits
@@ -186,7 +186,7 @@ def test_one_user_cannot_register_all_agents() -> None:
 class Busy:
     """A connection that always has input for a turn of 5 ms."""
 
-    def __init__(self, turns: Turns, user: str, clock: ManualClock, order: list[str]) -> None:
+    def __init__(self, turns: InputScheduler, user: str, clock: ManualClock, order: list[str]) -> None:
         self.turns, self.user, self.clock, self.order = turns, user, clock, order
 
     def on_next_turn(self) -> None:
@@ -199,7 +199,7 @@ class Busy:
 
 def test_users_share_the_time_and_not_their_connections() -> None:
     loop = ManualLoop(clock := ManualClock())
-    turns = Turns(loop, accounts := Shares(100))
+    turns = InputScheduler(loop, accounts := Shares(100))
     accounts.add("eve", 50)
     assert turns.may_begin("eve")
     turns.on_used("eve", 1)

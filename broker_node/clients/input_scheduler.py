@@ -25,7 +25,7 @@ class TurnTaker(Protocol):
 
 
 @holds(for_clients="_waiting")
-class Turns:
+class InputScheduler:
     """The time of the event loop, by user. The empty name stands for clients that share nothing: each of them has its turn."""
 
     def __init__(self, hooks: LoopHooks, accounts: Shares) -> None:
