@@ -16,8 +16,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from broker_node.cluster.membership import server_data
+from broker_node.cluster.membership.combined_store import combine_stores
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
-from broker_node.cluster.membership.merging import merge_stores
 from broker_node.cluster.membership.server_data import CARRIED_FILE, CONVERTING_FILE, MERGING_FOLDER
 from broker_node.storage.directory import sync_directory
 from broker_node.storage.lmdb_store import LmdbStore
@@ -177,7 +177,7 @@ def _merge(root: Path, folder: Path) -> None:
     if view is None and not server_data.is_outside_cluster(root / FIRST_BROKER):
         raise error("INVALID_REQUEST", reason=f"{meta} is missing, which has the users of the workers: restore a backup")
     needed = {name for slot in view.slots.values() for name in slot.replicas} if view is not None else set()
-    merge_stores([root / name for name in files.brokers if name in needed or (root / name / DATA_FILE).exists()], folder)
+    combine_stores([root / name for name in files.brokers if name in needed or (root / name / DATA_FILE).exists()], folder)
     users = view.config.access if view is not None else ""
     server_data.write_file(folder / CARRIED_FILE, users or server_data.carried_users(root))
 

@@ -1,4 +1,4 @@
-"""Merges the stores of all brokers of a stopped cluster into one store, for the first broker of a new cluster (decision 0078).
+"""Combines the stores of all brokers of a stopped cluster into one, for the first broker of a new cluster (decision 0078).
 
 A slot can be in several stores, because it has replicas or was being moved. The copy with the newest log has every change
 that was acknowledged, as in an election (meta_service/elections.py).
@@ -32,7 +32,7 @@ _ROWS: Final = 10_000  # of one read
 _BYTES: Final = 16 * 1024 * 1024  # of one read, and of one commit
 
 
-def merge_stores(sources: Sequence[Path], target: Path) -> None:
+def combine_stores(sources: Sequence[Path], target: Path) -> None:
     """Create a store in the new directory `target`, in the form that `convert` produces. The rows of `sources` do not change.
 
     Raises INVALID_REQUEST if a store is missing or a slot has only incomplete copies, and the errors of a store. Then the

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.cluster.membership.merging import merge_stores
+from broker_node.cluster.membership.combined_store import combine_stores
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotLog, SlotRow, encode
 from broker_node.mailbox.writing.idempotency import ENTRY
 from broker_node.restoration.data_files import FileReader, FileWriter
@@ -39,7 +39,7 @@ def test_each_slot_comes_from_its_newest_complete_copy(tmp_path: Path) -> None:
     two = broker(tmp_path / "two", {1: old, 2: longer, 3: incomplete, 255: new})
     (one / "pushed-2.receipts").write_text("old")
     (two / "pushed-2.receipts").write_text("new")
-    merge_stores([one, two], tmp_path / "all")
+    combine_stores([one, two], tmp_path / "all")
     expected = {0: b"one", 1: b"one", 2: b"two", 3: b"one", 255: b"two"}
     with closing(LmdbStore(tmp_path / "all")) as store:
         for table in SLOT_TABLES:
@@ -52,9 +52,9 @@ def test_each_slot_comes_from_its_newest_complete_copy(tmp_path: Path) -> None:
 def test_missing_data_is_an_error(tmp_path: Path) -> None:
     one = broker(tmp_path / "one", {3: SlotRow(needs_snapshot=True)})
     with pytest.raises(Mq9Error, match="no broker has a complete copy of slot 3"):
-        merge_stores([one], tmp_path / "all")
+        combine_stores([one], tmp_path / "all")
     with pytest.raises(Mq9Error, match=r"two/data\.mdb is missing"):
-        merge_stores([one, tmp_path / "two"], tmp_path / "all")
+        combine_stores([one, tmp_path / "two"], tmp_path / "all")
 
 
 def with_shard(directory: Path, shard: range, epoch: int, ids: dict[bytes, list[tuple[int, ...]]]) -> Path:
@@ -89,7 +89,7 @@ def test_copies_with_different_shards_give_each_slot_its_ids(tmp_path: Path, is_
     ids = {shared: [entry(4, 10), entry(5, 10), entry(6, 10), entry(6, 30, 2), full], own[6]: [entry(6, 20), entry(6, 20, 2)]}
     whole = with_shard(tmp_path / "whole", range(4, 8), 1, ids)
     half = with_shard(tmp_path / "half", range(4, 6), 3, {shared: [entry(5, 40)]})
-    (restore_stores if is_restore else merge_stores)([whole, half][::step], tmp_path / "all")
+    (restore_stores if is_restore else combine_stores)([whole, half][::step], tmp_path / "all")
     with closing(FileReader(tmp_path / "all" / "data.mdb")) as result:
         assert [name for _, name in result.rows(Table.AGENT)] == [b"half", b"half", b"whole", b"whole"]
         found = {key: set(ENTRY.iter_unpack(unseal(key, row))) for key, row in result.rows(Table.IDS)}
