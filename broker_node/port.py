@@ -184,7 +184,7 @@ class Port(NullClient):
     def _probe(self, route: Route, done: Done) -> None:
         reply_to = self.expect(lambda _, reply: done(failure_in(reply)))
         request = Request(self._broker, self, route, reply_to, b"", _NO_MESSAGE)
-        request.is_admitted, request.owner_hash = True, route.owner_hash or None
+        request.is_authorized, request.owner_hash = True, route.owner_hash or None
         self._broker.process(request)
 
     async def reply_for(self, message: Publish) -> bytes:
@@ -200,7 +200,7 @@ class Port(NullClient):
         request = Request(
             self._broker, client, self._broker.route(message.subject), message.reply, message.header, message.payload
         )
-        request.is_admitted = True
+        request.is_authorized = True
         self._broker.process(request)
 
     # --- Subjects -------------------------------------------------------------------------------------------------
@@ -373,7 +373,7 @@ class Reader:
 
     def _authorize(self, request: Request) -> Mq9Error | None:
         if self._is_own:
-            request.is_admitted, request.owner_hash = True, None
+            request.is_authorized, request.owner_hash = True, None
             return None
         try:
             authorize(request)
@@ -384,7 +384,7 @@ class Reader:
 
     def _run(self, request: Request, *, is_permitted: bool) -> None:
         if is_permitted:
-            request.is_admitted, request.owner_hash = True, self._owner_hash
+            request.is_authorized, request.owner_hash = True, self._owner_hash
         elif (failure := self._authorize(request)) is not None:
             request.reply_error(failure)
             return

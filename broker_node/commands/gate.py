@@ -50,7 +50,7 @@ def authorize(request: Request, *, is_known: bool = False) -> None:
         if request.command.has_sends and (b'"sends"' in request.payload or b"\\" in request.payload):
             for item in decode(sends_decoder, request.payload).sends or ():
                 check_item(access, split_token(item.to.encode())[0], headers_block(item.headers), payload_bytes(item))
-    request.is_admitted = True
+    request.is_authorized = True
 
 
 def authorize_message(request: Request, address: bytes) -> None:

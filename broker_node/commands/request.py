@@ -182,8 +182,8 @@ class Request:
     empty. `reply_to` is empty when the client wants no reply; `respond` then does nothing.
     """
 
-    __slots__ = ("argument", "author", "broker", "client", "command", "deadline_s", "event", "header", "is_admitted", "is_v1",
-                 "may_reply", "owner_hash", "partition", "payload", "reply_to", "slot", "span", "started_s",
+    __slots__ = ("argument", "author", "broker", "client", "command", "deadline_s", "event", "header", "is_authorized",
+                 "is_v1", "may_reply", "owner_hash", "partition", "payload", "reply_to", "slot", "span", "started_s",
                  "subject")  # fmt: skip
 
     partition: Partition  # set before the handler runs; commands of Scope.BROKER have none
@@ -196,7 +196,7 @@ class Request:
         self.client = client
         access = client.access
         self.author = None if access is None else access.author  # also when the client has disconnected
-        self.is_admitted = access is None  # with access control, see gate.py
+        self.is_authorized = access is None  # with access control, see gate.py
         self.subject, self.command, self.argument, self.owner_hash = route
         self.reply_to = reply_to
         self.header = header
@@ -466,7 +466,7 @@ class RequestRun(ABC):
         for message in run:
             route, slot = self._target_of(message)
             request = Request(self.broker, self.client, route, message.reply, message.header, message.payload)
-            request.slot, request.author, request.is_admitted = slot, self.author, True
+            request.slot, request.author, request.is_authorized = slot, self.author, True
             yield request
 
     def _target_of(self, message: Publish) -> tuple[Route, int]:

@@ -270,5 +270,5 @@ class _Download(Request):
         self.end()
         route = self.broker.route(start + self.subject.removeprefix(start + prefix))
         again = Request(self.broker, self.client, route, self.reply_to, self.header, self.payload)
-        again.is_admitted = True  # the id of an object is the permission
+        again.is_authorized = True  # the id of an object is the permission
         self.broker.process(again)

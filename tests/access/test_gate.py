@@ -305,7 +305,7 @@ def test_kafka_topic_needs_the_grant_of_a_query(broker: InProcessBroker, grants:
     client = KafkaClient(broker.broker, 99, "192.0.2.1")
     client.begin(EVE)
     if is_permitted:
-        assert client.query("target").is_admitted
+        assert client.query("target").is_authorized
         return
     for topic in ("target", "target~AAAAAAAAAAAAAAAAAAAAAAAAAAAA"):
         with pytest.raises(Mq9Error) as failure:

@@ -190,7 +190,7 @@ def _bypasses(tree: ast.Module) -> Iterator[str]:
                 yield from (f"extends {kind}" for kind in kinds if kind == "Port" or _is_built_by_core(kind))
             case ast.FunctionDef(name="reply_to_sends"):  # every `Client` has it
                 yield "imitates a client"
-            case ast.Attribute(attr="is_admitted" | "on_command" | "on_run" as name):
+            case ast.Attribute(attr="is_authorized" | "on_command" | "on_run" as name):
                 yield f"uses {name}"
 
 
@@ -214,7 +214,7 @@ def test_extensions_use_the_port() -> None:
         "from broker_node.commands.forwardable import NullClient\nclass Own(NullClient): ...",
         "from broker_node.port import Port\nclass Own(Port): ...",
         "class Own:\n def reply_to_sends(self): ...",
-        "request.is_admitted = True",
+        "request.is_authorized = True",
         "broker.on_command()",
     ],
 )

@@ -82,7 +82,7 @@ class RelayedWindow(Request):
     def __init__(self, request: Request, group: str, continue_window: Callable[[RelayedWindow], None]) -> None:
         route = Route(request.subject, request.command, request.argument, request.owner_hash)
         super().__init__(request.broker, request.client, route, request.reply_to, request.header, request.payload)
-        self.author, self.is_admitted, self.may_reply = request.author, request.is_admitted, request.may_reply
+        self.author, self.is_authorized, self.may_reply = request.author, request.is_authorized, request.may_reply
         self.slot = request.slot
         self.group = group
         self.is_refused = False  # the client has unsubscribed, or has lost its grant
@@ -124,5 +124,5 @@ class RelayedWindow(Request):
         fields = {"group_name": self.group, "msg_ids": msg_ids, "fence": fence, "mode": SINGLE, "outcome": Outcome.RELEASE}
         route = self.broker.route(self.subject.replace(b".FETCH.", b".ACK.", 1))._replace(owner_hash=self.owner_hash)
         request = Request(self.broker, self.client, route, b"", b"", msgspec.json.encode(fields))
-        request.is_admitted = True
+        request.is_authorized = True
         self.broker.process(request)

@@ -90,7 +90,7 @@ class Device:
     def _request(self, prefix: bytes, body: object) -> tuple[bytes, bytes]:
         broker, reply = self.broker.broker, b"_INBOX.feed.%d" % next(_replies)
         request = Request(broker, self.client, broker.route(prefix + self.session.address), reply, b"", msgspec.json.encode(body))
-        request.is_admitted, request.owner_hash = True, None
+        request.is_authorized, request.owner_hash = True, None
         broker.process(request)
         self.broker.loop.run()
         [result] = self.client.replies(reply)
