@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from broker_node.base.callbacks import Done as Done  # noqa: PLC0414  # its former place
+from broker_node.base.callbacks import Done
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Table

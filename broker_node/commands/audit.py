@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection
 from typing import Final
 
-from broker_node.base.callbacks import Done as Done  # noqa: PLC0414  # its former place
+from broker_node.base.callbacks import Done
 from broker_node.base.subjects import subscribed_address, visible_subject
 from broker_node.client import Client
 from broker_node.mailbox.audit_log import AuditEvent, AuditLog

@@ -8,9 +8,7 @@ from typing import Final, Protocol
 
 from broker_node.access.control import AccessControl
 from broker_node.base.callbacks import Done, ignore_result
-from broker_node.commands.all_brokers import AllBrokers
-from broker_node.commands.all_brokers import OnUses as OnUses  # noqa: PLC0414  # its former place
-from broker_node.commands.all_brokers import Uses as Uses  # noqa: PLC0414  # its former place
+from broker_node.commands.all_brokers import AllBrokers, Uses
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.registry.agents import order_at
 from broker_node.registry.clients import MailboxOwner

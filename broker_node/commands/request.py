@@ -25,8 +25,7 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.subjects import DONE_PREFIX, QUEUE_COMMAND_PREFIX
 from broker_node.base.tracing import RequestSpan
 from broker_node.client import Client
-from broker_node.commands.all_brokers import Agents as Agents  # noqa: PLC0414  # its former place
-from broker_node.commands.all_brokers import AllBrokers
+from broker_node.commands.all_brokers import Agents, AllBrokers
 from broker_node.commands.audit import Audit
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox

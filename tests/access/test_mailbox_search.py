@@ -67,7 +67,7 @@ def test_pages_contain_each_mailbox_once(tmp_path: Path, *, is_cluster: bool) ->
 
         for after in positions:
             search = Search(text, is_of_all=True, task_states=frozenset(states), rows_left=rows)
-            broker.broker.list_public(Page(after, b"", limit, full=True, search=search), done)
+            broker.broker.cluster.list_public(Page(after, b"", limit, full=True, search=search), done)
             world.advance(0)
         return sorted(found)
 

@@ -14,11 +14,12 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
-from broker_node.commands.audit import OMITTED, Done
+from broker_node.commands.audit import OMITTED
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.storage.layout import slot_of
 from mq9.access.principal import NO_ACTOR

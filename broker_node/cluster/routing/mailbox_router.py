@@ -30,10 +30,11 @@ from broker_node.cluster.routing.relayed_windows import RelayedWindows
 from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteRequest, RemoteRequestHandler, client_error
 from broker_node.cluster.routing.request_slots import slot_for, slot_of_mailbox
 from broker_node.cluster.view import ClusterView, PeerLink
+from broker_node.commands.all_brokers import Agents, OnUses, Uses
 from broker_node.commands.forwardable import Forwardable, InternalRequest
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
-from broker_node.commands.names import LOOK_UP, OnUses, Uses, uses_of
-from broker_node.commands.request import Agents, Request, Scope
+from broker_node.commands.names import LOOK_UP, uses_of
+from broker_node.commands.request import Request, Scope
 from broker_node.mailbox.context import context
 from broker_node.mailbox.reports.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
 from broker_node.mailbox.tasks import answers

@@ -95,7 +95,9 @@ class TopicRequests:
 
     async def _find(self, page: ListPage) -> list[str]:
         """If some brokers do not reply, the result is empty."""
-        found = await wait(lambda done: self._broker.list_public(page, lambda _failure, mailboxes, _next: done(mailboxes)))
+        found = await wait(
+            lambda done: self._broker.cluster.list_public(page, lambda _failure, mailboxes, _next: done(mailboxes))
+        )
         return [mailbox["mail_address"] for mailbox in found]
 
     async def _describe(self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool) -> TopicMetadata:

@@ -9,7 +9,7 @@ from typing import cast
 
 import pytest
 
-from broker_node.commands.request import Agents
+from broker_node.commands.all_brokers import Agents
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import V3, Ack, Publish, Reason
 from broker_node.pubsub.publisher import Confirmation
