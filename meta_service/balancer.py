@@ -21,8 +21,8 @@ from typing import Final
 from meta_service.change import View
 from meta_service.cuts import Cuts
 from meta_service.jobs import Jobs
-from meta_service.placement import can_take_replicas
 from meta_service.shapes import reshapes
+from meta_service.targets import can_take_replicas
 from mq9.backoff import pause_after
 from mq9.meta.jobs import stalled_text
 from mq9.meta.shard_plan import ShardPlan, follows_plan

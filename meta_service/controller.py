@@ -19,7 +19,7 @@ from itertools import chain, groupby, islice
 from types import MappingProxyType
 
 from meta_service.change import View
-from meta_service.placement import Targets, can_take_replicas, move_to
+from meta_service.targets import Targets, can_take_replicas, move_to
 from mq9.meta.shard_plan import ShardPlan, Target, follows_plan
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta

@@ -17,8 +17,8 @@ from meta_service.change import View
 from meta_service.engine import Engine
 from meta_service.jobs import Situation
 from meta_service.late_splits import LateSplits
-from meta_service.placement import Targets
 from meta_service.sessions import Sessions
+from meta_service.targets import Targets
 from meta_service.upgrades import plan_raise
 from meta_service.watch_cache import WatchCache
 from mq9.clock import Clock

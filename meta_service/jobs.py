@@ -11,7 +11,7 @@ from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
 from meta_service.change import View
-from meta_service.placement import move_to
+from meta_service.targets import move_to
 from mq9.meta.jobs import COPY, DELETION, HAND_OVER, MERGE, MOVE, SPLIT, new_job
 from mq9.meta.shard_plan import ShardPlan, follows_plan
 from mq9.meta.shards import shard_of

@@ -12,7 +12,7 @@ from collections.abc import Collection, Container
 from typing import Final
 
 from meta_service.change import View
-from meta_service.placement import can_take_replicas, move_to
+from meta_service.targets import can_take_replicas, move_to
 from mq9.meta.shard_plan import ShardPlan, Target, follows_plan
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta

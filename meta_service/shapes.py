@@ -7,8 +7,8 @@ from itertools import groupby
 from typing import Final
 
 from meta_service.change import View
-from meta_service.placement import move_to
 from meta_service.reshaping import is_settled
+from meta_service.targets import move_to
 from mq9.meta.shard_plan import ShardPlan, Target
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta

@@ -10,9 +10,9 @@ from broker_node.cluster.membership.readiness import Readiness
 from meta_service import rules
 from meta_service.change import Change, Refused, View
 from meta_service.controller import plan
-from meta_service.placement import Targets
 from meta_service.shapes import reshapes
 from meta_service.state import RULES
+from meta_service.targets import Targets
 from mq9.features import FEATURE_LEVEL
 from mq9.limits import OUT_OF_SYNC_READY_S
 from mq9.meta.shards import shards_in

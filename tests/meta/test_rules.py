@@ -12,8 +12,8 @@ import pytest
 from meta_service import rules
 from meta_service.change import Change, Refused, RuleBroken, View, check
 from meta_service.controller import MOVES_PER_BROKER_MAX, plan
-from meta_service.placement import Targets
 from meta_service.state import RULES
+from meta_service.targets import Targets
 from mq9.features import FEATURE_LEVEL
 from mq9.meta.placement import places_of, target
 from mq9.v1 import meta_pb2 as meta

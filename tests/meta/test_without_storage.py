@@ -9,8 +9,8 @@ import pytest
 from meta_service import rules
 from meta_service.change import Refused
 from meta_service.controller import plan
-from meta_service.placement import Targets
 from meta_service.sessions import Leases, Sessions
+from meta_service.targets import Targets
 from mq9.errors import Mq9Error
 from mq9.features import FEATURE_LEVEL, WITHOUT_STORAGE
 from mq9.v1 import meta_pb2 as meta
