@@ -3,7 +3,7 @@
     question                        answer
     how many messages?              `rate_limit`: pace.py
     of which tier?                  the most urgent one, or one that `overtake_limit` messages have passed
-    which message of the tier?      that of the key whose turn it is: turns.py
+    which message of the tier?      that of the key whose turn it is: key_turns.py
     may the group get it now?       `key_limit`: key_places.py
 
 A tier in which no message with a key waits is read by the fetcher, in the usual way. docs/reference/scheduling.md has the rules.
@@ -22,9 +22,9 @@ from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, GroupStore
 from broker_node.mailbox.reading.key_places import KeyPlaces
+from broker_node.mailbox.reading.key_turns import Turns, reach_in_order
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.pace import UNSTORED_S, Pace
-from broker_node.mailbox.reading.turns import Turns, reach_in_order
 from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error, NotLoaded, StorageError
 from mq9.limits import FAIR_GAPS_MAX, RATE_TOLERANCE_S, UNACKED_PER_GROUP_MAX

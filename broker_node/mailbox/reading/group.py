@@ -44,7 +44,7 @@ and those with a reason for a failed attempt. leases.py writes these rows.
 
 Messages ahead
 ==============
-With fair keys (turns.py) and for continued tasks (continued.py), a group also reaches messages after its position
+With fair keys (key_turns.py) and for continued tasks (continued.py), a group also reaches messages after its position
 (`track_ahead`). Such a delivery has the same states, but is not in `TierCursor.order` until the position passes it
 (`catch_up`). Its acknowledgement is an unread range.
 

@@ -3,7 +3,7 @@
 A message keeps its place until it is acknowledged or gone, also while it waits for a retry. So a later message of the key
 never starts before an earlier one is tried again, and the worker of an expired lease can still continue.
 
-Most messages without a place stay on disk (turns.py). One that the group has reached is *parked*: it is DELAYED until it gets
+Most messages without a place stay on disk (key_turns.py). One that the group has reached is *parked*: it is DELAYED until it gets
 the next free place. The DELIVERY rows are the durable form of the places.
 """
 

@@ -61,8 +61,8 @@ from broker_node.mailbox.reading.delivery import (
 from broker_node.mailbox.reading.fair_index import has_keys_after
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import FetchParams, GroupStore
+from broker_node.mailbox.reading.key_turns import reach_stored
 from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, is_same_client, request_key
-from broker_node.mailbox.reading.turns import reach_stored
 from broker_node.mailbox.writing.replaced import end_replaced
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, delivery_key, tier_range, unpack_delivery_key

@@ -7,7 +7,7 @@ from broker_node.mailbox.reading.delivery import READY
 from broker_node.mailbox.reading.fair_index import digest_of, has_keys_after
 from broker_node.mailbox.reading.fair_taker import FairTaker
 from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.reading.turns import Turns
+from broker_node.mailbox.reading.key_turns import Turns
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
 from mq9.errors import NotLoaded

@@ -15,9 +15,9 @@ from broker_node.mailbox.reading.fair_taker import FairTaker, FetcherSteps
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
+from broker_node.mailbox.reading.key_turns import reach_in_order
 from broker_node.mailbox.reading.leases import LeaseEvents, Leases
 from broker_node.mailbox.reading.reader import has_tags
-from broker_node.mailbox.reading.turns import reach_in_order
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
 from broker_node.storage.records import message_size
