@@ -428,7 +428,7 @@ def read_acks(run: list[Publish], start: bytes, last: int) -> list[int]:
     return seqs
 
 
-# --- The rows of replicated slots: see broker_node/cluster/replication/slot_log.py ------------------------------------
+# --- The rows of replicated slots: see broker_node/cluster/replication/shard_log.py ------------------------------------
 
 
 def pack_slot_row(slot: int, last: int, row_end: bytes) -> bytes:

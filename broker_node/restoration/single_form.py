@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.cluster.replication.slot_log import SLOT_TABLES
+from broker_node.cluster.replication.shard_log import SLOT_TABLES
 from broker_node.mailbox.accounts import AccountRow
 from broker_node.mailbox.audit_log import copy_row, time_of_row
 from broker_node.mailbox.model import COUNTERS, Transfer

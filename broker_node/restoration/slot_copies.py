@@ -13,7 +13,7 @@ import msgspec
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, DISK_KEY
 from broker_node.cluster.membership.slot_rows import ranges_of, rows_of
-from broker_node.cluster.replication.slot_log import SlotRow
+from broker_node.cluster.replication.shard_log import SlotRow
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.records import unseal
@@ -82,7 +82,7 @@ class SlotCopies:
 
 
 def _logs(source: FileReader) -> Iterator[tuple[range, SlotRow]]:
-    """The shards of a broker, from the SLOT rows of slot_log.py."""
+    """The shards of a broker, from the SLOT rows of shard_log.py."""
     for key, value in source.rows(Table.SLOT):
         if len(key) == 2:
             slot, size = int.from_bytes(key), int.from_bytes(source.payload(Table.SLOT, key + b"\0")) or 1

@@ -47,7 +47,7 @@ no_hook = ignore_result  # its former name
 
 
 class Commit(Protocol):
-    """The domain stages its changes here: a GroupCommit, or in a cluster the SlotCommit of one slot."""
+    """The domain stages its changes here: a GroupCommit, or in a cluster the ShardCommit of one shard."""
 
     batch: Batch
 

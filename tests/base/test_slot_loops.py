@@ -1,4 +1,4 @@
-"""The functions for replicated slots write the rows that `SlotLog` reads."""
+"""The functions for replicated slots write the rows that `ShardLog` reads."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from broker_node.base.loops import pack_slot_row, stage_entry
-from broker_node.cluster.replication.slot_log import LogRow, SlotRow, encode
+from broker_node.cluster.replication.shard_log import LogRow, SlotRow, encode
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.records import seal
 

@@ -8,7 +8,7 @@ from zlib import crc32
 
 import lmdb
 
-from broker_node.cluster.replication.slot_log import SLOT_TABLES
+from broker_node.cluster.replication.shard_log import SLOT_TABLES
 from broker_node.storage.interface import TABLE_COUNT
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until

@@ -15,7 +15,7 @@ from broker_node.cluster.replication.host import Changes
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replicator import OPEN_S_PER_TICK, TICK_S, Replicator
 from broker_node.cluster.replication.reshaping import Reshaping
-from broker_node.cluster.replication.slot_commit import SlotCommit
+from broker_node.cluster.replication.shard_commit import ShardCommit
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import message_key, pack_u64, unpack_u64
@@ -120,7 +120,7 @@ class Session:
 class Partition:
     """A slot that is served. It counts its messages in memory, as a real partition does."""
 
-    def __init__(self, world: World, store: Store, slot: int, commit: SlotCommit) -> None:
+    def __init__(self, world: World, store: Store, slot: int, commit: ShardCommit) -> None:
         """Raises DATA_DAMAGED."""
         self.world = world
         self.store = store

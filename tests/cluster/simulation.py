@@ -30,9 +30,9 @@ import pytest
 from google.protobuf.message import Message
 
 from broker_node.cluster.membership.lease import short_lease_s
-from broker_node.cluster.replication import leader, slot_log, snapshot
+from broker_node.cluster.replication import leader, shard_log, snapshot
+from broker_node.cluster.replication.shard_log import SLOT_TABLES
 from broker_node.cluster.replication.shard_logs import stored_shards
-from broker_node.cluster.replication.slot_log import SLOT_TABLES
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import pack_u64, slot_range, unpack_u64
 from broker_node.storage.memory_store import MemoryStore
@@ -540,7 +540,7 @@ class World:
             unused = self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), 1) if view.slots_before else []
             if unused or shard_of(view) not in stored_shards(self.stores[name]):
                 raise InvariantError(f"slot {slot}: {name} has the log of an earlier shard")
-            if len(self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), ALL)) > slot_log.SHARD_LOG_ENTRIES_MAX:
+            if len(self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), ALL)) > shard_log.SHARD_LOG_ENTRIES_MAX:
                 raise InvariantError(f"slot {slot}: {name} keeps a long log, although all replicas are in sync")
         first = contents[view.primary]
         for name, content in contents.items():
@@ -577,10 +577,10 @@ def small_limits(seed: int) -> Iterator[None]:
     """Two of three schedules run with small limits, so that there are snapshots. Logged exceptions end a run."""
     with pytest.MonkeyPatch.context() as patch:
         if seed % 3:
-            patch.setattr(slot_log, "SLOT_LOG_BYTES_MAX", 1500)
-            patch.setattr(slot_log, "SLOT_LOG_ENTRIES_MAX", 15)
-            patch.setattr(slot_log, "SHARD_LOG_BYTES_MAX", 1200)
-            patch.setattr(slot_log, "SHARD_LOG_ENTRIES_MAX", 12)
+            patch.setattr(shard_log, "SLOT_LOG_BYTES_MAX", 1500)
+            patch.setattr(shard_log, "SLOT_LOG_ENTRIES_MAX", 15)
+            patch.setattr(shard_log, "SHARD_LOG_BYTES_MAX", 1200)
+            patch.setattr(shard_log, "SHARD_LOG_ENTRIES_MAX", 12)
             patch.setattr(leader, "REPAIR_BYTES_MAX", 20_000 // (seed % 3))
             patch.setattr(snapshot, "COPY_ROWS", 5)
             patch.setattr(snapshot, "COPY_BYTES", 700)

@@ -8,7 +8,7 @@ from typing import Final
 from broker_node.cluster.replication.host import Changes
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
-from broker_node.cluster.replication.slot_commit import SlotCommit
+from broker_node.cluster.replication.shard_commit import ShardCommit
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.memory_store import MemoryStore
 from mq9.testing.clock import ManualClock, ManualLoop
@@ -65,7 +65,7 @@ class SingleReplicator:
         call_soon = self.loop.call_soon
         self.commit = GroupCommit(self.store, self.clock, call_soon=call_soon, call_soon_threadsafe=call_soon, mode="inline")
         self.session = StubSession()
-        self.served: dict[int, SlotCommit] = {}
+        self.served: dict[int, ShardCommit] = {}
         self.replicator = Replicator(self.store, self.commit, self.clock, self.session, self)
 
     def start(self) -> None:

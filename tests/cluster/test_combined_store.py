@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from broker_node.cluster.membership.combined_store import combine_stores
-from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotLog, SlotRow, encode
+from broker_node.cluster.replication.shard_log import SLOT_TABLES, ShardLog, SlotRow, encode
 from broker_node.mailbox.writing.idempotency import ENTRY
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.slot_copies import SlotCopies
@@ -45,7 +45,7 @@ def test_each_slot_comes_from_its_newest_complete_copy(tmp_path: Path) -> None:
         for table in SLOT_TABLES:
             assert store.keys(table, *slot_range(None), 99) == [slot_range(slot)[0] + name for slot, name in expected.items()]
         assert {slot: store.get(Table.META, sequence_key(slot)) for slot in expected} == expected
-        assert {(log.epoch, log.last) for log in (SlotLog(store, range(slot, slot + 1)) for slot in range(256))} == {(0, 1)}
+        assert {(log.epoch, log.last) for log in (ShardLog(store, range(slot, slot + 1)) for slot in range(256))} == {(0, 1)}
     assert (tmp_path / "all" / "pushed-2.receipts").read_text() == "new"
 
 
@@ -60,7 +60,7 @@ def test_missing_data_is_an_error(tmp_path: Path) -> None:
 def with_shard(directory: Path, shard: range, epoch: int, ids: dict[bytes, list[tuple[int, ...]]]) -> Path:
     batch = Batch()
     with closing(LmdbStore(directory)) as store:
-        SlotLog(store, shard).restart(batch, 1, needs_snapshot=False, history=[(epoch, 1)])
+        ShardLog(store, shard).restart(batch, 1, needs_snapshot=False, history=[(epoch, 1)])
         for slot in shard:
             batch.put(Table.AGENT, slot_range(slot)[0], directory.name.encode())
         for key, entries in ids.items():

@@ -12,7 +12,7 @@ import nats
 import pytest
 from nats.aio.client import Client
 
-from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotLog
+from broker_node.cluster.replication.shard_log import SLOT_TABLES, ShardLog
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import sequence_key, slot_of, slot_range
 from broker_node.storage.lmdb_store import LmdbStore
@@ -164,7 +164,7 @@ def test_subscription_reports_damage(cluster: InProcessCluster) -> None:
 def test_broker_with_incomplete_data_lets_another_one_lead(*, is_intact: bool) -> None:
     broker = SingleReplicator()
     batch = Batch()
-    SlotLog(broker.store, range(SLOT, SLOT + 1)).append(batch, 1, {})
+    ShardLog(broker.store, range(SLOT, SLOT + 1)).append(batch, 1, {})
     broker.store.commit(batch)
     if not is_intact:
         damage(broker.store, Table.SLOT, SLOT)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from broker_node.base.holdings import Scope
-from broker_node.cluster.replication.slot_commit import outcome_unknown
+from broker_node.cluster.replication.shard_commit import outcome_unknown
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import GroupCommit, complete
 from mq9.access.policy import OPERATOR

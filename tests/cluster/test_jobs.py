@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from broker_node.cluster.membership.delays import Delays
-from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.cluster.replication.shard_log import ShardLog
 from meta_service import balancer
 from meta_service.jobs import Jobs
 from meta_service.late_splits import LateSplits
@@ -52,8 +52,8 @@ def list_no_jobs(patch: pytest.MonkeyPatch) -> None:
 
 
 def keep_long_logs(patch: pytest.MonkeyPatch) -> None:
-    set_long = SlotLog.set_long
-    patch.setattr(SlotLog, "set_long", lambda self, _: set_long(self, is_long=True))
+    set_long = ShardLog.set_long
+    patch.setattr(ShardLog, "set_long", lambda self, _: set_long(self, is_long=True))
 
 
 @pytest.mark.long

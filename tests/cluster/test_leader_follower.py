@@ -12,7 +12,7 @@ from msgspec import Struct
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Changes, Session
 from broker_node.cluster.replication.leader import ISR_RETRY_S, Leader
-from broker_node.cluster.replication.slot_log import SlotLog, decode_rows, encode
+from broker_node.cluster.replication.shard_log import ShardLog, decode_rows, encode
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
 from broker_node.storage.commit import GroupCommit
@@ -148,8 +148,8 @@ class ReplicatedSlot:
     def __init__(self, isr: str = "abc") -> None:
         self.hosts = {name: StubHost(name) for name in INCARNATIONS}
         self.view = meta.Slot(slot=SLOT, epoch=1, ver=1, primary="a", replicas="abc", isr=isr)
-        self.leader = Leader(self.hosts["a"], self.view, SlotLog(self.hosts["a"].store, SHARD))
-        self.followers = {name: Follower(self.hosts[name], SlotLog(self.hosts[name].store, SHARD), 0) for name in "bc"}
+        self.leader = Leader(self.hosts["a"], self.view, ShardLog(self.hosts["a"].store, SHARD))
+        self.followers = {name: Follower(self.hosts[name], ShardLog(self.hosts[name].store, SHARD), 0) for name in "bc"}
         self.committed: list[bytes] = []
         self.leader.begin()
         self.run()
@@ -270,13 +270,13 @@ def test_snapshot_does_not_contain_damaged_records() -> None:
     for key in KEYS[:3]:
         batch.put(Table.MESSAGE, key, seal(key, b"x"))
     host.store.commit(batch)
-    rows = decode_rows(SnapshotTransfer(1, 1, SlotLog(host.store, SHARD), 0).next_part().rows)
+    rows = decode_rows(SnapshotTransfer(1, 1, ShardLog(host.store, SHARD), 0).next_part().rows)
     assert list(rows[Table.MESSAGE]) == KEYS[:3]
     batch = Batch()
     batch.put(Table.MESSAGE, KEYS[1], seal(KEYS[1], b"x")[:-1] + b"y")
     host.store.commit(batch)
     with pytest.raises(Mq9Error, match="fails its checksum"):
-        SnapshotTransfer(1, 1, SlotLog(host.store, SHARD), 0).next_part()
+        SnapshotTransfer(1, 1, ShardLog(host.store, SHARD), 0).next_part()
 
 
 def test_damaged_leader_reports_damage_and_repairs_no_replica() -> None:
@@ -332,7 +332,7 @@ def test_replica_is_intact_when_it_has_an_entry_of_the_epoch() -> None:
 def follower_with_one_entry() -> tuple[StubHost, Follower]:
     """The entry is of epoch 5."""
     host = StubHost("b")
-    follower = Follower(host, SlotLog(host.store, SHARD), 5)
+    follower = Follower(host, ShardLog(host.store, SHARD), 5)
     first = peer.Append(slot=SLOT, epoch=5, previous=0, offset=1)
     first.rows = encode({int(Table.MESSAGE): {KEYS[0]: seal(KEYS[0], b"x")}, int(Table.META): {sequence_key(SLOT): b"1"}})
     link = StubLink()
@@ -370,7 +370,7 @@ def test_invalid_data_stays_invalid_after_a_restart() -> None:
     host, follower = follower_with_one_entry()
     follower.invalidate()
     host.loop.run()
-    restarted = Follower(host, SlotLog(host.store, SHARD), 5)
+    restarted = Follower(host, ShardLog(host.store, SHARD), 5)
     for each in (follower, restarted):
         assert each.log.needs_snapshot
         link = StubLink()
@@ -393,7 +393,7 @@ def test_slot_that_has_moved_leaves_no_rows() -> None:
     host.loop.run()
     assert calls == [True]
     assert [key for table in Table for key in host.store.keys(table, b"", b"\xff" * 40, 100)] == [FORMAT_KEY]
-    assert SlotLog(host.store, SHARD).is_empty
+    assert ShardLog(host.store, SHARD).is_empty
 
 
 def test_slot_is_incomplete_until_the_snapshot_is_complete() -> None:
@@ -401,7 +401,7 @@ def test_slot_is_incomplete_until_the_snapshot_is_complete() -> None:
     follower.wipe(lambda: None)
     host.loop.run()
     assert message_keys(host) == []
-    assert SlotLog(host.store, SHARD).needs_snapshot
+    assert ShardLog(host.store, SHARD).needs_snapshot
 
 
 def test_rows_of_a_newer_release_are_rejected() -> None:

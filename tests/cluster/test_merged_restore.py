@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotRow, encode
+from broker_node.cluster.replication.shard_log import SLOT_TABLES, SlotRow, encode
 from broker_node.features.federation.rows import Kind, digest
 from broker_node.mailbox.writing.idempotency import ENTRIES_MAX
 from broker_node.protocols.kafka.offset_keys import kafka_offset_key

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from broker_node.cluster.replication.slot_commit import outcome_unknown
+from broker_node.cluster.replication.shard_commit import outcome_unknown
 from broker_node.cluster.routing.envelopes import read_forwards
 from broker_node.storage.commit import complete
 from mq9.access.principal import Identity, Principal

@@ -31,12 +31,12 @@ INVALIDATE: Final = """
 import sys
 from pathlib import Path
 from broker_node.cluster.replication.shard_logs import stored_shards
-from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.storage.interface import Batch
 from broker_node.storage.lmdb_store import LmdbStore
 store, batch = LmdbStore(Path(sys.argv[1])), Batch()
 for shard in stored_shards(store):
-    SlotLog(store, shard).restart(batch, 0, needs_snapshot=True)
+    ShardLog(store, shard).restart(batch, 0, needs_snapshot=True)
 store.commit(batch)
 store.close()
 """

@@ -24,7 +24,7 @@ import pytest
 
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.leader import Leader
-from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.storage.interface import Table
 from broker_node.storage.records import seal
 from mq9.errors import Mq9Error
@@ -87,14 +87,14 @@ class Scenario:
         for each in INCARNATIONS:
             self._restart(each)
         self.followers.pop(name)
-        self.leader = Leader(self.hosts[name], self.view, SlotLog(self.hosts[name].store, range(SLOT, SLOT + 1)))
+        self.leader = Leader(self.hosts[name], self.view, ShardLog(self.hosts[name].store, range(SLOT, SLOT + 1)))
         self.leader.begin()
 
     def _restart(self, name: str) -> None:
         host = self.hosts[name]
         host.sent.clear()
         self.followers[name] = Follower(
-            host, SlotLog(host.store, range(SLOT, SLOT + 1)), self.followers[name].epoch if name in self.followers else 0
+            host, ShardLog(host.store, range(SLOT, SLOT + 1)), self.followers[name].epoch if name in self.followers else 0
         )
 
     def _on_write(self, text: str) -> None:

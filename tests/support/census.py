@@ -22,7 +22,7 @@ OWN: Final = ("mq9", "broker_node", "meta_service", "pysyncobj")  # packages who
 # They have a limit, which a small number of things does not reach.
 CACHES: Final = {
     "FullBroker.routes", "Route", "broker_node.registry.analysis:compound_words", "AgentTable._by_slot", "TaskStore._recent",
-    "SlotLog._sizes", "StorageBackend.recent_id_rows", "MemoryStore._nobody", "_Charge",
+    "ShardLog._sizes", "StorageBackend.recent_id_rows", "MemoryStore._nobody", "_Charge",
 }  # fmt: skip
 HIDDEN: Final = "cycle:"
 _CODE: Final = (type, types.FunctionType, types.ModuleType, types.MethodType, types.BuiltinFunctionType)

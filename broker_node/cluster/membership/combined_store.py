@@ -17,8 +17,8 @@ from typing import Final
 from broker_node.cluster.membership.conversion import begin_log
 from broker_node.cluster.membership.disk_identity import DISK_KEY
 from broker_node.cluster.membership.slot_rows import rows_of
+from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.cluster.replication.shard_logs import stored_shards
-from broker_node.cluster.replication.slot_log import SlotLog
 from broker_node.storage.interface import Batch, Row, Store, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.receipts import RECEIPTS_FILE
@@ -64,7 +64,7 @@ def combine_stores(sources: Sequence[Path], target: Path) -> None:
 
 def _newest(stores: Sequence[LmdbStore]) -> dict[tuple[LmdbStore, range], set[int]]:
     """By store and shard, the slots whose newest complete copy is there. The stores can have different shards."""
-    logs = {log: store for store in stores for shard in stored_shards(store) if not (log := SlotLog(store, shard)).is_empty}
+    logs = {log: store for store in stores for shard in stored_shards(store) if not (log := ShardLog(store, shard)).is_empty}
     complete = [log for log in logs if not log.needs_snapshot]
     left, found = {slot for log in logs for slot in log.shard}, {}
     for log in sorted(complete, key=lambda log: (log.last_epoch, log.last), reverse=True):

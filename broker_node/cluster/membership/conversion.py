@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, DISK_KEY, read_id
-from broker_node.cluster.replication.slot_log import SlotRow, encode
+from broker_node.cluster.replication.shard_log import SlotRow, encode
 from broker_node.mailbox.accounts import AccountRow
 from broker_node.mailbox.audit_log import copy_row
 from broker_node.mailbox.model import COUNTERS, Definition

@@ -25,10 +25,10 @@ from typing import Final
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.cluster.replication.host import Host
-from broker_node.cluster.replication.slot_log import (
+from broker_node.cluster.replication.shard_log import (
     SLOT_TABLES,
     Rows,
-    SlotLog,
+    ShardLog,
     common_point,
     decode_rows,
     encode,
@@ -54,11 +54,11 @@ _WIPED_TABLES: Final = (*SLOT_TABLES, Table.SLOT_LOG)
 class Follower:
     """One shard that this broker does not lead."""
 
-    def __init__(self, host: Host, slot_log: SlotLog, epoch: int) -> None:
+    def __init__(self, host: Host, shard_log: ShardLog, epoch: int) -> None:
         self.host = host
-        self.log = slot_log
-        self.slot = slot_log.slot
-        self.epoch = max(epoch, slot_log.epoch)  # the newest that this broker knows; never decreases
+        self.log = shard_log
+        self.slot = shard_log.slot
+        self.epoch = max(epoch, shard_log.epoch)  # the newest that this broker knows; never decreases
         self.ver = 0  # the newest version of the shard in which a leader sent something to this broker
         self.is_wiping = False  # the data of the shard is being deleted
         self._replied_probe = 0  # the last probe that has a reply, until another message makes the reply obsolete; 0: none
@@ -104,14 +104,14 @@ class Follower:
         return True
 
     def _stage_entry(self, link: PeerLink, offset: int, data: bytes) -> None:
-        slot_log = self.log
-        if offset != slot_log.last + 1 or slot_log.needs_snapshot or self.is_wiping:
-            self._reply(link, peer.AppendAck.MISMATCH, slot_log.last)
+        shard_log = self.log
+        if offset != shard_log.last + 1 or shard_log.needs_snapshot or self.is_wiping:
+            self._reply(link, peer.AppendAck.MISMATCH, shard_log.last)
         elif (rows := self._read_rows(link, data)) is not None:
             self._replied_probe = 0
-            if slot_log.epoch < self.epoch:
-                slot_log.begin_epoch(self.epoch)
-            slot_log.append(self.host.commit.batch, offset, rows, len(data))
+            if shard_log.epoch < self.epoch:
+                shard_log.begin_epoch(self.epoch)
+            shard_log.append(self.host.commit.batch, offset, rows, len(data))
             self.host.commit.then(self.on_durable, link, self.epoch, offset)
 
     def _read_rows(self, link: PeerLink, data: bytes) -> Rows | None:

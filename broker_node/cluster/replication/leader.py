@@ -42,11 +42,11 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.replica import Replica, State
 from broker_node.cluster.replication.room import count_with_room
-from broker_node.cluster.replication.slot_commit import SlotCommit, outcome_unknown
-from broker_node.cluster.replication.slot_log import (
+from broker_node.cluster.replication.shard_commit import ShardCommit, outcome_unknown
+from broker_node.cluster.replication.shard_log import (
     Difference,
     Rows,
-    SlotLog,
+    ShardLog,
     common_point,
     decode_keys,
     encode,
@@ -90,16 +90,16 @@ class Entry(msgspec.Struct):
 class Leader:
     """The replication of one shard. committed <= replicated_offset <= local_durable_offset <= log.last."""
 
-    def __init__(self, host: Host, view: meta.Slot, slot_log: SlotLog) -> None:
+    def __init__(self, host: Host, view: meta.Slot, shard_log: ShardLog) -> None:
         self.host = host
         self.node = host.session.node
         self.view = view  # the newest state of the shard in the meta service; always of this epoch
         self.slot = view.slot
         self.shard = shard_of(view)
         self.epoch = view.epoch
-        self.log = slot_log
-        self.commit = SlotCommit(self)  # changes that are not in an entry yet
-        self.epoch_start_offset = slot_log.last + 1  # the first entry of the epoch
+        self.log = shard_log
+        self.commit = ShardCommit(self)  # changes that are not in an entry yet
+        self.epoch_start_offset = shard_log.last + 1  # the first entry of the epoch
         self.local_durable_offset = 0  # stored on this broker up to here
         self.replicated_offset = 0  # stored by the whole in-sync set up to here, even if the set is too small to commit
         self.committed = 0  # clients have their replies up to here
@@ -143,7 +143,7 @@ class Leader:
         """The shard is not served for now: clients learn the same, but the entries can still be committed."""
         self._fail_pending()
         self.commit.end()
-        self.commit = SlotCommit(self)
+        self.commit = ShardCommit(self)
 
     def _fail_pending(self) -> None:
         failure = outcome_unknown()
@@ -160,18 +160,18 @@ class Leader:
     def seal(self, batch: Batch, now_s: float) -> int:
         """Make one entry of everything that is staged, and send it. Returns its offset."""
         staged, waiting = self.commit.take()
-        slot_log = self.log
+        shard_log = self.log
         size_bytes = staged.bytes_staged or 1  # a broker that stops waits for empty entries too
         rows = staged.tables if all(staged.tables.values()) else {table: each for table, each in staged.tables.items() if each}
-        previous = slot_log.last
+        previous = shard_log.last
         offset = previous + 1
         self.pending.append(Entry(offset, waiting, rows, size_bytes, now_s))
         self._timed = self._timed or (offset, now_s)
         self._count(size_bytes)
         if not self.replicas:
-            slot_log.append_unlogged(batch, staged)
+            shard_log.append_unlogged(batch, staged)
             return offset
-        slot_log.append(batch, offset, rows, size_bytes)
+        shard_log.append(batch, offset, rows, size_bytes)
         message = self._append(previous, offset, encode(rows))
         for replica in self.replicas.values():
             if replica.state is _REPLICATE:

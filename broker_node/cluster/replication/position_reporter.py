@@ -13,7 +13,7 @@ from typing import Final
 
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.leader import Leader
-from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.cluster.replication.shard_log import ShardLog
 from mq9.errors import Mq9Error
 from mq9.features import VERIFIED_REPLICAS
 from mq9.v1 import meta_pb2 as meta
@@ -25,7 +25,7 @@ WITHHOLD_S_MAX: Final = 10.0  # less than an election waits if no other replica 
 class PositionReporter:
     """The reports of one broker."""
 
-    def __init__(self, host: Host, leaders: Mapping[int, Leader], log_of: Callable[[int], SlotLog]) -> None:
+    def __init__(self, host: Host, leaders: Mapping[int, Leader], log_of: Callable[[int], ShardLog]) -> None:
         self._host = host
         self._leaders = leaders
         self._log_of = log_of

@@ -32,8 +32,8 @@ from broker_node.cluster.replication.position_reporter import PositionReporter
 from broker_node.cluster.replication.promises import Promises
 from broker_node.cluster.replication.releases import Releases, may_release
 from broker_node.cluster.replication.room import room_in
+from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.cluster.replication.shard_logs import ShardLogs
-from broker_node.cluster.replication.slot_log import SlotLog
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.cluster.replication.stored_view import StoredView
 from broker_node.cluster.view import PeerLink
@@ -447,7 +447,7 @@ class Replicator:
             # This broker missed an epoch, and does not know its leader.
             former[""] = _FormerLeader(0, until_s, self.promises.given_until_s(""))
 
-    def _log(self, slot: int) -> SlotLog:
+    def _log(self, slot: int) -> ShardLog:
         return self._logs.by_slot[slot]
 
     def _follower(self, slot: int, epoch: int) -> Follower:

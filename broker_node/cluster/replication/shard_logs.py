@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from broker_node.cluster.replication.slot_log import SlotLog, stored_shard
+from broker_node.cluster.replication.shard_log import ShardLog, stored_shard
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import slot_range
 from mq9.limits import META_SLOTS_MAX
@@ -30,7 +30,7 @@ class ShardLogs:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.by_slot = {shard.start: SlotLog(store, shard) for shard in stored_shards(store)}
+        self.by_slot = {shard.start: ShardLog(store, shard) for shard in stored_shards(store)}
 
     def fits(self, slot: meta.Slot) -> bool:
         """Whether there is a log for exactly this shard."""
@@ -49,7 +49,7 @@ class ShardLogs:
         for number in ended:
             self.by_slot.pop(number).delete_position(batch)
         for slot, old in changes:
-            new = self.by_slot[slot.slot] = SlotLog(self._store, shard_of(slot), is_new=True)
+            new = self.by_slot[slot.slot] = ShardLog(self._store, shard_of(slot), is_new=True)
             if not all(log.is_empty for log in old):
                 _continue_logs(batch, slot, old, new)
         return ended
@@ -59,7 +59,7 @@ class ShardLogs:
         return any(log.has_unused_rows and log.sweep(batch, _SWEPT_ROWS_MAX) for log in self.by_slot.values())
 
 
-def _continue_logs(batch: Batch, slot: meta.Slot, old: list[SlotLog], new: SlotLog) -> None:
+def _continue_logs(batch: Batch, slot: meta.Slot, old: list[ShardLog], new: ShardLog) -> None:
     """Stage the position of the log that replaces the old ones."""
     complete = [log for log in old if not (log.is_empty or log.needs_snapshot)]
     slots_with_rows = {number for log in complete for number in log.shard}
@@ -70,7 +70,7 @@ def _continue_logs(batch: Batch, slot: meta.Slot, old: list[SlotLog], new: SlotL
         new.restart(batch, 0, needs_snapshot=True)
 
 
-def _position(slot: meta.Slot, old: list[SlotLog]) -> tuple[int, int]:
+def _position(slot: meta.Slot, old: list[ShardLog]) -> tuple[int, int]:
     """Epoch and offset of the log that replaces these complete ones."""
     origin = origin_of((log.shard, log.last_epoch, log.last) for log in old)
     offset = max(log.last for log in old) + 1

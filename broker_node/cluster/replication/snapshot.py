@@ -17,7 +17,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final
 
-from broker_node.cluster.replication.slot_log import SLOT_TABLES, Difference, History, Rows, SlotLog, encode
+from broker_node.cluster.replication.shard_log import SLOT_TABLES, Difference, History, Rows, ShardLog, encode
 from broker_node.cluster.replication.spans import NEXT, digest_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import sequence_key, shard_range
@@ -45,7 +45,7 @@ def copy_history(epoch: int) -> History:
 class SnapshotTransfer:
     """One snapshot for one replica. `number` identifies it, and `part` counts the parts that were made."""
 
-    def __init__(self, number: int, epoch: int, log: SlotLog, offset: int, *, kind: Kind = Kind.ROWS) -> None:
+    def __init__(self, number: int, epoch: int, log: ShardLog, offset: int, *, kind: Kind = Kind.ROWS) -> None:
         self.number = number
         self.kind = kind
         self.offset = offset  # the copy will lack only the changes after this entry

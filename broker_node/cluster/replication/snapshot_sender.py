@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from broker_node.cluster.replication.replica import Replica, State
-from broker_node.cluster.replication.slot_log import Difference
+from broker_node.cluster.replication.shard_log import Difference
 from broker_node.cluster.replication.snapshot import Kind, SnapshotTransfer
 from mq9.meta.jobs import COPY, new_job
 from mq9.meta.shards import describe_shard

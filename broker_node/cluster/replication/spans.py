@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import sha256
 
-from broker_node.cluster.replication.slot_log import SLOT_TABLES, Rows, encode
+from broker_node.cluster.replication.shard_log import SLOT_TABLES, Rows, encode
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import shard_range
 from mq9.errors import StorageError

@@ -10,8 +10,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from broker_node.cluster.replication.shard_log import stored_epoch
 from broker_node.cluster.replication.shard_logs import stored_shards
-from broker_node.cluster.replication.slot_log import stored_epoch
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.records import seal, unseal
 from mq9.errors import StorageError

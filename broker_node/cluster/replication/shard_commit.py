@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4
 
 
-class SlotCommit:
+class ShardCommit:
     """The changes of one shard that are not in an entry yet."""
 
     def __init__(self, leader: Leader) -> None:

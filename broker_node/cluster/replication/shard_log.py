@@ -144,7 +144,7 @@ def _limits(shard: range, *, is_long: bool) -> tuple[int, int]:
     return (entries, size) if is_long else (min(entries, SHARD_LOG_ENTRIES_MAX), min(size, SHARD_LOG_BYTES_MAX))
 
 
-class SlotLog:
+class ShardLog:
     """The log of one shard on this broker. It includes staged entries, so it can be ahead of the store.
 
     last      offset of the newest entry; 0 if there is none

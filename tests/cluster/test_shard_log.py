@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.memory_store import MemoryStore
@@ -16,28 +16,28 @@ SHARD = range(SLOT, SLOT + 1)
 ROWS = {int(Table.MESSAGE): {b"key": b"value"}}
 
 
-def append(log: SlotLog, *offsets: int) -> None:
+def append(log: ShardLog, *offsets: int) -> None:
     for offset in offsets:
         batch = Batch()
         log.append(batch, offset, ROWS)
         log.store.commit(batch)
 
 
-def stored(log: SlotLog) -> list[int]:
+def stored(log: ShardLog) -> list[int]:
     """The last offset of each entry in the store."""
     keys = log.store.keys(Table.SLOT_LOG, *slot_range(SLOT), 1 << 20)
     return [int.from_bytes(key[2:]) for key in keys]
 
 
-def check_restart(log: SlotLog) -> None:
+def check_restart(log: ShardLog) -> None:
     """A restarted broker knows the same."""
-    restarted = SlotLog(log.store, SHARD)
+    restarted = ShardLog(log.store, SHARD)
     assert (restarted.log_start, restarted.last, restarted.needs_snapshot) == (log.log_start, log.last, False)
 
 
 @pytest.mark.slow
 def test_number_of_entries_has_a_limit() -> None:
-    log = SlotLog(MemoryStore(), SHARD)
+    log = ShardLog(MemoryStore(), SHARD)
     batch = Batch()
     for offset in range(1, SLOT_LOG_ENTRIES_MAX + 1):
         log.append(batch, offset, ROWS)
@@ -51,7 +51,7 @@ def test_number_of_entries_has_a_limit() -> None:
 
 def test_log_that_is_too_long_becomes_shorter_in_steps() -> None:
     """One commit should not delete the rows of a hundred thousand."""
-    log = SlotLog(MemoryStore(), SHARD)
+    log = ShardLog(MemoryStore(), SHARD)
     starts = []
     for offset in range(SLOT_LOG_ENTRIES_MAX + 250, SLOT_LOG_ENTRIES_MAX + 254):
         append(log, offset)
@@ -60,7 +60,7 @@ def test_log_that_is_too_long_becomes_shorter_in_steps() -> None:
 
 
 def test_size_of_the_keys_has_a_limit() -> None:
-    log = SlotLog(MemoryStore(), SHARD)
+    log = ShardLog(MemoryStore(), SHARD)
     append(log, *range(1, 300))
     batch = Batch()
     log.append(batch, 300, {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(SLOT_LOG_BYTES_MAX // 500)}})
@@ -74,7 +74,7 @@ def test_size_of_the_keys_has_a_limit() -> None:
 )
 def test_truncated_joint_entry_is_useless(offset: int, log_start: int, rows: list[int]) -> None:
     """The entries 3 to 10 are joint."""
-    log = SlotLog(MemoryStore(), SHARD)
+    log = ShardLog(MemoryStore(), SHARD)
     append(log, 1, 2, 10, 11, 12, 13)
     batch = Batch()
     log.truncate(batch, offset)
@@ -86,7 +86,7 @@ def test_truncated_joint_entry_is_useless(offset: int, log_start: int, rows: lis
 
 
 def test_slot_without_replicas_removes_its_log_in_steps() -> None:
-    log, rows = SlotLog(MemoryStore(), SHARD), Batch()
+    log, rows = ShardLog(MemoryStore(), SHARD), Batch()
     append(log, *range(1, 151))
     rows.update(ROWS)
     for expected in (list(range(101, 151)), [], []):
@@ -102,12 +102,12 @@ def test_slot_without_replicas_removes_its_log_in_steps() -> None:
 
 
 def test_new_log_replaces_a_damaged_one() -> None:
-    log = SlotLog(MemoryStore(), SHARD)
+    log = ShardLog(MemoryStore(), SHARD)
     append(log, 1, 2, 3)
     batch = Batch()
     batch.put(Table.SLOT_LOG, log.store.keys(Table.SLOT_LOG, *slot_range(SLOT), 2)[1], b"damaged")
     log.store.commit(batch)
-    log = SlotLog(log.store, SHARD)
+    log = ShardLog(log.store, SHARD)
     assert (log.needs_snapshot, log.last, log.log_start) == (True, 0, 1)
     batch = Batch()
     log.restart(batch, 7, needs_snapshot=False)
@@ -121,7 +121,7 @@ def test_new_log_replaces_a_damaged_one() -> None:
 def test_start_reads_only_the_end_of_a_long_log() -> None:
     """The start would count a damaged entry as a loss if it read it."""
     shard, rows = range(SLOT, SLOT + 10), {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(100)}}
-    log, batch = SlotLog(MemoryStore(), shard), Batch()
+    log, batch = ShardLog(MemoryStore(), shard), Batch()
     log.set_long(True)
     for offset in range(1, 1001):
         log.append(batch, offset, rows)
@@ -130,7 +130,7 @@ def test_start_reads_only_the_end_of_a_long_log() -> None:
     batch = Batch()
     batch.put(Table.SLOT_LOG, log.store.keys(Table.SLOT_LOG, *slot_range(SLOT), 500)[-1], b"damaged")
     log.store.commit(batch)
-    restarted = SlotLog(log.store, shard)
+    restarted = ShardLog(log.store, shard)
     log.set_long(False)
     assert (restarted.needs_snapshot, restarted.log_start) == (False, log.log_start)
     assert 1000 - log.log_start == pytest.approx(SHARD_LOG_BYTES_MAX / 50_300, abs=2)
