@@ -14,8 +14,8 @@ from broker_node.cluster.membership.lease import Lease
 from broker_node.cluster.replication.host import Changes
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replicator import OPEN_S_PER_TICK, TICK_S, Replicator
-from broker_node.cluster.replication.reshaping import Reshaping
 from broker_node.cluster.replication.shard_commit import ShardCommit
+from broker_node.cluster.replication.split_or_merge import SplitOrMerge
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import message_key, pack_u64, unpack_u64
@@ -327,9 +327,9 @@ class Broker:
     def reshape(self, shards: list[int], cuts: list[int]) -> None:
         """As in `HandOvers`, but without a look at the replicas, and with requests that are late, lost or repeated."""
         if self.session.lease_holds() and all(slot in self.replicator.serving for slot in shards):
-            self._continue(Reshaping(self.replicator, [self.replicator.leaders[slot] for slot in shards], cuts))
+            self._continue(SplitOrMerge(self.replicator, [self.replicator.leaders[slot] for slot in shards], cuts))
 
-    def _continue(self, attempt: Reshaping) -> None:
+    def _continue(self, attempt: SplitOrMerge) -> None:
         world, request = self.world, attempt.step()
 
         def send() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from broker_node.cluster.replication import leader, shard_logs
 from broker_node.cluster.replication.follower import Follower
-from broker_node.cluster.replication.reshaping import Reshaping
+from broker_node.cluster.replication.split_or_merge import SplitOrMerge
 from broker_node.storage.interface import Batch, Table
 from meta_service import reshaping
 from mq9.meta.shards import shard_of
@@ -184,7 +184,7 @@ def test_leader_stays_closed_after_a_stale_reply():
     """The reply to the first copy of the request was lost, and the view is late."""
     world = before("split")
     broker = world.brokers["a"]
-    attempt = Reshaping(broker.replicator, [broker.replicator.leaders[0]], [1])
+    attempt = SplitOrMerge(broker.replicator, [broker.replicator.leaders[0]], [1])
     world.run(world.now_s + 0.5)
     request, broker.lag_s = attempt.step(), 1.0
     outcomes = [world.command(reshaping.reshape, request).outcome for _ in range(2)]

@@ -16,7 +16,7 @@ from broker_node.cluster.membership.delays import Delays
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replica import State
 from broker_node.cluster.replication.replicator import Replicator
-from broker_node.cluster.replication.reshaping import PATIENT_STORE_S, STORE_S, Reshaping
+from broker_node.cluster.replication.split_or_merge import PATIENT_STORE_S, STORE_S, SplitOrMerge
 from broker_node.partition import Partition
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
@@ -121,15 +121,15 @@ class HandOvers:
             self._stage(partition, jobs[leader], is_quiet=all(are_quiet))
         first, last = min(leader.shard.start for leader in served), max(leader.shard[-1] for leader in served)
         log.info("slots %d-%d: changing from %d to %d shards", first, last, len(served), len(planned.cuts) + 1)
-        await self._finish(Reshaping(self._slots, list(served), planned.cuts, is_patient=is_overdue))
+        await self._finish(SplitOrMerge(self._slots, list(served), planned.cuts, is_patient=is_overdue))
 
-    async def _finish(self, reshaping: Reshaping) -> None:
+    async def _finish(self, attempt: SplitOrMerge) -> None:
         """Run the steps of a split or a merge, and repeat its request until the meta service replies."""
-        while not reshaping.is_over:
+        while not attempt.is_over:
             await asyncio.sleep(POLL_S)
-            if (request := reshaping.step()) is not None:
+            if (request := attempt.step()) is not None:
                 try:
-                    reshaping.on_reply((await self._session.client.admin(meta.AdminRequest(reshape=request))).result.outcome)
+                    attempt.on_reply((await self._session.client.admin(meta.AdminRequest(reshape=request))).result.outcome)
                 except Mq9Error as failure:
                     log.warning("shards stay closed until the meta service replies: %s", failure.text)
                     await asyncio.sleep(NEXT_S)

@@ -20,7 +20,7 @@ STORE_S: Final = 1.0  # time for the last changes of a closed partition. Then it
 PATIENT_STORE_S: Final = 30.0  # the same if these can be the rows of hundreds of thousands of leases
 
 
-class Reshaping:
+class SplitOrMerge:
     """One attempt. Until it `is_over`, the caller calls `step`, and sends the result to the meta service."""
 
     def __init__(
