@@ -10,7 +10,7 @@ import hashlib
 import shutil
 import time
 from collections.abc import Callable, Mapping
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 from typing import Any, Final, Protocol
@@ -19,7 +19,6 @@ import msgspec
 
 from broker_node.storage.directory import make_directory, sync_directory
 from broker_node.storage.format import read_format
-from broker_node.storage.held_data import HeldData
 from broker_node.storage.verify import verify_directory
 from mq9 import __version__, s3
 from mq9.backups import MANIFEST, STATUS, File
@@ -178,13 +177,6 @@ class S3Target:
                 raise error("FORBIDDEN", reason=f"{self._url} does not exist, or the store denies access: {failure}") from failure
             raise error("UNAVAILABLE", reason=f"{self._url}: {failure}") from failure
         return True
-
-
-def copy_data(source: Path, folder: Path) -> None:
-    """Copy the data file of a directory, whose server may run, to a new folder. Raises STORAGE_FAILED."""
-    with closing(HeldData(source)) as data:
-        data.hold()
-        data.copy(folder)
 
 
 def check_copy(folder: Path) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.storage.backup import back_up, check_copy, copy_data, restore
+from broker_node.storage.backup import back_up, check_copy, restore
 from broker_node.storage.format import read_format
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.repair import accept_loss
@@ -21,6 +21,7 @@ from mq9.cli.verify_backup import verify_backups
 from mq9.errors import Mq9Error
 from mq9.features import FEATURE_LEVEL
 from tests.cli.conftest import Cli
+from tests.storage.copies import copy_data
 from tests.storage.test_formats import CURRENT, needs_this_machine, unpack_fixture
 
 pytestmark = needs_this_machine

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.storage.backup import copy_data
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
+from tests.storage.copies import copy_data
 
 ROWS = 2000
 VALUE = b"x" * 4000

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.storage.backup import copy_data
 from broker_node.storage.interface import Table
 from broker_node.storage.journal import JOURNAL_FILE, read_headers
 from broker_node.storage.lmdb_store import LmdbStore
@@ -17,6 +16,7 @@ from mq9.limits import JOURNAL_BYTES
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb, batch_of
+from tests.storage.copies import copy_data
 
 ROW_BYTES = 10_000
 

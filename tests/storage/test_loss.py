@@ -13,7 +13,6 @@ from typing import NamedTuple
 import pytest
 
 from broker_node.storage import layout, records
-from broker_node.storage.backup import copy_data
 from broker_node.storage.directory import ACKNOWLEDGED_FILE, LOCK_FILE
 from broker_node.storage.findings import Finding
 from broker_node.storage.interface import Table
@@ -29,6 +28,7 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from mq9.lmdb_format.pages import PageReader
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb
+from tests.storage.copies import copy_data
 from tests.storage.damage import flip, overwrite
 
 COMMITS = 30

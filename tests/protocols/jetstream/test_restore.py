@@ -11,7 +11,6 @@ import lmdb
 import pytest
 
 from broker_node.restoration import mark_restored
-from broker_node.storage.backup import copy_data
 from broker_node.storage.format import COMMIT_KEY
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
@@ -19,6 +18,7 @@ from mq9.limits import RESUMPTION_S
 from mq9.testing.broker import InProcessBroker
 from tests.mailbox.leaps import leap
 from tests.protocols.jetstream.clients import JsClient, Message
+from tests.storage.copies import copy_data
 
 ORDERED = {"ack_policy": "none", "deliver_policy": "by_start_sequence"}
 
