@@ -6,9 +6,10 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Final
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.accounts import Accounts
 from broker_node.partition import Partition
-from broker_node.storage.commit import GroupCommit, no_hook
+from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, StoreStat
 from mq9.clock import Clock
 
@@ -33,7 +34,7 @@ class Housekeeping:
 
     def tick(self) -> None:
         """Do a limited amount of work."""
-        self._commit.then(no_hook)  # without load, this is an empty commit, which updates the sizes of the store
+        self._commit.then(ignore_result)  # without load, this is an empty commit, which updates the sizes of the store
         stat = self._store.stat()
         was_writable = self.is_writable
         self.is_writable = stat.writable or stat.failed  # a failed store reports its own error, not a full disk

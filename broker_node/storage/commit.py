@@ -43,7 +43,6 @@ log = logging.getLogger("mq9.storage")
 Completion = tuple[Callable[..., None], tuple[Any, ...]]
 BeforeSeal = Callable[[], None]
 OnFailure = Callable[[Mq9Error], None]
-no_hook = ignore_result  # its former name
 
 
 class Commit(Protocol):
