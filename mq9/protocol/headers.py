@@ -22,13 +22,17 @@ from mq9.errors import Mq9Error, error
 from mq9.limits import CONTEXT_BYTES_MAX, CONTEXT_BYTES_MIN, HEADERS_BYTES_MAX, MSG_ID_HEADER_BYTES_MAX, START_WITHIN_S_DEFAULT
 from mq9.protocol import broker_headers
 from mq9.protocol.address import hash_token, split_token
-from mq9.protocol.options import IN_ARCHIVE as IN_ARCHIVE  # noqa: PLC0414
-from mq9.protocol.options import IN_MEMORY as IN_MEMORY  # noqa: PLC0414
-from mq9.protocol.options import NEW_TASK as NEW_TASK  # noqa: PLC0414
-from mq9.protocol.options import NO_OPTIONS as NO_OPTIONS  # noqa: PLC0414
-from mq9.protocol.options import OPTIONS, Trait, has_only, headers_with, is_number, read_options
-from mq9.protocol.options import SendOptions as SendOptions  # noqa: PLC0414
-from mq9.protocol.options import is_task_id as is_task_id  # noqa: PLC0414
+from mq9.protocol.options import (
+    NEW_TASK,
+    NO_OPTIONS,
+    OPTIONS,
+    SendOptions,
+    Trait,
+    has_only,
+    headers_with,
+    is_number,
+    read_options,
+)
 from mq9.protocol.priority import NAMES
 
 # --- Lines ------------------------------------------------------------------------------------------------------------

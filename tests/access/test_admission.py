@@ -19,8 +19,9 @@ from mq9.access.principal import Author
 from mq9.errors import Mq9Error
 from mq9.protocol import broker_headers
 from mq9.protocol import options as table
-from mq9.protocol.headers import NO_OPTIONS, SendOptions, parse_send_headers, plain_idempotency_id
+from mq9.protocol.headers import parse_send_headers, plain_idempotency_id
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.options import NO_OPTIONS, SendOptions
 from mq9.testing.broker import InProcessBroker, header_block
 
 BROKER: Final = Path(__file__).parents[2] / "broker_node"

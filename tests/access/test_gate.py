@@ -14,7 +14,7 @@ from broker_node.installed import COMMANDS, EXTENSIONS, FOLDERS
 from broker_node.monitor.http import PAGES
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error
-from mq9.protocol.headers import SendOptions
+from mq9.protocol.options import SendOptions
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.support.extensions import needs
 

@@ -12,11 +12,11 @@ import pytest
 
 from broker_node.installed import COMMANDS
 from broker_node.mailbox.reading.ack_processor import Outcome
-from broker_node.mailbox.tasks.task_store import TaskState
 from mq9.client import wire
 from mq9.errors import RequestError
 from mq9.protocol import options as table
 from mq9.protocol.attempts import Attempts
+from mq9.protocol.task_states import TaskState
 from tests.options.columns import EVENTS
 from tests.options.rows import OPTIONS
 from tests.options.scene import PLAIN, TASK, Scene, opened

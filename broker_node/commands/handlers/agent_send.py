@@ -13,7 +13,8 @@ from broker_node.commands.sight import sight_of
 from broker_node.mailbox.writing.admission import TO_AGENT
 from mq9.errors import Mq9Error, error
 from mq9.limits import ALTERNATIVES_MAX, CAPABILITY_BYTES_MAX
-from mq9.protocol.headers import NEW_TASK, has, value, with_lines, without
+from mq9.protocol.headers import has, value, with_lines, without
+from mq9.protocol.options import NEW_TASK
 from mq9.protocol.replies import success
 
 _SUBJECT: Final = b"$mq9.AI.MSG.SEND."

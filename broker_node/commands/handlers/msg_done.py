@@ -21,7 +21,6 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import SINGLE, Ack, Outcome
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.tasks.questions import as_json
-from broker_node.mailbox.tasks.task_store import TaskState
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.storage.object_rows import Link
 from mq9.errors import Forbidden, Mq9Error, error
@@ -29,6 +28,7 @@ from mq9.json_depth import shallow
 from mq9.limits import DELAY_S_MAX, JSON_BODY_BYTES_MAX
 from mq9.protocol.headers import header_dict
 from mq9.protocol.reason import short_reason
+from mq9.protocol.task_states import TaskState
 
 _DELIVERY: Final = re.compile(rb"([0-9a-f]{1,16})-([0-9]{1,18})")  # fencing token, message
 _WORDS: Final = {

@@ -23,7 +23,7 @@ from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
 from broker_node.partition import Partition
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import IN_MEMORY
+from mq9.protocol.options import IN_MEMORY
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
 

@@ -18,7 +18,7 @@ from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskState, TaskStore, snapshot_key
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore, snapshot_key
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.partition import Partition
 from broker_node.storage.layout import TaskRow
@@ -28,6 +28,7 @@ from mq9.limits import FETCH_BYTES_MAX, FETCH_WAIT_MS_MAX, PAYLOAD_BYTES_HARD_MA
 from mq9.protocol.message import Fetched
 from mq9.protocol.replies import TEXT, message_reply, success
 from mq9.protocol.requests import TaskGetRequest, bounded, decode, parse_fence, task_get_decoder
+from mq9.protocol.task_states import TaskState
 
 _EVENTS_DEFAULT: Final = 100
 _GENERATION_MAX: Final = 1 << 62

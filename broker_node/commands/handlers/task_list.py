@@ -11,7 +11,7 @@ from broker_node.commands.handlers.task_get import describe
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.waiting import Reasons, key_of
-from broker_node.mailbox.tasks.task_store import ENDED, Task, TaskState
+from broker_node.mailbox.tasks.task_store import Task
 from broker_node.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, pack_u64, task_order_key, unpack_task_order_key
@@ -20,6 +20,7 @@ from mq9.errors import error
 from mq9.limits import QUERY_SCAN_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskListRequest, bounded, decode, milliseconds_since, task_list_decoder
+from mq9.protocol.task_states import ENDED, TaskState
 
 _PAGE_DEFAULT: Final = 100
 _PAGE_MAX: Final = 1000

@@ -14,15 +14,17 @@ from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
 from broker_node.mailbox.tasks.steps import number_of, read_steps
-from broker_node.mailbox.tasks.task_store import Task, TaskState
+from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.storage.object_rows import ObjectRow, message_link_key
 from mq9.errors import error
 from mq9.features import STEPS, SUBTASKS
 from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
-from mq9.protocol.headers import SendOptions, object_in
+from mq9.protocol.headers import object_in
+from mq9.protocol.options import SendOptions
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import decode
+from mq9.protocol.task_states import TaskState
 
 _ORIGIN: Final = Origin(name="a task that runs again", permits=None, grant="send", policy="again", is_clean=True, is_counted=True)
 

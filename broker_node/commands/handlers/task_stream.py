@@ -14,7 +14,7 @@ from broker_node.commands.handlers.task_emit import omit_repeated_event
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.output import QUESTION, RESTART, Item, Output
-from broker_node.mailbox.tasks.task_store import TaskHead, TaskState, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskHead, TaskStore
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
 from broker_node.storage.layout import TaskRow
@@ -23,6 +23,7 @@ from mq9.features import LIVE_OUTPUT
 from mq9.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES, TREE_PAGE_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
+from mq9.protocol.task_states import TaskState
 
 _CURSOR: Final = re.compile(r"([0-9]{1,16})\.([0-9]{1,16})(?:\.([0-9]{1,16}))?(?:\.([0-9]{1,16}))?")
 _QUESTIONS_MAX: Final = 100  # in one reply

@@ -14,18 +14,18 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.attempt_log import short_traceback
 from broker_node.mailbox.tasks.questions import parse_ask
 from broker_node.mailbox.tasks.steps import parse_step
-from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskState
-from broker_node.mailbox.tasks.update_terms import WORKER_STATES, TaskUpdate
+from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.tasks.wait_terms import parse_wait
 from broker_node.storage.object_rows import Link
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
 from mq9.features import STEPS, SUBTASKS
 from mq9.limits import STEPS_MAX, TASK_EVENT_BYTES_MAX
-from mq9.protocol.headers import is_task_id
+from mq9.protocol.options import is_task_id
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskUpdateRequest, decode, parse_fence, task_update_decoder
+from mq9.protocol.task_states import ASKING, ENDED, WORKER_STATES, TaskState
 
 _STATES: Final = {state.value: state for state in TaskState}
 

@@ -18,8 +18,8 @@ from mq9.limits import HEADERS_BYTES_MAX
 from mq9.peers import ClusterNames
 from mq9.protocol.address import check_public_address
 from mq9.protocol.broker_headers import TASK_LINES
-from mq9.protocol.headers import SendOptions, header_dict, lines, with_lines, with_values, without_lines
-from mq9.protocol.options import Trait, headers_with
+from mq9.protocol.headers import header_dict, lines, with_lines, with_values, without_lines
+from mq9.protocol.options import SendOptions, Trait, headers_with
 from mq9.protocol.requests import SendItem, decode, sends_decoder
 
 _WITH_CLUSTER: Final = re.compile(rb"([^~]*)(~[^~@]*)?@([a-z0-9-]+)(~[^~@]*)?").fullmatch

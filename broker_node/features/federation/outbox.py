@@ -67,7 +67,8 @@ from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import FEDERATION
 from mq9.limits import PARCEL_BYTES, PARCEL_MESSAGES_MAX, PEER_QUEUE_BYTES, PEER_RETRY_S_MAX
 from mq9.peers import ClusterNames
-from mq9.protocol.headers import SendOptions, dead_letter_header, has, with_lines
+from mq9.protocol.headers import dead_letter_header, has, with_lines
+from mq9.protocol.options import SendOptions
 
 log = logging.getLogger("mq9.peers")
 

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.archive.archiver import Archiver, MailboxWalk
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.storage.archive import ObjectStore, decode_block, digest_of
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (

@@ -21,8 +21,9 @@ from itertools import groupby, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
-from broker_node.mailbox.mailboxes import Done, Mailboxes, ignore_result
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Definition, Mailbox
 from broker_node.mailbox.reading.attempts import definition_for, overdue_reason
 from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import GROUP_ROW_BYTES, ConnectionId, GroupRow, Mailbox, StorageBackend
 from broker_node.mailbox.reading.group import AckChanges, Group
 from broker_node.mailbox.reading.reader import MessageReader

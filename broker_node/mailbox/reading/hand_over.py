@@ -18,7 +18,7 @@ from math import inf
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery, Lease, StoredLease
 from broker_node.mailbox.reading.group import Group

@@ -36,8 +36,8 @@ from typing import Final, Protocol
 
 import msgspec
 
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
-from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.attempts import (
     definition_for,

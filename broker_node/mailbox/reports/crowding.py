@@ -6,10 +6,11 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.ready import has_ready
 from broker_node.mailbox.tasks.subtasks import has_submitted_subtask
-from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskState
+from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tree import Node, read_nodes
 from broker_node.mailbox.tasks.wait_terms import SIGNAL, SLEEP
 from mq9.limits import SUBTASKS_MAX
+from mq9.protocol.task_states import ASKING, TaskState
 
 
 def has_backlog(fetcher: Fetcher, mailbox: Mailbox, task: Task) -> bool:

@@ -14,8 +14,9 @@ import msgspec
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import LEASED
 from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.tasks.task_store import TaskState, TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import read_nodes
+from mq9.protocol.task_states import TaskState
 
 BLOCKED_AFTER_MS: Final = 10_000  # a parent can also work while its subtask waits, and clients end most deadlocks themselves
 _PARENTS_MAX: Final = 16  # of one mailbox; they stand for all others

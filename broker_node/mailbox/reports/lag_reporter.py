@@ -27,7 +27,7 @@ from broker_node.mailbox.reading.delivery import StoredDelivery
 from broker_node.mailbox.reports.deadlocks import Holding
 from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
-from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskHead, TaskState
+from broker_node.mailbox.tasks.task_store import TaskHead
 from broker_node.storage.archive import ArchiveReader
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
@@ -51,6 +51,7 @@ from broker_node.storage.purged import read_purged
 from broker_node.storage.records import MailboxState, unpack_state, unseal
 from mq9.errors import StorageError
 from mq9.limits import GROUP_LAG_COUNT_MAX, SLOTS
+from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 if TYPE_CHECKING:
     from broker_node.mailbox.reports.waiting import Partition

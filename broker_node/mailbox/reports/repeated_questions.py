@@ -8,7 +8,8 @@ import msgspec
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.steps import Step, read_steps
-from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskStore
+from mq9.protocol.task_states import ASKING
 
 REPEATS: Final = 3  # a person can also give two wrong answers in a row
 _EVENTS_MAX: Final = 10 * REPEATS  # each round has an answer, an attempt and a question, and perhaps progress

@@ -15,11 +15,12 @@ from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reports.repeated_questions import is_repeated
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
-from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskHead, TaskState
+from broker_node.mailbox.tasks.task_store import Task, TaskHead
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.tasks.wait_terms import CHILDREN, SIGNAL, SLEEP, Wait
 from broker_node.mailbox.writing.dead_letters import MOVES
 from mq9.clock import shown_ms
+from mq9.protocol.task_states import ASKING, TaskState
 
 _GROUPS_MAX: Final = 100  # among which the group of a new task is searched
 

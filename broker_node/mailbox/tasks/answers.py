@@ -6,7 +6,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import Done, Mailboxes
+from broker_node.base.callbacks import Done
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import Offer, Origin, admit

@@ -7,10 +7,11 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskState, TaskStore, latest_row, put_row
+from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore, latest_row, put_row
 from broker_node.storage.layout import TaskRow
 from mq9.clock import Clock, shown_ms
 from mq9.limits import TASK_ATTEMPTS_KEPT, TRACEBACK_BYTES_MAX
+from mq9.protocol.task_states import TaskState
 
 _GAP: Final = "\n...\n"
 _OUTCOMES: Final = {TaskState.SUBMITTED: "returned", TaskState.WORKING: "waiting"}

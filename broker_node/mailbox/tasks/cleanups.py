@@ -11,15 +11,17 @@ from typing import Final
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.step_log import drop_steps
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskState, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow, message_link_key
 from mq9.errors import StorageError, error
 from mq9.limits import CLEANUP_PAUSE_S
 from mq9.protocol.address import new_secret
-from mq9.protocol.headers import SendOptions, with_lines, with_task
+from mq9.protocol.headers import with_lines, with_task
 from mq9.protocol.message import Fetched
+from mq9.protocol.options import SendOptions
+from mq9.protocol.task_states import TaskState
 
 _RERUN_PAUSE_MS: Final = 5000  # then a subtask that runs again looks once more whether its clean-up has ended
 

@@ -14,7 +14,7 @@ from broker_node.mailbox.writing.admission import TASK_SESSION, Offer
 from broker_node.mailbox.writing.transfers import Transfers
 from mq9.clock import Clock, shown_ms
 from mq9.limits import SESSION_RESULT_BYTES_MAX
-from mq9.protocol.headers import SendOptions
+from mq9.protocol.options import SendOptions
 
 _EVENT_TAG: Final = b"task"
 

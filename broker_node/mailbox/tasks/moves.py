@@ -15,14 +15,15 @@ from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.tasks.notes import MovedSignal, Signal
 from broker_node.mailbox.tasks.signals import latest_signals
 from broker_node.mailbox.tasks.task_rights import MOVES, may_pass_on
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskState, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
 from broker_node.mailbox.writing.admission import NEXT_AGENT, Offer, admit
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow
 from mq9.errors import Mq9Error, error
 from mq9.policy.checks import Action, violation
-from mq9.protocol.headers import SendOptions
+from mq9.protocol.options import SendOptions
+from mq9.protocol.task_states import TaskState
 
 _RETRY_MS: Final = 5000
 

@@ -6,13 +6,14 @@ from contextlib import suppress
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox, Receipt
 from broker_node.mailbox.tasks.notes import DropLetter, LetterStored
-from broker_node.mailbox.tasks.task_store import Letter, Task, TaskEvent, TaskState, TaskStore
+from broker_node.mailbox.tasks.task_store import Letter, Task, TaskEvent, TaskStore
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.errors import Mq9Error
+from mq9.protocol.task_states import TaskState
 
 
 class Reruns:

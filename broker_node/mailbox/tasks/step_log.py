@@ -15,7 +15,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
+from broker_node.base.callbacks import ignore_result
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.files import ROWS_PER_LINK
 from broker_node.storage.interface import Table

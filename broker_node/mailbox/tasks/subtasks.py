@@ -27,7 +27,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
-from broker_node.mailbox.tasks.task_store import ENDED, Family, Task, TaskEvent, TaskState, TaskStore, put_row
+from broker_node.mailbox.tasks.task_store import Family, Task, TaskEvent, TaskStore, put_row
 from broker_node.mailbox.tasks.tree import Node, latest_node, node_id, node_of, own_node, read_nodes
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
@@ -37,6 +37,7 @@ from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import STEPS
 from mq9.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
 from mq9.policy.checks import Action
+from mq9.protocol.task_states import ENDED, TaskState
 from mq9.protocol.usage import Usage
 
 _STEP_NODES: Final = 16  # each canceled child can change all its ancestors in the same turn

@@ -19,9 +19,9 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import ASKING, ENDED, Task, TaskEvent, TaskState, TaskStore, keep_ms
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore, keep_ms
 from broker_node.mailbox.writing.staged_rows import Rows, is_staged, read_row, stage_rows
 from broker_node.mailbox.writing.unused import count_unused
 from broker_node.mailbox.writing.writer import MessageWriter
@@ -32,7 +32,8 @@ from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import GROUP_QUESTIONS, STEPS
 from mq9.limits import RECLAIM_PER_TICK, TASK_DEDUP_WINDOW_S
 from mq9.protocol.address import new_secret
-from mq9.protocol.headers import is_task_id
+from mq9.protocol.options import is_task_id
+from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 _HEAD_BYTES: Final = 512  # the rows of an empty group, about
 _MEMBER_BYTES: Final = 160  # the two rows of a task, about

@@ -9,8 +9,8 @@ from typing import Final
 
 from mq9.errors import error
 from mq9.limits import TAGS_MAX
-from mq9.protocol.headers import SendOptions, values, with_lines, without
-from mq9.protocol.options import Trait, headers_with
+from mq9.protocol.headers import values, with_lines, without
+from mq9.protocol.options import SendOptions, Trait, headers_with
 from mq9.protocol.priority import tier_of
 
 _INHERITED: Final = headers_with(Trait.INHERITED)

@@ -23,7 +23,8 @@ from typing import Final, Protocol
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import Done, Mailboxes
+from broker_node.base.callbacks import Done
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.reading.continued import delete_continued, put_continued
 from broker_node.mailbox.tasks.questions import Ask
@@ -46,9 +47,7 @@ from broker_node.storage.object_rows import Link, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error, error
 from mq9.limits import SUBTASK_CHECK_S, SUBTASKS_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
-from mq9.protocol.task_states import ASKING as ASKING  # noqa: PLC0414
-from mq9.protocol.task_states import ENDED as ENDED  # noqa: PLC0414
-from mq9.protocol.task_states import TaskState as TaskState  # noqa: PLC0414
+from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage
 
 OWN_NODE: Final = 0  # names a task in its own tree

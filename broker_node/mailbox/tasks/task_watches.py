@@ -11,8 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
+from broker_node.base.callbacks import Done
 from broker_node.base.timers import RUN_MAX
-from broker_node.mailbox.mailboxes import Done, Mailboxes
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.tasks.task_store import TaskStore
 from mq9.errors import Mq9Error, error

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, Receipt, StorageBackend, TaskOpening, Transfer
 from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delivery, Lease, StoredDelivery
 from broker_node.mailbox.reading.group import Group
@@ -39,17 +39,7 @@ from broker_node.mailbox.tasks.steps import Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import inherit, options_in
-from broker_node.mailbox.tasks.task_store import (
-    ASKING,
-    ENDED,
-    Attempt,
-    Task,
-    TaskEvent,
-    TaskHead,
-    TaskState,
-    TaskStore,
-    result_key,
-)
+from broker_node.mailbox.tasks.task_store import Attempt, Task, TaskEvent, TaskHead, TaskStore, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.mailbox.tasks.tree import Node
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
@@ -61,9 +51,10 @@ from broker_node.storage.object_rows import Link, ObjectRow
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import STEPS, SUBTASKS
 from mq9.limits import TASK_ATTEMPTS_KEPT, TASK_MESSAGES_MAX
-from mq9.protocol.headers import SendOptions, task_in, with_task, without_task
+from mq9.protocol.headers import task_in, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
-from mq9.protocol.task_states import UNFINISHED
+from mq9.protocol.options import SendOptions
+from mq9.protocol.task_states import ASKING, ENDED, UNFINISHED, TaskState
 
 _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r\n"
 

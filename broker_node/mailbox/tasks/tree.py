@@ -9,12 +9,13 @@ import msgspec
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.questions import Ask
-from broker_node.mailbox.tasks.task_store import ASKING, OWN_NODE, TaskHead, TaskState, TaskStore, latest_row
+from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskHead, TaskStore, latest_row
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import unseal
 from mq9.clock import Clock
 from mq9.limits import TREE_PAGE_BYTES, TREE_TIMES_KEPT
+from mq9.protocol.task_states import ASKING, TaskState
 from mq9.protocol.usage import Usage
 
 

@@ -7,10 +7,9 @@ import msgspec
 from broker_node.mailbox.model import ConnectionId
 from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.steps import Step
-from broker_node.mailbox.tasks.task_store import TaskState
 from broker_node.mailbox.tasks.wait_terms import Wait
 from broker_node.storage.object_rows import Link
-from mq9.protocol.task_states import WORKER_STATES as WORKER_STATES  # noqa: PLC0414
+from mq9.protocol.task_states import TaskState
 
 
 class TaskUpdate(msgspec.Struct):

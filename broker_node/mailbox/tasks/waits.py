@@ -19,7 +19,7 @@ from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.step_log import StepLog
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_options import inherit
-from broker_node.mailbox.tasks.task_store import ASKING, ENDED, Task, TaskEvent, TaskState, TaskStore
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
 from broker_node.mailbox.tasks.tree import Node, latest_node
 from broker_node.mailbox.tasks.wait_terms import Wait
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
@@ -27,8 +27,10 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.records import message_size
 from mq9.errors import Mq9Error, error
 from mq9.limits import CHILD_PAUSE_S, CHILD_PAUSE_S_MAX, CHILD_PROBE_S_MIN, SUBTASK_CHECK_S
-from mq9.protocol.headers import SendOptions, with_lines, with_task
+from mq9.protocol.headers import with_lines, with_task
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.options import SendOptions
+from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 _LINE: Final = b"mq9-continued: true\r\n"
 _HEADER: Final = with_lines(b"", _LINE)

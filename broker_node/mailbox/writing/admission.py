@@ -40,10 +40,6 @@ from mq9.policy.marks import quarantine_header, tagged
 from mq9.protocol import headers
 from mq9.protocol.broker_headers import STREAM_LINES, TASK_LINES, may_have_stream_lines
 from mq9.protocol.headers import (
-    IN_ARCHIVE,
-    NEW_TASK,
-    NO_OPTIONS,
-    SendOptions,
     cleaned,
     is_for_archive,
     parse_send_headers,
@@ -54,7 +50,7 @@ from mq9.protocol.headers import (
     without_task,
 )
 from mq9.protocol.message import StoredMessage
-from mq9.protocol.options import OPTIONS, ORDINARY, Condition, Trait, headers_with
+from mq9.protocol.options import IN_ARCHIVE, NEW_TASK, NO_OPTIONS, OPTIONS, ORDINARY, Condition, SendOptions, Trait, headers_with
 from mq9.protocol.priority import NAMES
 
 # --- Options ----------------------------------------------------------------------------------------------------------

@@ -20,8 +20,8 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.access.stops import Activity
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.timers import Timer
-from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import DEAD_LETTERS_DESC, Definition, Mailbox, MessageRef, Transfer
 from broker_node.mailbox.reading.ack_processor import AckProcessor
 from broker_node.mailbox.reading.delivery import DELAYED, Delivery
@@ -38,8 +38,9 @@ from mq9.backoff import next_pause
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.features import TASKS
-from mq9.protocol.headers import SendOptions, dead_letter_header, task_in
+from mq9.protocol.headers import dead_letter_header, task_in
 from mq9.protocol.message import Fetched
+from mq9.protocol.options import SendOptions
 
 log = logging.getLogger("mq9.dead_letters")
 

@@ -20,7 +20,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import Done, Mailboxes, ignore_result
+from broker_node.base.callbacks import Done, ignore_result
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, MessageRef
 from broker_node.mailbox.writing.admission import NewMessage, from_delayed
 from broker_node.mailbox.writing.staged_rows import Rows, is_staged, read_row, stage_rows
@@ -37,8 +38,9 @@ from broker_node.storage.layout import (
 from broker_node.storage.records import pack_message, seal, unpack_message, unseal
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import TASK_DEDUP_WINDOW_S
-from mq9.protocol.headers import is_task_id, task_in
+from mq9.protocol.headers import task_in
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.options import is_task_id
 
 _PROMOTE_MAX: Final = 256  # messages of one mailbox that are promoted in one step
 _RETRY_MS: Final = 1000

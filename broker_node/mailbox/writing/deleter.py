@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from broker_node.base.callbacks import Done
 from broker_node.mailbox.archive.archiver import Archiver
-from broker_node.mailbox.mailboxes import Done, Mailboxes
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, MessageRef
 from broker_node.mailbox.reading.fair_index import digest_of, last_fair_ids, stage_key_removal
 from broker_node.mailbox.reading.group import Group

@@ -16,14 +16,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker_node.base.callbacks import Done
 from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.excerpts import only_permitted
 from broker_node.mailbox.context.session_turns import SessionTurns, Turn, TurnKey
-from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.tasks.task_options import inherit
 from broker_node.mailbox.tasks.task_rights import is_by_grant
-from broker_node.mailbox.tasks.task_store import TaskState
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import (
     BROKER,
@@ -43,20 +42,10 @@ from broker_node.storage.object_rows import Link, message_link_key
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
 from mq9.protocol.address import new_secret
 from mq9.protocol.broker_headers import RUN_LINES
-from mq9.protocol.headers import (
-    NEW_TASK,
-    SendOptions,
-    context_in,
-    header_dict,
-    task_in,
-    with_context,
-    with_lines,
-    with_task,
-    without,
-    without_lines,
-)
-from mq9.protocol.options import Trait, has_only_trait
+from mq9.protocol.headers import context_in, header_dict, task_in, with_context, with_lines, with_task, without, without_lines
+from mq9.protocol.options import NEW_TASK, SendOptions, Trait, has_only_trait
 from mq9.protocol.priority import NORMAL
+from mq9.protocol.task_states import TaskState
 
 is_simple_task: Final = has_only_trait(Trait.SIMPLE_TASK)  # what `Sends.open_task` can handle
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from broker_node.mailbox.mailboxes import Done
+from broker_node.base.callbacks import Done
 from broker_node.mailbox.model import StorageBackend
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import Direction, transfer_key, unpack_transfer_key

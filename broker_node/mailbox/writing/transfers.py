@@ -39,7 +39,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
 from broker_node.mailbox.writing.admission import Offer, admit, from_transfer
 from broker_node.mailbox.writing.delay_queue import DelayQueue

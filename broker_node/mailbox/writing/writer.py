@@ -11,8 +11,9 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.base.loops import PLAIN_RECORD_BYTES, count_plain, pack_messages, pack_plain_message
-from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
+from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import KeyedMessage, Mailbox, MessageRef
 from broker_node.mailbox.reading.fair_index import digest_in, stage_key, stage_key_removal
 from broker_node.mailbox.reading.fetcher import Fetcher
@@ -33,16 +34,9 @@ from mq9.errors import Mq9Error, error
 from mq9.features import FAIR_KEYS
 from mq9.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import (
-    NEW_TASK,
-    TASK_START,
-    is_for_archive,
-    lines,
-    plain_idempotency_id,
-    without_idempotency_id,
-)
+from mq9.protocol.headers import TASK_START, is_for_archive, lines, plain_idempotency_id, without_idempotency_id
 from mq9.protocol.message import StoredMessage
-from mq9.protocol.options import Trait, has_only_trait
+from mq9.protocol.options import NEW_TASK, Trait, has_only_trait
 from mq9.protocol.priority import NORMAL
 
 # The result of a SEND: (error or None, msg_id, duplicate). The msg_id of a delayed message is DELAYED_ID.

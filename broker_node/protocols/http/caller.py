@@ -18,7 +18,7 @@ from mq9.access.principal import Identity
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.limits import HTTP_HEAD_BYTES_MAX
 from mq9.nats.subjects import is_valid_publication
-from mq9.protocol.headers import is_task_id
+from mq9.protocol.options import is_task_id
 from mq9.shares import Shares
 
 HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff", "Cross-Origin-Resource-Policy": "same-origin"}

@@ -8,7 +8,7 @@ from functools import partial
 from broker_node.core import CLIENT, AuditEvent, Broker, Mailbox, Offer, Partition, Port, find_in_offers, wait
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import NO_OPTIONS
+from mq9.protocol.options import NO_OPTIONS
 
 
 class Screening:

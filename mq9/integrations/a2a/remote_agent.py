@@ -62,7 +62,7 @@ from mq9.integrations.a2a.records import (
 from mq9.integrations.a2a.task_log import WAIT_S, Position, follow, list_tasks
 from mq9.integrations.answers import answer_in
 from mq9.limits import A2A_CONTEXT_BYTES_MAX, A2A_STREAM_S_MAX, A2A_WAIT_S_MAX
-from mq9.protocol.headers import is_task_id
+from mq9.protocol.options import is_task_id
 
 log = logging.getLogger("mq9.client")
 

@@ -32,7 +32,7 @@ from mq9.client.commands import CommandClient
 from mq9.errors import NotFound, TaskChanged, TaskEnded
 from mq9.integrations.a2a.records import read_task, state_name, update_fields
 from mq9.integrations.a2a.task_log import Position, follow, list_tasks
-from mq9.protocol.headers import is_task_id
+from mq9.protocol.options import is_task_id
 
 TASK_KEEP_S: Final = 30 * 86_400  # how long an ended task stays readable
 

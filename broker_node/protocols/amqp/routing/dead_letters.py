@@ -32,8 +32,9 @@ from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
 from mq9.errors import Mq9Error, error
 from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_COPIES_MAX
 from mq9.protocol.address import split_token
-from mq9.protocol.headers import SendOptions, dead_letter_header, with_lines, without
+from mq9.protocol.headers import dead_letter_header, with_lines, without
 from mq9.protocol.message import Fetched
+from mq9.protocol.options import SendOptions
 
 log = logging.getLogger("mq9.amqp")
 

@@ -34,8 +34,9 @@ from broker_node.protocols.amqp.routing.matching import Bindings, check_mode
 from broker_node.protocols.amqp.routing.model import ALTERNATE, Ask, Binding, Copies, Declared, Texts, need, refused, require
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import AMQP_BINDINGS_MAX, AMQP_COPIES_MAX, AMQP_MATCH_STEPS_MAX, AMQP_QUEUE_USERS_MAX
-from mq9.protocol.headers import SendOptions, with_lines
+from mq9.protocol.headers import with_lines
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.options import SendOptions
 from mq9.protocol.priority import NORMAL
 
 COPY: Final = Origin(name="a message for several queues", permits=("delay",), grant="send", policy="request")

@@ -23,8 +23,9 @@ from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_SUBJECT_BYTES_MAX
 from mq9.nats.subjects import matches
 from mq9.protocol import headers
 from mq9.protocol.broker_headers import SOURCE_LINES
-from mq9.protocol.headers import SendOptions, with_lines, without_lines
+from mq9.protocol.headers import with_lines, without_lines
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.options import SendOptions
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream

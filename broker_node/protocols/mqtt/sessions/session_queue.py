@@ -39,7 +39,8 @@ from mq9.errors import Forbidden, Mq9Error, StorageError, error
 from mq9.limits import DEDUP_WINDOW_S_MIN, HEADERS_BYTES_MAX, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.broker_headers import other_own_lines
-from mq9.protocol.headers import NO_OPTIONS, SendOptions, without_lines
+from mq9.protocol.headers import without_lines
+from mq9.protocol.options import NO_OPTIONS, SendOptions
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:
