@@ -188,7 +188,7 @@ class Partition:
 
     def run_after_task(self, mailbox: Mailbox, task: bytes, run: Callable[[], None], fail: Callable[[Mq9Error], None]) -> None:
         """Call `run` when the changes of a task are durable: an earlier request of the same client may have caused them."""
-        if task in mailbox.tasks:
+        if task in mailbox.staged.tasks:
             self.run_after_commit(mailbox, run, fail)
         else:
             run()

@@ -33,7 +33,7 @@ def find_work(partition: Partition, mailbox: Mailbox) -> Work:
         groups.load(mailbox)
     readers = [group for group in mailbox.groups.values() if group.name.encode() != REDRIVE_GROUP]
     if not readers:
-        has_reader = bool(mailbox.long_polls) or mailbox.has_subscribers
+        has_reader = bool(mailbox.waiters.long_polls) or mailbox.waiters.has_subscribers
         if has_reader or not mailbox.messages:
             return Work({}, has_reader and mailbox.messages > 0)
         return Work({NO_GROUP: (mailbox.last_id - mailbox.messages,)}, has_workers=False)
@@ -45,7 +45,7 @@ def find_work(partition: Partition, mailbox: Mailbox) -> Work:
         has_workers = has_workers or group.unacked_count > 0
         if not has_ready(mailbox, group, fair):
             continue
-        if group.name in asking or (mailbox.has_subscribers and is_subscribed(mailbox, group.name)):
+        if group.name in asking or (mailbox.waiters.has_subscribers and is_subscribed(mailbox, group.name)):
             has_workers = True
         elif (until_s := fair.paused_until_s(mailbox, group)) is not None:
             has_workers, due_s = True, min(due_s, until_s)

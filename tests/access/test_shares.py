@@ -98,7 +98,7 @@ def test_one_user_cannot_use_all_waits_of_a_mailbox(broker: InProcessBroker) -> 
             client.publish("MSG.FETCH.box", WAIT)
     reply = bob.publish("MSG.FETCH.box", WAIT)
     broker.loop.run()
-    assert len(broker.broker.partition.mailboxes.find(b"box", b"").long_polls) == 901
+    assert len(broker.broker.partition.mailboxes.find(b"box", b"").waiters.long_polls) == 901
     assert bob.replies(reply) == []
     bob.send("box", b"x")
     assert bob.decode(reply)["messages"]

@@ -127,7 +127,7 @@ def leftovers(host: Hosted) -> dict[str, int]:
         "stalled": len(hub.stalled),
         "routes": len(broker.core.sublist),
         "waiting": part.fetcher.long_poll_count,
-        "waiters": len(part.fetcher.long_polls_of) + sum(len(mailbox.long_polls) for mailbox in mailboxes),
+        "waiters": len(part.fetcher.long_polls_of) + sum(len(mailbox.waiters.long_polls) for mailbox in mailboxes),
         "places": len(part.fetcher.leases.groups_of),
         "leases": sum(len(group.leases) for group in groups),
         "pushes": len(part.push_dispatcher.by_client) + len(part.push_dispatcher.by_mailbox),

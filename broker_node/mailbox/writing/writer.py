@@ -82,9 +82,6 @@ class MessageWriter:
         self.fetcher = fetcher
         self.deleter = deleter
         self.counters = mailboxes.counters
-        self.full_accounts = mailboxes.full_accounts
-        self.max_messages = mailboxes.settings.max_mailbox_messages
-        self.max_bytes = mailboxes.settings.max_mailbox_bytes
         self.dedup_window_ms = mailboxes.settings.dedup_window_s * 1000
         self.task_dedup_window_ms = max(self.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000)
 
@@ -303,7 +300,7 @@ class MessageWriter:
             raise error("STORAGE_FULL")
         account = mailbox.definition.account
         reason = f"bytes in all mailboxes of {account}; retry when messages are deleted or have expired"
-        raise error(self.full_accounts.get(account, "STORAGE_FULL"), reason=reason)
+        raise error(self.mailboxes.full_accounts.get(account, "STORAGE_FULL"), reason=reason)
 
     # --- Idempotent sends -----------------------------------------------------------------------------------------
 

@@ -35,8 +35,8 @@ def make_room(partition: Partition, mailbox: Mailbox, messages: Sequence[Publish
     """Raise an error unless the limits of the mailbox permit all records. Each of them gets `id_bytes` more."""
     writer, count = partition.writer, len(messages)
     size = sum([len(each.header) + len(each.payload) for each in messages]) + count * (_EMPTY_BYTES + id_bytes)
-    if count > writer.max_messages or size > writer.max_bytes:
-        limits = f"{writer.max_messages} messages and {writer.max_bytes} bytes"
+    if count > writer.room.messages_max or size > writer.room.bytes_max:
+        limits = f"{writer.room.messages_max} messages and {writer.room.bytes_max} bytes"
         raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"the mailbox takes only {limits}: send smaller batches")
-    if mailbox.limited_messages + count > writer.max_messages or mailbox.size_bytes + size > writer.max_bytes:
+    if mailbox.limited_messages + count > writer.room.messages_max or mailbox.size_bytes + size > writer.room.bytes_max:
         writer.retention.make_room(mailbox, count, size)

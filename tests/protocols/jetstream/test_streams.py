@@ -196,7 +196,7 @@ def test_a_full_account_can_only_replace_messages(js: JsClient) -> None:
     create(js, max_msgs_per_subject=1)
     js.put("s.a", b"old")
     stream = stream_of(js)
-    stream.partition.writer.full_accounts[stream.mailbox.definition.account] = "LIMIT_EXCEEDED"
+    stream.partition.mailboxes.full_accounts[stream.mailbox.definition.account] = "LIMIT_EXCEEDED"
     assert js.put("s.b", b"new")["error"]["err_code"] == js.put("s.a", b"longer")["error"]["err_code"] == 10002
     assert js.put("s.a", b"new")["seq"] == 2
 

@@ -63,7 +63,7 @@ class Site(InProcessCluster):
     def waiting(self, address: str) -> int:
         partition = self["b"].partition(self.slot(address))
         assert partition is not None
-        return len(partition.mailboxes.find(address.encode(), None).long_polls)
+        return len(partition.mailboxes.find(address.encode(), None).waiters.long_polls)
 
     def fetch(self, address: str, group: str = "workers") -> list[dict[str, Any]]:
         body = {"group_name": group, "encoding": "text", "config": {"max_wait_ms": 0, "hold": True}}

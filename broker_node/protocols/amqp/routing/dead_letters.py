@@ -140,7 +140,7 @@ class DeadLetters:
         group, delivery, reason = letter
         with mailbox.backend.commit.atomic():
             item = self._read(letter)  # again, because the search for its queues has taken time
-            if item is not None and item.msg_id not in mailbox.staged_deletions:
+            if item is not None and item.msg_id not in mailbox.staged.deletions:
                 for copy in [partition.transfers.hold(mailbox, each) for each in copies]:
                     partition.transfers.stage(mailbox, copy)
             is_from_consumer = reason in (Reason.REJECTED, Reason.DELIVERY_LIMIT)

@@ -115,7 +115,7 @@ def _depends_on_order(stream: Stream, headers: bytes) -> bool:
 
 def _has_room(stream: Stream, run: list[Publish], size: int) -> bool:
     config, backend, account = stream.config, stream.mailbox.backend, stream.mailbox.definition.account
-    if not backend.is_writable or account in stream.partition.writer.full_accounts or not backend.has_room(account, size):
+    if not backend.is_writable or account in stream.partition.mailboxes.full_accounts or not backend.has_room(account, size):
         return False
     if config.max_msg_size > 0 and any(len(each.header) + len(each.payload) > config.max_msg_size for each in run):
         return False

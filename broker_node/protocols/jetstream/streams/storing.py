@@ -97,7 +97,7 @@ def check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
     excess = writer.size_bytes + size - config.max_bytes if config.discard == "new" and config.max_bytes > 0 else 0
     if excess > 0 and _replaced_bytes(stream, message.reply, rollup, excess) < excess:
         raise JetStreamError(503, 10077, "maximum bytes exceeded")
-    backend, account, full = mailbox.backend, mailbox.definition.account, stream.partition.writer.full_accounts
+    backend, account, full = mailbox.backend, mailbox.definition.account, stream.partition.mailboxes.full_accounts
     if not backend.is_writable:
         raise error("STORAGE_FULL")
     if (account in full or not backend.has_room(account, size)) and _replaced_bytes(stream, message.reply, rollup, size) < size:

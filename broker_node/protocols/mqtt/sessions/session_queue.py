@@ -252,7 +252,7 @@ class Queues:
         for tier in reversed(range(TIERS)):
             after_id = 0
             while queue.counts[tier] and self._is_over(queue, bytes_max):
-                limit = min(max(queue.messages - self._messages_max, 1) + len(queue.staged_deletions), _STEP)
+                limit = min(max(queue.messages - self._messages_max, 1) + len(queue.staged.deletions), _STEP)
                 start, stop = tier_range(queue.id, tier, after_id, queue.visible_id)
                 rows = queue.backend.store.scan(Table.MESSAGE, start, stop, limit, _STEP_BYTES)
                 if not rows:
@@ -266,7 +266,7 @@ class Queues:
         for row in rows:
             if messages <= self._messages_max and (size_bytes <= bytes_max or messages <= 1):
                 break
-            if int.from_bytes(row[0][-8:]) not in queue.staged_deletions:
+            if int.from_bytes(row[0][-8:]) not in queue.staged.deletions:
                 dropped.append((row, unpack_head(*row)))
                 messages, size_bytes = messages - 1, size_bytes - len(row[1])
         self._host.dropped += self._remove_rows(queue, dropped)
