@@ -21,7 +21,7 @@ from broker_node.client import Client
 from broker_node.commands.request import Command, Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
 from broker_node.commands.sight import AGENTS, sight_of
-from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.mailbox.model import HIDDEN_PREFIX
 from broker_node.mailbox.writing.admission import check_item, check_send, needs_grants, priority_in
 from broker_node.registry.requests import RESTRICTED, parse_agent
 from mq9.access.grants import Decision
@@ -78,7 +78,7 @@ def _check_object(request: Request, access: ClientAccess, needed: Permission) ->
     command, is_owner = request.command, bool(request.owner_hash)
     where = request.argument if command.scope is Scope.ADDRESS else _object(request)
     decision = access.decide(needed, where, is_owner=is_owner)
-    if where.startswith(QUEUE_PREFIX):  # no grant opens the session of an MQTT client
+    if where.startswith(HIDDEN_PREFIX):  # no grant opens the session of an MQTT client
         raise access.forbidden(needed, where)
     is_permitted, granted = decision.is_permitted, needed
     if decision.is_conditional and command.name != "OBJECT.PUT":  # only its handler knows the size of the whole file
@@ -109,7 +109,7 @@ def _is_reusable(command: Command) -> bool:
 def remember_sends(access: ClientAccess, route: Route) -> None:
     """If the client may always send messages with this subject, add it to `access.routes`. Otherwise, `authorize` decides."""
     decision = access.decide(Permission.SEND, route.argument, is_owner=bool(route.owner_hash))
-    if decision.is_permitted and _is_final(decision) and not route.argument.startswith(QUEUE_PREFIX):
+    if decision.is_permitted and _is_final(decision) and not route.argument.startswith(HIDDEN_PREFIX):
         access.remember(route.subject, route)
 
 

@@ -236,7 +236,7 @@ class Request:
             return self.partition.mailboxes.find(address, self.owner_hash)
         except Mq9Error:
             is_of_session = self.owner_hash is None and self.subject.startswith(QUEUE_COMMAND_PREFIX)
-            queue = self.partition.mailboxes.lookup_queue(address) if is_of_session else None
+            queue = self.partition.mailboxes.lookup_hidden(address) if is_of_session else None
             if queue is None:
                 raise
         if self.partition.audit is not None:

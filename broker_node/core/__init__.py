@@ -50,9 +50,9 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import (
     EMPTY_STATE,
     FOREVER,
+    HIDDEN_PREFIX,
     INTERNAL_PREFIX,
     NEVER_MS,
-    QUEUE_PREFIX,
     UNTIL_ACKED,
     Definition,
     Mailbox,
@@ -158,6 +158,6 @@ __all__ = [  # noqa: RUF022  # by topic
     # Mailboxes at their leader, and their audit log
     "ALL_TIERS", "AuditEvent", "DELAYED_ID", "Definition", "Delivery", "EMPTY_STATE", "FOREVER", "FROM_ID", "FetchParams",
     "Group", "GroupQueue", "INTERNAL_PREFIX", "MAX_DELIVER", "MOVES", "Mailbox", "Mailboxes", "MessageWriter", "NEVER_MS",
-    "NO_GROUP", "Obstacle", "Progress", "QUEUE_PREFIX", "ReplyDone", "Sends", "SlotAudit", "StorageBackend", "Transfer",
+    "NO_GROUP", "Obstacle", "Progress", "HIDDEN_PREFIX", "ReplyDone", "Sends", "SlotAudit", "StorageBackend", "Transfer",
     "UNTIL_ACKED", "Use", "Work", "audited_name", "find_work", "stage_plain", "trace_id_in",
 ]  # fmt: skip

@@ -16,7 +16,7 @@ from broker_node.base.loops import (
     stream_messages,
 )
 from broker_node.base.subjects import JS_API_PREFIX, JS_FLOW_PREFIX, JS_REQUESTS
-from broker_node.mailbox.model import RETAINED_ADDRESS, MessageRef
+from broker_node.mailbox.model import HIDDEN_STREAM, MessageRef
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.writing.idempotency import NewIds
 from broker_node.mailbox.writing.writer import ROWS_MAX
@@ -27,7 +27,7 @@ from broker_node.storage.records import pack_message
 
 __all__ = [  # noqa: RUF022  # several in a line
     "Commit", "JS_API_PREFIX", "JS_FLOW_PREFIX", "JS_REQUESTS", "MessageReader", "MessageRef", "NewIds",
-    "PLAIN_RECORD_BYTES", "PURGED", "Parts", "RETAINED_ADDRESS", "ROWS_MAX", "delivery_parts", "mailbox_key", "pack_heads",
+    "PLAIN_RECORD_BYTES", "PURGED", "Parts", "HIDDEN_STREAM", "ROWS_MAX", "delivery_parts", "mailbox_key", "pack_heads",
     "pack_message", "pack_stream_rows", "purged_key", "read_acks", "read_heads", "read_messages", "read_purged",
     "settle_messages", "stage_messages", "stream_messages",
 ]  # fmt: skip

@@ -64,5 +64,5 @@ def _mark(env: lmdb.Environment, tables: list[lmdb._Database], moment: str, now_
 
 def _may_skip_ids(definition: Definition) -> bool:
     """The extension decides about a stream or a hidden mailbox. Without it, the ids continue without a gap."""
-    is_of_extension = definition.stream or definition.is_mqtt_queue
+    is_of_extension = definition.stream or definition.is_hidden
     return not is_of_extension or any(each.may_skip_ids(definition) for each in EXTENSIONS)

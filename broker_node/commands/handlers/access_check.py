@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from broker_node.commands.request import Permission, Request
-from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.mailbox.model import HIDDEN_PREFIX
 from mq9.errors import error
 from mq9.nats.subjects import is_valid_publication
 from mq9.protocol.address import public_address
@@ -41,5 +41,5 @@ def _may_send(request: Request, address: bytes) -> bool:
     if request.client.access is None:
         return True
     decision = request.client.access.decide(Permission.SEND, address)
-    is_permitted = decision.is_permitted and not address.startswith(QUEUE_PREFIX)
+    is_permitted = decision.is_permitted and not address.startswith(HIDDEN_PREFIX)
     return is_permitted and (not decision.is_conditional or decision.is_ever_permitted(0, "normal"))

@@ -6,7 +6,7 @@ The result is as old as one round: two seconds, or a minute for 10,000 groups wi
 in proportion to its work, so that it never needs much of a slow processor.
 
 Mailboxes in memory are not in the store, so they are not reported. The address of a private mailbox is a
-secret, so only its id is reported. The queues of MQTT sessions are no backlog: devices may be offline for days.
+secret, so only its id is reported. Hidden mailboxes are no backlog: their readers may be offline for days.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from broker_node.mailbox.model import QUEUE_PREFIX, STREAM_PREFIX, Definition, GroupRow
+from broker_node.mailbox.model import HIDDEN_PREFIX, STREAM_PREFIX, Definition, GroupRow
 from broker_node.mailbox.reading.delivery import StoredDelivery
 from broker_node.mailbox.reports.deadlocks import Holding
 from broker_node.mailbox.reports.stuck import Sample, examine
@@ -319,7 +319,7 @@ class LagReporter:
         """Count the messages that clients process now. Their leases are only in memory."""
         for partition in self._partitions():
             for mailbox in list(partition.mailboxes.active.values()):
-                is_counted = not (mailbox.backend.is_memory or mailbox.definition.is_mqtt_queue)
+                is_counted = not (mailbox.backend.is_memory or mailbox.definition.is_hidden)
                 for group in mailbox.groups.values() if is_counted else ():
                     held = sum(lease.held for leases in group.leases.values() for lease in leases)
                     self._sums.leased += held + group.claimed
@@ -332,7 +332,7 @@ class LagReporter:
             yield _SEEK_ROWS
             if state_row is not None and key[8:] != REDRIVE_GROUP:
                 state = unpack_state(key[:8], state_row)
-                if not state.address.startswith(QUEUE_PREFIX):
+                if not state.address.startswith(HIDDEN_PREFIX):
                     yield from self._count(unpack_u64(key[:8]), key[8:].decode(), _group(unseal(*row)), state)
                     yield from self._count_dead_letters(state.address)
         except StorageError as failure:

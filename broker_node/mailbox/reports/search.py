@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, Protocol
 
 from broker_node.mailbox.mailboxes import Mailboxes
-from broker_node.mailbox.model import INTERNAL_PREFIX, QUEUE_PREFIX, Mailbox, StorageBackend
+from broker_node.mailbox.model import HIDDEN_PREFIX, INTERNAL_PREFIX, Mailbox, StorageBackend
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.having import DEAD_LETTERS, look_for
@@ -60,7 +60,7 @@ def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[
 
 def _find_among_all(partition: Partition, page: Page, search: Search, found: Found) -> Generator[int, None, bytes]:
     mailboxes = partition.mailboxes
-    is_of_hidden = page.prefix == QUEUE_PREFIX and not search.task_states
+    is_of_hidden = page.prefix == HIDDEN_PREFIX and not search.task_states
     table = Table.TASK_ORDER if search.task_states else Table.STATE
     first, after = int.from_bytes(page.after[:1]), page.after[1:_POSITION_BYTES_MAX]
     for number, backend in enumerate((mailboxes.durable, mailboxes.memory)[first:], first):
@@ -97,7 +97,7 @@ def _find_among_all(partition: Partition, page: Page, search: Search, found: Fou
 
 def _is_listed(mailbox: Mailbox, page: Page, search: Search, *, is_of_hidden: bool) -> bool:
     """What only the loaded mailbox decides. The rows of a task do not contain its address."""
-    if mailbox.definition.is_mqtt_queue != is_of_hidden or mailbox.address.startswith(INTERNAL_PREFIX):
+    if mailbox.definition.is_hidden != is_of_hidden or mailbox.address.startswith(INTERNAL_PREFIX):
         return False
     return is_of_hidden or (mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address))
 
@@ -128,5 +128,5 @@ def _live_mailbox(mailboxes: Mailboxes, backend: StorageBackend, number: int) ->
     mailbox = mailboxes.by_mailbox_id(backend, number)
     if mailbox is None:
         return None
-    lookup = mailboxes.lookup_queue if mailbox.definition.is_mqtt_queue else mailboxes.lookup
+    lookup = mailboxes.lookup_hidden if mailbox.definition.is_hidden else mailboxes.lookup
     return mailbox if lookup(mailbox.address) is mailbox else None

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
-from broker_node.mailbox.model import INTERNAL_PREFIX, QUEUE_PREFIX, STREAM_PREFIX
+from broker_node.mailbox.model import HIDDEN_PREFIX, INTERNAL_PREFIX, STREAM_PREFIX
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import mailbox_range, slot_range, unpack_u64
 from broker_node.storage.records import MailboxState, unpack_head, unpack_state
@@ -76,7 +76,7 @@ class UnreadMailboxes:
         self.found, self.letters = found, letters
 
     def _examine(self, mailbox: int, state: MailboxState, found: dict[int, int], letters: dict[int, bool]) -> None:
-        if state.address.startswith((STREAM_PREFIX, QUEUE_PREFIX, INTERNAL_PREFIX)):
+        if state.address.startswith((STREAM_PREFIX, HIDDEN_PREFIX, INTERNAL_PREFIX)):
             return
         rows = mailbox_range(mailbox)
         if not any(state.counts) or any(key[8:] != REDRIVE_GROUP for key in self._store.keys(Table.GROUP, *rows, 2)):

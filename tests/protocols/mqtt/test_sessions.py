@@ -330,7 +330,7 @@ def test_no_command_reaches_a_queue(broker: InProcessBroker, guarded: InProcessB
 def test_operator_ends_a_session_by_its_mailbox_id(guarded: InProcessBroker) -> None:
     device = Device(guarded, "edge", user="alice")
     device.subscribe("a")
-    queue = guarded.broker.partition.mailboxes.lookup_queue(device.session.address)
+    queue = guarded.broker.partition.mailboxes.lookup_hidden(device.session.address)
     assert queue is not None
     assert client_of(guarded, "admin").command(f"MAILBOX.REMOVE.$mailboxes.{queue.id}") == {"error": ""}
     assert (len(device.lost), rows(guarded), stats(guarded)["filters"]) == (1, 0, 0)

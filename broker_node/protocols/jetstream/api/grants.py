@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from broker_node.core import COMMAND_PREFIX, STREAM_PREFIX, ClientAccess, Need, Permission, Request
-from broker_node.core.streams import RETAINED_ADDRESS
+from broker_node.core.streams import HIDDEN_STREAM
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, RETAINED_STREAM, name_of, parse
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
 from broker_node.protocols.jetstream.streams.config import StreamConfig, decoded, read_config, restored_config
@@ -70,7 +70,7 @@ def may_see(access: ClientAccess | None, stream: str) -> bool:
 def _may_clear_topics(request: Request) -> bool:
     """Whether the filter of a purge has only retained messages that the user could also remove with MQTT, one by one."""
     access = request.client.access
-    if access is None or request.argument != RETAINED_ADDRESS:
+    if access is None or request.argument != HIDDEN_STREAM:
         return False
     topics = decoded(request.payload, _Purge).filter or ""
     return bool(topics) and access.refusal([Need("publish", topics.encode(), is_unconditional=True)]) is None

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker_node.core import Done, Timer, holds, ignore_result
-from broker_node.core.streams import RETAINED_ADDRESS
+from broker_node.core.streams import HIDDEN_STREAM
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, SECOND_NS
 from broker_node.protocols.jetstream.streams.purged_ranges import NO_LIMIT, Goal, PurgedRanges
 from broker_node.protocols.jetstream.streams.stream_headers import is_kept_forever, is_marker, marker_header
@@ -184,7 +184,7 @@ class Trimmer:
         if stream.last_seq < purge.until:
             yield 0
         is_all = stream.includes_all(purge.wanted)
-        if is_all and stream.mailbox.address != RETAINED_ADDRESS:  # RetainedSpace must see each removal
+        if is_all and stream.mailbox.address != HIDDEN_STREAM:  # RetainedSpace must see each removal
             yield from self._cut_for_purge(purge)
         is_short = purge.until - stream.first_seq() < max(stream.subjects // 2, STREAM_REMOVED_ROWS)
         yield from self._purge_in_order(purge) if is_all or is_short or purge.keep else self._purge_subjects(purge)

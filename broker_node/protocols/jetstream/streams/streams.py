@@ -30,7 +30,7 @@ from broker_node.core import (
     owned_mailboxes,
     unseal,
 )
-from broker_node.core.streams import RETAINED_ADDRESS, mailbox_key
+from broker_node.core.streams import HIDDEN_STREAM, mailbox_key
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
 from broker_node.protocols.jetstream.streams.config import (
     RESTORING,
@@ -141,7 +141,7 @@ class Streams(PartitionPart):
                 self.host.steps.run_later(stream.account, partial(self.discard_unfinished, stream))
             self._unloaded.discard(stream.name)
             stream.trimmer.start()
-            if mailbox.address == RETAINED_ADDRESS:
+            if mailbox.address == HIDDEN_STREAM:
                 self._retained = RetainedSpace.of(stream)
 
     def get(self, name: str) -> Stream | None:
@@ -177,7 +177,7 @@ class Streams(PartitionPart):
         """Streams with their consumers, and the retained messages of MQTT."""
         for prefix in stream_prefixes(tenant.name):
             yield from owned_mailboxes(self.partition, STREAM_PREFIX + prefix.encode(), "streams")
-        stream = self.get(RETAINED_ADDRESS.removeprefix(STREAM_PREFIX).decode())
+        stream = self.get(HIDDEN_STREAM.removeprefix(STREAM_PREFIX).decode())
         if stream is None:
             return
         for heads in stream.heads(Filter([f"{tenant.prefix}>".encode()])):
@@ -321,7 +321,7 @@ class Streams(PartitionPart):
         if self.streams.get(stream.name) is stream:
             del self.streams[stream.name], self._accounts[self._slot_of(stream.name)][stream.name]
         stream.close(is_deleted=True)
-        if self._retained is not None and stream.mailbox.address == RETAINED_ADDRESS:
+        if self._retained is not None and stream.mailbox.address == HIDDEN_STREAM:
             self._retained.close()
 
     def _on_deleted(self, failure: Mq9Error | None, stream: Stream) -> None:

@@ -130,7 +130,7 @@ class Queues:
         """A queue that does not have the batch yet."""
         mailboxes = self._partition.mailboxes
         try:
-            queue = mailboxes.lookup_queue(address)
+            queue = mailboxes.lookup_hidden(address)
             if queue is None or (idempotency_id and mailboxes.ids.find(queue, idempotency_id) is not None):
                 return None
         except StorageError:
@@ -221,7 +221,7 @@ class Queues:
 
     def remove(self, address: bytes, msg_ids: list[int]) -> None:
         """The client has these messages with QoS 2. Its ACK can get lost, but it must never get them again."""
-        queue = self._partition.mailboxes.lookup_queue(address) if msg_ids else None
+        queue = self._partition.mailboxes.lookup_hidden(address) if msg_ids else None
         if queue is None:
             return
         keys = [message_key(queue.id, tier, msg_id) for tier in range(TIERS) if queue.counts[tier] for msg_id in msg_ids]

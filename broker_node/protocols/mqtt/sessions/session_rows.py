@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from broker_node.core import QUEUE_PREFIX, Row, Table, seal, slot_of, slot_range, unseal
+from broker_node.core import HIDDEN_PREFIX, Row, Table, seal, slot_of, slot_range, unseal
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish
 from mq9.access.principal import Actor, Author, Principal
 from mq9.errors import Mq9Error, StorageError
@@ -40,13 +40,13 @@ _PAGE_ROWS: Final = 256
 
 def address_of(user: str, client_id: str) -> bytes:
     """The address of a session."""
-    return QUEUE_PREFIX + blake2b(msgspec.msgpack.encode((user, client_id)), digest_size=_DIGEST_BYTES).hexdigest().encode()
+    return HIDDEN_PREFIX + blake2b(msgspec.msgpack.encode((user, client_id)), digest_size=_DIGEST_BYTES).hexdigest().encode()
 
 
 def key_in_usual_slot(key: bytes) -> bytes:
     """The key that a row has with SLOTS slots."""
     digest = key[_START.size : _START.size + _DIGEST_BYTES]
-    return slot_of(QUEUE_PREFIX + digest.hex().encode()).to_bytes(2) + key[2:]
+    return slot_of(HIDDEN_PREFIX + digest.hex().encode()).to_bytes(2) + key[2:]
 
 
 def pattern_key(pattern: str) -> bytes:
@@ -208,7 +208,7 @@ class Rows:
 
     def _key(self, kind: Kind, address: bytes, end: bytes = b"") -> bytes:
         slot = slot_of(address) if self._slot is None else self._slot
-        return _START.pack(slot, kind) + bytes.fromhex(address.removeprefix(QUEUE_PREFIX).decode()) + end
+        return _START.pack(slot, kind) + bytes.fromhex(address.removeprefix(HIDDEN_PREFIX).decode()) + end
 
     def put(self, kind: Kind, address: bytes, value: object, end: bytes = b"") -> None:
         key = self._key(kind, address, end)
@@ -229,7 +229,7 @@ class Rows:
                     self._partition.on_damaged(failure)
                     continue
                 digest = key[_START.size : _START.size + _DIGEST_BYTES]
-                yield QUEUE_PREFIX + digest.hex().encode(), key[_START.size + _DIGEST_BYTES :], value
+                yield HIDDEN_PREFIX + digest.hex().encode(), key[_START.size + _DIGEST_BYTES :], value
 
     def _scan(self, start: bytes, stop: bytes) -> Iterator[Row]:
         while True:

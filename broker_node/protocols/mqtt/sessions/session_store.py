@@ -255,7 +255,7 @@ class SlotSessions:
         address, mailboxes = request.address, self._partition.mailboxes
         stamp = self._host.next_version(self._slot)
         step = _Step(address, done, stamp=stamp)
-        old, queue = self._head_of(address), mailboxes.lookup_queue(address)
+        old, queue = self._head_of(address), mailboxes.lookup_hidden(address)
         step.waits = old is not None and old.holder is not None
         with self._commit.atomic():
             if old is None or old.holder != request.holder:  # otherwise the request is repeated
@@ -295,7 +295,7 @@ class SlotSessions:
         if has_existed:
             self._continue(address)
         elif request.expiry_s:
-            definition = Definition(0, self._partition.clock.wall_ms(), retention=UNTIL_ACKED, is_mqtt_queue=True)
+            definition = Definition(0, self._partition.clock.wall_ms(), retention=UNTIL_ACKED, is_hidden=True)
             queue = self._partition.mailboxes.create(address, definition, ignore_result, request.account)
         if will is not None:
             self._rows.put(Kind.WILL, address, will, request.holder.key)
@@ -382,7 +382,7 @@ class SlotSessions:
     def _end(self, step: _Step) -> None:
         """Remove the session, if there is one, and publish its wills. If filters are left, its timer continues."""
         address, mailboxes = step.address, self._partition.mailboxes
-        queue, session, waits = mailboxes.lookup_queue(address), self._sessions.get(address), step.waits
+        queue, session, waits = mailboxes.lookup_hidden(address), self._sessions.get(address), step.waits
         if session is not None:
             self._leave_will(address, session.head, is_published=True, delay_s=0)
             self._wills.end_delays(address, is_published=True)

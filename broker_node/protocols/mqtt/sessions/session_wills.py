@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.core import QUEUE_PREFIX, Activity, Done, Owned, Owner, State, Timer, ignore_result
+from broker_node.core import HIDDEN_PREFIX, Activity, Done, Owned, Owner, State, Timer, ignore_result
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.publishing import needs_of
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
@@ -45,7 +45,7 @@ class _Due:
     @property
     def stop(self) -> tuple[Activity, bytes, str]:
         """Its stop belongs to no queue, because a will can outlast its session."""
-        return WILL, QUEUE_PREFIX, f"{self.address.decode()}.{self.key.hex()}"
+        return WILL, HIDDEN_PREFIX, f"{self.address.decode()}.{self.key.hex()}"
 
 
 class Wills:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.core import QUEUE_PREFIX, Mailbox, Owner, PartitionPart, State
+from broker_node.core import HIDDEN_PREFIX, Mailbox, Owner, PartitionPart, State
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
 from mq9.errors import StorageError
@@ -50,16 +50,16 @@ class ShardSessions(PartitionPart):
         return self._slots[self._host.brokers.slot_of(address)]
 
     def on_removed(self, mailbox: Mailbox) -> None:
-        if mailbox.definition.is_mqtt_queue:
+        if mailbox.definition.is_hidden:
             self._sessions_of(mailbox.address).on_removed(mailbox)
 
     def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
         """Only operators find a queue, by its id."""
         address = mailbox.address
-        return {"mqtt": self._sessions_of(address).describe(address, mailbox)} if mailbox.definition.is_mqtt_queue else {}
+        return {"mqtt": self._sessions_of(address).describe(address, mailbox)} if mailbox.definition.is_hidden else {}
 
     def search(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]:
-        session = self._sessions_of(address).describe(address) if address.startswith(QUEUE_PREFIX) else {}
+        session = self._sessions_of(address).describe(address) if address.startswith(HIDDEN_PREFIX) else {}
         return {"mqtt": session} if session and has_text(session["client_id"].encode()) else {}
 
     def state_of(self, tenant: Owner) -> State:
