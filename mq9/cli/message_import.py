@@ -26,7 +26,7 @@ from mq9.client.reference import OBJECT
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.limits import DEDUP_WINDOW_S_DEFAULT
 
-RUN_LINES: Final = 1000
+SCHEDULE_LINES: Final = 1000
 WAITING_LINES_MAX: Final = 4000  # enough for a slow disk, and few enough for the deadline of the requests
 BEGINNING_BYTES: Final = 65_536  # files with the same beginning are versions of one file
 REASONS_MAX: Final = 10  # more of them do not help
@@ -109,7 +109,7 @@ class Import:
                 )
             except Mq9Error as failure:
                 self._on_failure(number, failure)
-            if run and (has_file or len(run) == RUN_LINES or number == messages[-1][0]):
+            if run and (has_file or len(run) == SCHEDULE_LINES or number == messages[-1][0]):
                 await self._start(run)
                 run = []
 

@@ -55,7 +55,7 @@ def _lines(prefix: str, *names: str) -> re.Pattern[bytes]:
 
 
 TASK_LINES: Final = _lines("mq9-", *OF_TASKS)
-RUN_LINES: Final = _lines("mq9-", *OF_SCHEDULES, "scheduled")
+SCHEDULE_LINES: Final = _lines("mq9-", *OF_SCHEDULES, "scheduled")
 STREAM_LINES: Final = _lines("Nats-", *OF_STREAMS)
 PLACE_LINES: Final = _lines("Nats-", *OF_PLACES)
 SIZE_LINES: Final = _lines("Nats-", SIZE)

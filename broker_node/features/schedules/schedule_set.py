@@ -29,7 +29,7 @@ from mq9.clock import Clock
 from mq9.errors import error
 from mq9.features import COUNTED_USERS, QUARTZ_DAYS
 from mq9.limits import HEADERS_BYTES_MAX, SCHEDULE_AHEAD_S_MAX, SCHEDULE_EVERY_S_MIN, SCHEDULE_NAME_BYTES_MAX
-from mq9.protocol.broker_headers import RUN_LINES
+from mq9.protocol.broker_headers import SCHEDULE_LINES
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.headers import without_lines
 from mq9.protocol.replies import success
@@ -145,7 +145,7 @@ def _parse_headers(headers: dict[str, str]) -> bytes:
     header = headers_block({name: value for name, value in headers.items() if name.lower() != "mq9-msg-id"})
     if len(header) > HEADERS_BYTES_MAX - _OWN_HEADER_BYTES:
         raise error("INVALID_REQUEST", reason=f"the headers are longer than {HEADERS_BYTES_MAX - _OWN_HEADER_BYTES} bytes")
-    return without_lines(header, RUN_LINES)  # in other spellings
+    return without_lines(header, SCHEDULE_LINES)  # in other spellings
 
 
 def _upcoming(schedule: Schedule, clock: Clock) -> list[str]:

@@ -41,7 +41,7 @@ from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import Link, message_link_key
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
 from mq9.protocol.address import new_secret
-from mq9.protocol.broker_headers import RUN_LINES
+from mq9.protocol.broker_headers import SCHEDULE_LINES
 from mq9.protocol.headers import context_in, header_dict, task_in, with_context, with_lines, with_task, without, without_lines
 from mq9.protocol.options import NEW_TASK, SendOptions, Trait, has_only_trait
 from mq9.protocol.priority import NORMAL
@@ -339,13 +339,16 @@ class Sends:
         if is_returned and "mq9-cleanup" in headers:
             task = headers.get("mq9-dead-letter-task", "")
             raise error("INVALID_REQUEST", reason=f"the dead letter is that of the clean-up task {task}; retry this task instead")
-        context, lines = context_in(letter.header), b"".join([line[2:] + b"\r\n" for line in RUN_LINES.findall(letter.header)])
+        context, lines = (
+            context_in(letter.header),
+            b"".join([line[2:] + b"\r\n" for line in SCHEDULE_LINES.findall(letter.header)]),
+        )
         if not (context or lines):
             return sends
         same = origin, letter.payload, stored_options(letter.header).session
         for index, each in enumerate(sends):
             if (each.address, each.payload, stored_options(each.header).session) == same:
-                header = with_lines(without_lines(each.header, RUN_LINES), lines) if lines else each.header
+                header = with_lines(without_lines(each.header, SCHEDULE_LINES), lines) if lines else each.header
                 returned = replace(each, header=with_context(header, context) if context else header)
                 return (*sends[:index], returned, *sends[index + 1 :])
         return sends
