@@ -14,8 +14,8 @@ from broker_node.base.holdings import holds
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from mq9.errors import error
 from mq9.limits import (
-    MQTT_FEEDS_MAX,
-    MQTT_FEEDS_PER_MAILBOX_MAX,
+    FEEDS_MAX,
+    FEEDS_PER_MAILBOX_MAX,
     TASK_WAITERS_MAX,
     WAITERS_MAX,
     WAITERS_PER_CONNECTION_MAX,
@@ -37,7 +37,7 @@ class Waits:
     def __init__(self) -> None:
         self._shares = Shares(WAITERS_MAX)
         self._of_connection: Counter[ConnectionId] = Counter()
-        self._feeds = Shares(MQTT_FEEDS_MAX)
+        self._feeds = Shares(FEEDS_MAX)
         self._feeds_of: Counter[Mailbox] = Counter()
         self._watches = Shares(TASK_WAITERS_MAX)
 
@@ -47,7 +47,7 @@ class Waits:
         owners = (each.params.account for each in mailbox.waiters.long_polls if bool(each.params.feed) == bool(params.feed))
         if not params.feed and has_room(account, WAITERS_PER_MAILBOX_MAX, len(mailbox.waiters.long_polls) - feeds, owners):
             self.begin(params.owner, account)
-        elif params.feed and has_room(account, MQTT_FEEDS_PER_MAILBOX_MAX, feeds, owners) and self._feeds.has_room(account):
+        elif params.feed and has_room(account, FEEDS_PER_MAILBOX_MAX, feeds, owners) and self._feeds.has_room(account):
             self._feeds.add(account)
             self._feeds_of[mailbox] += 1
         else:
