@@ -537,7 +537,7 @@ class Partition:
 
     def on_dead_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
         """The group must not get this message again."""
-        if mailbox.keeper is None or not mailbox.keeper.takes_letter(group, delivery, reason):
+        if mailbox.rules is None or not mailbox.rules.takes_dead_letter(group, delivery, reason):
             self.dead_letters.move(mailbox, group, delivery, item, reason)
 
     def on_damaged(self, failure: StorageError) -> None:

@@ -75,8 +75,8 @@ def fetch_for_feed(request: Request) -> None:
         presence=request.client.presence if body.group else DISCONNECTED,
         shares=body.room > 0,
     )
-    if mailbox.keeper is not None:
-        mailbox.keeper.on_room(params.owner, body.feed, body.room)
+    if mailbox.rules is not None:
+        mailbox.rules.on_room(params.owner, body.feed, body.room)
     request.partition.fetcher.fetch(mailbox, params, partial(_on_fetched, request, body, mailbox))
 
 
@@ -89,8 +89,8 @@ def log_lease(request: Request, messages: list[Fetched]) -> None:
 
 
 def _on_fetched(request: Request, body: FeedFetch, mailbox: Mailbox, failure: Mq9Error | None, messages: list[Fetched]) -> None:
-    if mailbox.keeper is not None:
-        mailbox.keeper.on_room(request.client.id, body.feed, body.room - len(messages))
+    if mailbox.rules is not None:
+        mailbox.rules.on_room(request.client.id, body.feed, body.room - len(messages))
     if failure is not None:
         request.fail(failure)
         return

@@ -455,8 +455,8 @@ class Fetcher:
     def wake(self, mailbox: Mailbox) -> None:
         """The mailbox may have messages for waiting requests and subscribers. They are served after the
         current iteration of the event loop."""
-        if mailbox.keeper is not None:
-            mailbox.keeper.plan(0)  # returned messages count for its limits
+        if mailbox.rules is not None:
+            mailbox.rules.plan(0)  # returned messages count for its limits
         if mailbox.waiters.is_wake_scheduled or not (mailbox.waiters.long_polls or mailbox.waiters.has_subscribers):
             return
         mailbox.waiters.is_wake_scheduled = True

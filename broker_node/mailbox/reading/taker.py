@@ -168,7 +168,7 @@ class Taker:
 
     def lease(self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, batch: FetchBatch) -> None:
         """Add the message to the batch, unless it belongs to a task and the group does not get it now."""
-        if mailbox.keeper is not None and mailbox.keeper.withholds(group, delivery, message):
+        if mailbox.rules is not None and mailbox.rules.withholds(group, delivery, message):
             batch.rows_skipped += 1
             return
         if batch.params.lease_ms and message.header.startswith(TASK_START) and mailbox.stream is None:
@@ -187,7 +187,7 @@ class Taker:
         """Lease messages that the group reaches for the first time."""
         cursor = group.tiers[tier]
         visible_id = mailbox.visible_id
-        tags, keeper = batch.params.tags, mailbox.keeper
+        tags, rules = batch.params.tags, mailbox.rules
         while not batch.is_full and cursor.last_delivered_id < visible_id and group.unacked_count < UNACKED_PER_GROUP_MAX:
             start, stop = tier_range(mailbox.id, tier, cursor.last_delivered_id, visible_id)
             rows = mailbox.store.scan(Table.MESSAGE, start, stop, batch.room, batch.budget)
@@ -195,7 +195,7 @@ class Taker:
                 cursor.last_delivered_id = visible_id
                 return
             are_all_new = max(cursor.last_maybe_delivered_id, cursor.ahead_id) <= cursor.last_delivered_id
-            if are_all_new and not (tags or keeper or cursor.unread_ranges):
+            if are_all_new and not (tags or rules or cursor.unread_ranges):
                 messages, size = read_messages(rows, batch.now_ms)
                 if messages:
                     group.lease_new(batch.lease, messages)
@@ -227,7 +227,7 @@ class Taker:
             group.skip(delivery)
         elif delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:  # perhaps pushed before a crash
             self.events.on_dead_letter(mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER)
-        elif message.header or mailbox.keeper:
+        elif message.header or mailbox.rules:
             self.lease(mailbox, group, delivery, message, batch)
         else:
             group.lease(batch.lease, delivery)

@@ -197,7 +197,7 @@ class MessageWriter:
         """
         options, header = new.options, new.header
         tier, expires_ms = options.tier, options.ttl_ms and now_ms - age_ms + options.ttl_ms
-        if expires_ms and mailbox.keeper is not None and not header.startswith(TASK_START):
+        if expires_ms and mailbox.rules is not None and not header.startswith(TASK_START):
             expires_ms = 0
         fields = max(mailbox.last_ms, now_ms), expires_ms, header, options.key, options.tags, new.reply, new.payload
         message = tuple.__new__(StoredMessage, fields)  # in half of the time of its constructor
@@ -279,8 +279,8 @@ class MessageWriter:
         if self.room.fits(mailbox, size):
             return
         mailbox.check_not_stream()
-        if mailbox.keeper is not None and replaced is None:
-            mailbox.keeper.check_room(payload_bytes)
+        if mailbox.rules is not None and replaced is None:
+            mailbox.rules.check_room(payload_bytes)
         if not self.room.has_storage(mailbox, size):
             self._check_full(mailbox, size)
         messages, size_bytes = (1, size) if replaced is None else (0, size - replaced.row.size)

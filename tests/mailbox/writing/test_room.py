@@ -54,7 +54,7 @@ class FewMessages:
     def withholds(self, group: Group, delivery: Delivery, message: StoredMessage) -> bool:
         return False
 
-    def takes_letter(self, group: Group, delivery: Delivery, reason: str) -> bool:
+    def takes_dead_letter(self, group: Group, delivery: Delivery, reason: str) -> bool:
         return False
 
 
@@ -80,7 +80,7 @@ def test_each_way_stops_at_the_limit_of_the_mailbox(broker: InProcessBroker, way
 def test_each_way_asks_the_rules_of_an_extension(broker: InProcessBroker, way: str) -> None:
     mailboxes = broker.broker.partition.mailboxes
     mailbox = mailboxes.find(b"box", None)
-    mailboxes.keep(mailbox, FewMessages(lambda: mailbox.messages))
+    mailboxes.set_rules(mailbox, FewMessages(lambda: mailbox.messages))
     mailbox.define(mailbox.definition)  # as after each change of the definition
     assert _codes(WAYS[way](broker.client())) == [None] * LIMIT + ["MAILBOX_FULL"] * (COUNT - LIMIT)
 

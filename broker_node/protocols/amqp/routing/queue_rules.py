@@ -2,11 +2,11 @@
 
 The core calls `QueueRules` at these moments:
 
-    a SEND             check_room    rejects the message, if the queue has `x-overflow: reject-publish`
-    a commit begins    on_changed    plans `trim`, which drops the first messages while they are too old or too many
-    a FETCH            on_room       notes the credit of the consumer (credit.py); no limit applies to so many messages
-                       withholds     drops a message that has expired since the last `trim`
-    a rejection        takes_letter  drops the message, if the queue has an exchange for dead letters
+    a SEND             check_room         rejects the message, if the queue has `x-overflow: reject-publish`
+    a commit begins    on_changed         plans `trim`, which drops the first messages if they are too old or too many
+    a FETCH            on_room            notes the credit of the consumer (credit.py)
+                       withholds          drops a message that has expired since the last `trim`
+    a rejection        takes_dead_letter  drops the message, if the queue has an exchange for dead letters
 
 dead_letters.py gets each dropped message, and deletes or moves it. sizes.py counts the bytes.
 """
@@ -50,7 +50,7 @@ class _Trimming:
 
 
 class QueueRules:
-    """The `Keeper` of a queue."""
+    """The `MailboxRules` of a queue."""
 
     def __init__(
         self, queue: GroupQueue, declared: Declared, dead_letters: DeadLetters, set_alarm: Callable[[Mailbox, Declared], None]
@@ -118,7 +118,7 @@ class QueueRules:
             self._queue.skip(group, delivery)  # otherwise each group would make a dead letter
         return True
 
-    def takes_letter(self, group: Group, delivery: Delivery, reason: str) -> bool:
+    def takes_dead_letter(self, group: Group, delivery: Delivery, reason: str) -> bool:
         if self.declared.get("x-dead-letter-exchange") is None:
             return False
         self._dead_letters.add(group, delivery, Reason.DELIVERY_LIMIT if reason == MAX_DELIVER else Reason.REJECTED)

@@ -72,7 +72,7 @@ class Queues(PartitionPart):
             queue = self._queue(mailbox)
             dead_letters = DeadLetters(queue, self.port, self.extension.without_stale)
             rules = QueueRules(queue, declared, dead_letters, self.set_alarm)
-            self.partition.mailboxes.keep(mailbox, rules)
+            self.partition.mailboxes.set_rules(mailbox, rules)
             rules.plan(0)
 
     def on_removed(self, mailbox: Mailbox) -> None:
@@ -92,8 +92,8 @@ class Queues(PartitionPart):
         due_ms = self._expires_ms(mailbox, declared)
         if declared.owner or (declared.consumers and (declared.get("auto_delete") or declared.get("x-expires"))):
             due_ms = min(due_ms, now_ms + 1000 * AMQP_OWNER_WAIT_S)
-        if isinstance(mailbox.keeper, QueueRules) and mailbox.messages:
-            due_ms = min(due_ms, max(now_ms + _MESSAGES_ALARM_MS, mailbox.keeper.idle_until_ms))
+        if isinstance(mailbox.rules, QueueRules) and mailbox.messages:
+            due_ms = min(due_ms, max(now_ms + _MESSAGES_ALARM_MS, mailbox.rules.idle_until_ms))
         due_ms, old_ms = max(due_ms, now_ms + 1), self._alarms_ms.get(mailbox.id, 0)
         if due_ms < NEVER_MS and not now_ms < old_ms <= due_ms:
             self._clear_alarm(mailbox)
@@ -121,8 +121,8 @@ class Queues(PartitionPart):
             return
         if declared.get("x-expires"):
             self._used_ms[mailbox.id] = self.partition.clock.wall_ms()
-        if isinstance(mailbox.keeper, QueueRules):
-            mailbox.keeper.declared = declared
+        if isinstance(mailbox.rules, QueueRules):
+            mailbox.rules.declared = declared
         elif declared.has_short_lives:
             self._add_rules(mailbox, declared)
         self.set_alarm(mailbox, declared)
@@ -159,8 +159,8 @@ class Queues(PartitionPart):
             self._save(mailbox, declared)
         elif self._expires_ms(mailbox, declared) <= self.partition.clock.wall_ms():
             mailboxes.retire(mailbox)
-        if isinstance(mailbox.keeper, QueueRules):
-            mailbox.keeper.trim()
+        if isinstance(mailbox.rules, QueueRules):
+            mailbox.rules.trim()
         if mailbox.is_removed:
             await self._commit(mailbox)
             self.partition.check_open()
@@ -237,7 +237,7 @@ class Queues(PartitionPart):
         opened = Opened(self._count(mailbox), mailbox.id, declared.get("x-consumer-timeout", 0))
         opened.counts_deliveries = declared.get("x-queue-type") == "quorum" or declared.get("x-delivery-limit") is not None
         opened.is_active = not is_single or declared.turns[0] == turn
-        opened.has_limits = mailbox.keeper is not None
+        opened.has_limits = mailbox.rules is not None
         await self._commit(mailbox)
         return opened if ask.consumer else opened.messages
 
