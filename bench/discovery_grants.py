@@ -21,7 +21,7 @@ from bench.discovery import read
 from bench.discovery_scale import agents, sentences_of
 from bench.local_registry import LocalRegistry
 from broker_node.access.control import ClientAccess
-from broker_node.commands.sight import sight_of
+from broker_node.commands.visibility import visibility_of
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import Vectors, unit
 from mq9.access.policy import Policy
@@ -91,11 +91,11 @@ def main() -> None:
             times_ms, right = [], 0
             for query in queries:
                 started_s = time.process_time()
-                whole.discover(sight_of(access), limit=10, **query)
+                whole.discover(visibility_of(access), limit=10, **query)
                 times_ms.append(1000 * (time.process_time() - started_s))
                 if label in few:
                     full = {**query, "limit": VISIBLE, "min_score": 0}
-                    right += is_same(whole.discover(sight_of(access), **full), part.discover(**full))
+                    right += is_same(whole.discover(visibility_of(access), **full), part.discover(**full))
             checked = f"   {right} of {len(queries)} right" if label in few else ""
             print(f"{mode:9} {label:12} p50 {statistics.median(times_ms):7.2f} ms   first {times_ms[0]:7.2f} ms{checked}")
     whole.close()

@@ -12,7 +12,7 @@ import msgspec
 
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.registry import Registry, RegistryHost
-from broker_node.registry.sight import PUBLIC, Sight
+from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryStore
@@ -64,7 +64,7 @@ class LocalRegistry:
         while completed < len(bodies):
             self.run_next()
 
-    def discover(self, sight: Sight = PUBLIC, /, **body: Any) -> dict[str, Any]:
+    def discover(self, visibility: Visibility = PUBLIC, /, **body: Any) -> dict[str, Any]:
         """Execute one DISCOVER."""
         replies: list[bytes] = []
 
@@ -73,7 +73,7 @@ class LocalRegistry:
                 raise failure
             replies.append(reply)
 
-        self.registry.discover(msgspec.json.encode(body), 1, on_reply, "", sight)
+        self.registry.discover(msgspec.json.encode(body), 1, on_reply, "", visibility)
         while not replies:
             self.run_next()
         reply: dict[str, Any] = msgspec.json.decode(replies[0])

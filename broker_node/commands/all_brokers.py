@@ -14,7 +14,7 @@ from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.registry.clients import OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
 from broker_node.registry.registry import OnRegistered
-from broker_node.registry.sight import Sight
+from broker_node.registry.visibility import Visibility
 from mq9.errors import Mq9Error
 
 
@@ -45,7 +45,7 @@ class Agents(Protocol):
 
     def unregister(self, payload: bytes, done: Done, *, client: Registrant) -> None: ...
 
-    def discover(self, payload: bytes, owner: int, done: OnReply, account: str, sight: Sight) -> None:
+    def discover(self, payload: bytes, owner: int, done: OnReply, account: str, visibility: Visibility) -> None:
         """Find agents of all brokers: `done(None, reply)` or `done(error, b"")`, at once or later. Raises for wrong requests.
 
         To select an agent for a task, send `{"semantic": text, "limit": 5}`. `agents` in the reply then contains only

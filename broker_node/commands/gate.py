@@ -20,7 +20,7 @@ from broker_node.access.control import ClientAccess
 from broker_node.client import Client
 from broker_node.commands.request import Command, Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
-from broker_node.commands.sight import AGENTS, sight_of
+from broker_node.commands.visibility import AGENTS, visibility_of
 from broker_node.mailbox.model import HIDDEN_PREFIX
 from broker_node.mailbox.writing.admission import check_item, check_send, needs_grants, priority_in
 from broker_node.registry.requests import RESTRICTED, parse_agent
@@ -66,7 +66,7 @@ def _check_command(request: Request, access: ClientAccess) -> None:
     if command.scope is Scope.IN_BODY:
         _check_create(request, access)
     elif command.scope is Scope.BROKER and command.grant_object == AGENTS:
-        sight_of(access)  # a grant for some agents is enough
+        visibility_of(access)  # a grant for some agents is enough
     elif request.prefix and command.name in ("MAILBOX.LS", "TASK.FIND"):  # they list only addresses with this prefix
         access.check(Permission.RECEIVE, f"{request.prefix}>".encode())
     else:

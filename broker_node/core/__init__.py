@@ -38,10 +38,10 @@ from broker_node.commands.quarantine import admit_or_hold, admit_then
 from broker_node.commands.request import Broker as CommandHost
 from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope, id_in, id_owner
 from broker_node.commands.sends import headers_block, item_payload
-from broker_node.commands.sight import may_find, only_recipients, sight_of
 from broker_node.commands.table import Commands
 from broker_node.commands.table import resolve as find_route
 from broker_node.commands.tenants import Tenant
+from broker_node.commands.visibility import may_find, only_recipients, visibility_of
 from broker_node.extension import Extension, KeyRules, SlotChange
 from broker_node.group_queue import GroupQueue
 from broker_node.mailbox.audit_log import AuditEvent, SlotAudit, trace_id_in
@@ -103,7 +103,7 @@ from broker_node.registry.agents import UNAVAILABLE, Agent
 from broker_node.registry.flatten import card_of, parse_object
 from broker_node.registry.replies import REPLY_BYTES_MAX
 from broker_node.registry.requests import parse_discover
-from broker_node.registry.sight import Rule
+from broker_node.registry.visibility import Rule
 from broker_node.server_extension import JoinedPage, Measure, ServerExtension, ServerHost, url_address
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
@@ -147,7 +147,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "NO_MATCH", "SEND_PREFIX", "STREAM_PREFIX", "Sublist", "Subscription", "TAP_BYTES", "Terms", "without_wildcards",
     # Agents
     "Agent", "REPLY_BYTES_MAX", "Rule", "UNAVAILABLE", "card_of", "discover_here", "may_find", "only_recipients",
-    "parse_discover", "parse_object", "sight_of",
+    "parse_discover", "parse_object", "visibility_of",
     # Callbacks, coroutines and time
     "Cancellable", "Cron", "Done", "ExpectedError", "Fail", "LoopHooks", "RUN_MAX", "Runner", "Scan", "ScanQueue", "Steps",
     "Timer", "TimerHeap", "gather", "ignore_result", "is_extended", "parse_cron", "parse_zone", "spawn", "wait",

@@ -19,7 +19,7 @@ from typing import Final
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report
 from broker_node.registry.requests import DiscoverParams, status_matches
-from broker_node.registry.sight import Rule, Sight
+from broker_node.registry.visibility import Rule, Visibility
 from mq9.shares import Shares
 
 HEARTBEATS_MISSED_MAX: Final = 3  # one lost or late report must not make an agent unavailable
@@ -198,7 +198,9 @@ class AgentTable:
         self._shared: dict[str, dict[str, Agent]] = {}  # mailboxes that several of these agents share, the newest agent last
         self._names: list[str] | None = []  # sorted; None until a search by prefix needs it after a load
         self._unavailable: set[str] = set()  # names of existing agents that are not available
-        self._selections: dict[tuple[Rule, ...], tuple[Sight, dict[str, int]]] = {}  # see `visible`; the last used one is last
+        self._selections: dict[
+            tuple[Rule, ...], tuple[Visibility, dict[str, int]]
+        ] = {}  # see `visible`; the last used one is last
         self._expiry = Deadlines(lambda agent: agent.expires_ms)
         self._offline = Deadlines(lambda agent: agent.offline_ms)
 
@@ -248,8 +250,8 @@ class AgentTable:
             self._by_mailbox[agent.mailbox] = agent
         for tag in agent.tags:
             self._by_tag.setdefault(tag, {})[agent.name] = agent
-        for sight, docs in self._selections.values():
-            if sight.includes(agent.name, agent.mailbox):
+        for visibility, docs in self._selections.values():
+            if visibility.includes(agent.name, agent.mailbox):
                 docs[agent.name] = agent.doc
 
     def refresh(self, agent: Agent, now_ms: int) -> None:
@@ -320,23 +322,23 @@ class AgentTable:
         """Number of available agents at the time of the last `expire`."""
         return len(self.by_name) - len(self._unavailable)
 
-    def visible(self, sight: Sight) -> dict[str, int] | None:
-        """The names and document numbers of the agents in a sight, until the table changes. None: it hides no agent."""
-        if not sight.rules:
+    def visible(self, visibility: Visibility) -> dict[str, int] | None:
+        """The names and document numbers of the agents in a visibility, until the table changes. None: it hides no agent."""
+        if not visibility.rules:
             return None
-        if kept := self._selections.pop(sight.rules, None):
-            self._selections[sight.rules] = kept
+        if kept := self._selections.pop(visibility.rules, None):
+            self._selections[visibility.rules] = kept
             return kept[1]
-        candidates = self._candidates(sight)
-        docs = {agent.name: agent.doc for agent in candidates if sight.includes(agent.name, agent.mailbox)}
+        candidates = self._candidates(visibility)
+        docs = {agent.name: agent.doc for agent in candidates if visibility.includes(agent.name, agent.mailbox)}
         if len(candidates) >= SELECTION_KEPT_MIN:
-            self._selections[sight.rules] = (sight, docs)
+            self._selections[visibility.rules] = (visibility, docs)
             if len(self._selections) > SELECTIONS_MAX:
                 del self._selections[next(iter(self._selections))]
         return docs
 
-    def _candidates(self, sight: Sight) -> Collection[Agent]:
-        for rule in sight.rules:
+    def _candidates(self, visibility: Visibility) -> Collection[Agent]:
+        for rule in visibility.rules:
             if not rule.is_for_mailboxes and "" not in (beginnings := rule.may.beginnings()):
                 named = [self.by_name[name] for name in rule.may.exact if name in self.by_name]
                 return named + [agent for prefix in beginnings for agent in self.with_prefix(prefix)]
@@ -363,7 +365,7 @@ class AgentTable:
         return reversed(self.by_name.values())
 
     def matching(self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None) -> Iterator[Agent]:
-        """The agents that pass the filters of a DISCOVER, newest first. `visible` is for its sight."""
+        """The agents that pass the filters of a DISCOVER, newest first. `visible` is for its visibility."""
         if params.name:
             agent = self.by_name.get(params.name)
             candidates: Iterable[Agent] = (agent,) if agent is not None else ()
@@ -380,7 +382,7 @@ class AgentTable:
 
     def matches(self, agent: Agent, params: DiscoverParams, now_ms: int) -> bool:
         """Whether an agent passes the filters. Without a filter for status or state, it must be available."""
-        is_hidden = params.sight.rules and not params.sight.includes(agent.name, agent.mailbox)
+        is_hidden = params.visibility.rules and not params.visibility.includes(agent.name, agent.mailbox)
         if is_hidden or agent.gone or now_ms >= agent.expires_ms:
             return False
         if not params.has_filter:

@@ -88,7 +88,7 @@ class Discovery:
 
         Calls one of the callbacks, either immediately or after the search.
         """
-        visible = self._table.visible(request.params.sight)
+        visible = self._table.visible(request.params.visibility)
         if request.params.mode == "list":
             on_ranked(self._list(request.params, request.depth, visible))
         elif not len(self._table if visible is None else visible):
@@ -136,7 +136,7 @@ class Discovery:
 
     def _count(self, query: SearchQuery, params: DiscoverParams) -> int:
         """The number of agents that pass the filters."""
-        return self._table.available_among(self._table.visible(params.sight)) if query.only is None else len(query.only)
+        return self._table.available_among(self._table.visible(params.visibility)) if query.only is None else len(query.only)
 
     def _submit(self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
         on_result = partial(self._on_result, query, request, on_ranked, on_failure)
@@ -198,4 +198,4 @@ class Discovery:
         if params.verified and not signer:  # an earlier version
             return None
         report = read_report(self._store, key)
-        return AgentView(agent, registration, report, score, params.sight, signer, shift_ms=self._clock.shift_ms)
+        return AgentView(agent, registration, report, score, params.visibility, signer, shift_ms=self._clock.shift_ms)

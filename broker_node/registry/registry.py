@@ -46,9 +46,9 @@ from broker_node.registry.rows import (
     stage_registration,
     stage_removal,
 )
-from broker_node.registry.sight import PUBLIC, Sight
 from broker_node.registry.slot_moves import SlotMoves
 from broker_node.registry.unknown_keys import Proofs, UnknownKeys
+from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import agent_key, slot_of
 from mq9 import limits
@@ -353,9 +353,11 @@ class Registry:
         self._staged[agent.name] = None
         commit.then(self._on_unregistered, agent, done)
 
-    def discover(self, payload: bytes, connection_id: int, done: OnReply, account: str = "", sight: Sight = PUBLIC) -> None:
+    def discover(
+        self, payload: bytes, connection_id: int, done: OnReply, account: str = "", visibility: Visibility = PUBLIC
+    ) -> None:
         """Find agents: `done(None, reply)`. Later pages on the same connection continue its first page."""
-        params = parse_discover(payload, sight)
+        params = parse_discover(payload, visibility)
         self.expire()
         self.discovery.discover(params, connection_id, done, account or f"#{connection_id}")
 

@@ -12,7 +12,7 @@ from broker_node.registry.agents import Agent
 from broker_node.registry.flatten import card_of
 from broker_node.registry.records import Registration, Report
 from broker_node.registry.requests import RESTRICTED
-from broker_node.registry.sight import Sight
+from broker_node.registry.visibility import Visibility
 from mq9.limits import FETCH_BYTES_MAX
 
 REPLY_BYTES_MAX: Final = FETCH_BYTES_MAX  # bodies in one reply; a reply contains further agents without their bodies
@@ -29,7 +29,7 @@ class AgentView:
     registration: Registration
     report: Report | None
     score: float
-    sight: Sight
+    visibility: Visibility
     signer: str  # empty: not verified
     match: dict[str, Any] | None = None  # why the agent matches the query
     shift_ms: int = 0  # for the times that clients see, see mq9/clock.py
@@ -62,7 +62,7 @@ def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:
         item["report"] = msgspec.json.decode(view.report.body)
     if view.registration.restricted:
         entries, owner = msgspec.json.decode(view.registration.restricted), view.registration.account
-        if shown := {who: fields for who, fields in entries.items() if view.sight.may_read(who, owner)}:
+        if shown := {who: fields for who, fields in entries.items() if view.visibility.may_read(who, owner)}:
             item[RESTRICTED] = shown
     return item
 

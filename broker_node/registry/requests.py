@@ -16,7 +16,7 @@ import msgspec
 
 from broker_node.registry.flatten import card_of, cards_of, tags_of
 from broker_node.registry.records import STATES
-from broker_node.registry.sight import PUBLIC, Sight
+from broker_node.registry.visibility import PUBLIC, Visibility
 from mq9 import limits
 from mq9.access.principal import is_name
 from mq9.errors import RequestError, error
@@ -137,7 +137,7 @@ class DiscoverParams:
     explain: bool = False
     owner: str = ""
     verified: bool = False
-    sight: Sight = PUBLIC
+    visibility: Visibility = PUBLIC
 
     @property
     def has_filter(self) -> bool:
@@ -251,7 +251,7 @@ def _stripped(text: str | None) -> str:
     return (text or "").strip()
 
 
-def parse_discover(payload: bytes, sight: Sight = PUBLIC) -> DiscoverParams:
+def parse_discover(payload: bytes, visibility: Visibility = PUBLIC) -> DiscoverParams:
     """Parse the body of a DISCOVER; an empty body means `{}`.
 
     Raises INVALID_REQUEST with the name of the wrong field.
@@ -264,7 +264,7 @@ def parse_discover(payload: bytes, sight: Sight = PUBLIC) -> DiscoverParams:
     name, prefix = _stripped(body.name), _stripped(body.prefix)
     if name.endswith("*"):
         name, prefix = "", name[:-1]
-    if body.check_grant and not all(rule.is_for_mailboxes or rule.permits(name) for rule in sight.rules):
+    if body.check_grant and not all(rule.is_for_mailboxes or rule.permits(name) for rule in visibility.rules):
         raise error("AGENT_NOT_FOUND")
     limit = bounded("limit", body.limit, limits.DISCOVER_LIMIT_DEFAULT, 1, limits.DISCOVER_LIMIT_MAX)
     page = bounded("page", body.page, 1, 1, limits.DISCOVER_DEPTH_MAX + 1) - 1
@@ -289,7 +289,7 @@ def parse_discover(payload: bytes, sight: Sight = PUBLIC) -> DiscoverParams:
         explain=bool(body.explain),
         owner=_stripped(body.owner),
         verified=bool(body.verified),
-        sight=sight,
+        visibility=visibility,
     )
 
 

@@ -74,7 +74,7 @@ class RegistryShard:
 
     def weigh(self, params: DiscoverParams, user: str, done: Callable[[Frequencies | None], None]) -> None:
         """`term_frequencies` of the agents that the client sees, at once or later. None: there are none to count."""
-        visible, background = self._registry.table.visible(params.sight), self._registry.background
+        visible, background = self._registry.table.visible(params.visibility), self._registry.background
         if visible is None:
             done(self.term_frequencies(params.query))
         elif visible and background.engine is not None:

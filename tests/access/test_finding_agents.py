@@ -1,4 +1,4 @@
-"""Grants select the agents that a user finds, on every way. tests/cluster/test_discovery_sight.py compares the scores."""
+"""Grants select the agents that a user finds, on every way. tests/cluster/test_discovery_visibility.py compares the scores."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.commands.sight import may_find
+from broker_node.commands.visibility import may_find
 from broker_node.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessClient, header_block
 from tests.support.later import Scene, open_scene

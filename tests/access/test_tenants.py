@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.commands.sight import may_find
+from broker_node.commands.visibility import may_find
 from mq9.access.grants import parse_grant
 from mq9.access.identities import new_api_key
 from mq9.access.principal import Author

@@ -37,7 +37,7 @@ from broker_node.registry.paging import RankingCache
 from broker_node.registry.registry import Registry
 from broker_node.registry.requests import parse_agent, parse_discover
 from broker_node.registry.shard import AgentRef
-from broker_node.registry.sight import PUBLIC, Sight
+from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.layout import slot_of
 from mq9.clock import Clock
 from mq9.errors import NotFound, error, from_reply
@@ -88,8 +88,8 @@ class DiscoveryCoordinator:
         except NotFound as failure:
             self._change_by_mailbox(wire.Discover.UNREGISTER, payload, done, failure)
 
-    def discover(self, payload: bytes, owner: int, done: OnReply, account: str = "", sight: Sight = PUBLIC) -> None:
-        params = parse_discover(payload, sight)
+    def discover(self, payload: bytes, owner: int, done: OnReply, account: str = "", visibility: Visibility = PUBLIC) -> None:
+        params = parse_discover(payload, visibility)
         self._check_load()
         DiscoverQuery(self, payload, params, owner, done, account or f"#{self.view.node}.{owner}").begin()
 

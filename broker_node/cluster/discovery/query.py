@@ -15,7 +15,7 @@ from broker_node.registry.paging import KEPT_DEPTH, Ranking
 from broker_node.registry.replies import REPLY_BYTES_MAX
 from broker_node.registry.requests import DiscoverParams
 from broker_node.registry.shard import AgentRef, Item, ShardRanking, merge, merge_frequencies
-from broker_node.registry.sight import PUBLIC, Sight
+from broker_node.registry.visibility import PUBLIC, Visibility
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.limits import DISCOVER_SHOW_S
 from mq9.v1 import peer_pb2 as wire
@@ -28,13 +28,13 @@ KEYWORD: Final = "keyword"
 _encoder: Final = msgspec.json.Encoder()
 
 
-def _packed(sight: Sight) -> bytes:
-    return b"" if sight is PUBLIC else msgspec.msgpack.encode(sight)
+def _packed(visibility: Visibility) -> bytes:
+    return b"" if visibility is PUBLIC else msgspec.msgpack.encode(visibility)
 
 
 def _is_usable(reply: wire.Discovered, params: DiscoverParams) -> bool:
     """An older broker replies with all its agents, also with those that the client must not get."""
-    return reply.knows_sight or not (params.sight.rules or params.owner or params.verified)
+    return reply.knows_sight or not (params.visibility.rules or params.owner or params.verified)
 
 
 def _unverified(item: bytes) -> bytes:
@@ -79,7 +79,9 @@ class DiscoverQuery:
         if self._mode != KEYWORD and background.engine is not None:
             self._preparations = 2
             background.searches.submit(EmbedJob(self._params.query, self._on_embedded), self._user)
-        request = wire.Discover(kind=wire.Discover.WEIGH, body=self._body, sight=_packed(self._params.sight), user=self._user)
+        request = wire.Discover(
+            kind=wire.Discover.WEIGH, body=self._body, sight=_packed(self._params.visibility), user=self._user
+        )
         coordinator.request_from_all(request, self._on_frequencies)
 
     def _on_frequencies(self, replies: Replies) -> None:
@@ -107,7 +109,7 @@ class DiscoverQuery:
             kind=wire.Discover.RANK,
             body=self._body,
             mode=self._mode,
-            sight=_packed(self._params.sight),
+            sight=_packed(self._params.visibility),
             needed=needed,
             user=self._user,
             depth=max(needed, KEPT_DEPTH) if self._params.page or self._mode == "list" else needed + FIRST_PAGE_SPARE,
@@ -231,7 +233,7 @@ class PageLoader:
         for (node, brief), hits in groups:
             names, scores = [name for name, _ in hits], [score for _, score in hits]
             request = wire.Discover(kind=wire.Discover.SHOW, body=self._body, names=names, scores=scores, brief=brief)
-            request.sight = _packed(self._params.sight)
+            request.sight = _packed(self._params.visibility)
             requests.append((node, request))
         self._coordinator.request_all(requests, self._deadline_s, partial(self._on_items, groups))
 

@@ -14,7 +14,7 @@ from broker_node.registry.jobs import Frequencies, QueryVectors
 from broker_node.registry.registry import Registry
 from broker_node.registry.requests import DiscoverParams, parse_discover
 from broker_node.registry.shard import AgentRef, RegistryShard, ShardRanking, with_mode
-from broker_node.registry.sight import PUBLIC, Sight
+from broker_node.registry.visibility import PUBLIC, Visibility
 from mq9.errors import Mq9Error, error
 from mq9.v1 import peer_pb2 as wire
 
@@ -105,7 +105,7 @@ class DiscoveryResponder:
 
 
 def _params(request: wire.Discover) -> DiscoverParams:
-    return parse_discover(request.body, msgspec.msgpack.decode(request.sight, type=Sight) if request.sight else PUBLIC)
+    return parse_discover(request.body, msgspec.msgpack.decode(request.sight, type=Visibility) if request.sight else PUBLIC)
 
 
 def _weighed(request: wire.Discover, terms: Frequencies) -> wire.Discovered:

@@ -9,7 +9,7 @@ import msgspec
 
 from broker_node.commands.gate import authorize
 from broker_node.commands.request import Permission, Request
-from broker_node.commands.sight import sight_of
+from broker_node.commands.visibility import visibility_of
 from broker_node.mailbox.writing.admission import TO_AGENT
 from mq9.errors import Mq9Error, error
 from mq9.limits import ALTERNATIVES_MAX, CAPABILITY_BYTES_MAX
@@ -65,7 +65,7 @@ def handle(request: Request) -> None:
         request.client.id,
         partial(_on_found, request),
         request.account.name,
-        sight_of(request.client.access),
+        visibility_of(request.client.access),
     )
 
 

@@ -17,7 +17,7 @@ from broker_node.core import (
     discover_here,
     only_recipients,
     parse_discover,
-    sight_of,
+    visibility_of,
 )
 from broker_node.features.federation.addresses import check_name
 from broker_node.features.federation.commands import sender_of
@@ -90,7 +90,7 @@ def handle(hooks: LoopHooks, peers: Collection[Peer], request: Request) -> None:
 def _reply_to_peer(request: Request, rules: tuple[Rule, ...]) -> None:
     """The peer sees only the agents to which it may send."""
     access = request.client.access
-    sight = only_recipients(sight_of(access), access)
+    visibility = only_recipients(visibility_of(access), access)
     wildcards = sum(len(each.prefixes) + len(each.starred) for rule in rules for each in (rule.may, rule.never))
     is_within = len(rules) <= 2 and wildcards <= PEER_PATTERNS_MAX  # one rule for names, and one for mailboxes
 
@@ -98,8 +98,8 @@ def _reply_to_peer(request: Request, rules: tuple[Rule, ...]) -> None:
         request.finish(failure, reply[:-1] + b',"within":true}' if is_within else reply)
 
     request.broker.counters.discovers += 1
-    sight = sight.within(*rules) if is_within else sight
-    request.broker.agents.discover(request.payload, request.client.id, on_found, request.account.name, sight)
+    visibility = visibility.within(*rules) if is_within else visibility
+    request.broker.agents.discover(request.payload, request.client.id, on_found, request.account.name, visibility)
 
 
 class _Search:
@@ -108,12 +108,14 @@ class _Search:
     def __init__(self, request: Request, hooks: LoopHooks, peers: Collection[Peer]) -> None:
         self._request = request
         self._hooks = hooks
-        self._params = parse_discover(request.payload, sight_of(request.client.access))
+        self._params = parse_discover(request.payload, visibility_of(request.client.access))
         if self._params.depth > DISCOVER_LIMIT_MAX:
             raise error("INVALID_REQUEST", reason=f"with `clusters`, pages contain the first {DISCOVER_LIMIT_MAX} agents")
         self._waiting = set(() if self._params.owner else peers)  # an owner is a user of this cluster
-        sight, access = self._params.sight, request.client.access
-        self._sights = {peer: only_recipients(sight, access, GRANT_PREFIX + peer.name.encode()) for peer in self._waiting}
+        visibility, access = self._params.visibility, request.client.access
+        self._visibilities = {
+            peer: only_recipients(visibility, access, GRANT_PREFIX + peer.name.encode()) for peer in self._waiting
+        }
         self._found: list[dict[str, Any]] = []  # of the peers
         self._unchecked = 0  # replies of peers
         self._total = 0
@@ -125,10 +127,10 @@ class _Search:
         query = {**_objects.decode(request.payload), "limit": self._params.depth, "page": 1, "clusters": None}
         body = msgspec.json.encode(query)
         request.broker.counters.discovers += 1
-        request.broker.agents.discover(body, request.client.id, self._on_own, request.account.name, self._params.sight)
+        request.broker.agents.discover(body, request.client.id, self._on_own, request.account.name, self._params.visibility)
         timer = self._hooks.call_later(PEER_DISCOVER_S, self._on_late)
         for peer in list(self._waiting):
-            body = msgspec.json.encode({**query, "verified": None, "within": self._sights[peer].rules})
+            body = msgspec.json.encode({**query, "verified": None, "within": self._visibilities[peer].rules})
             peer.call_for(
                 request.account.name, Call(0, DISCOVER, b"", body, sender=sender_of(request)), partial(self._on_peer, peer)
             )
@@ -153,7 +155,7 @@ class _Search:
         except Mq9Error:
             reply = _Reply([], 0, partial=True)
         del reply.agents[self._params.depth :]
-        has_hidden = self._params.verified or (self._sights[peer].rules and not reply.within)
+        has_hidden = self._params.verified or (self._visibilities[peer].rules and not reply.within)
         self._total += 0 if has_hidden else reply.total - len(reply.agents)
         self._is_partial |= reply.partial or bool(reply.error)
         self._unchecked += 1
@@ -180,7 +182,7 @@ class _Search:
         address, access = f"{agent.mailbox}@{peer.name}", self._request.client.access
         if access is not None and not access.decide("send", address.encode()).is_permitted:
             return None
-        if not self._params.sight.includes(agent.name, agent.mailbox):
+        if not self._params.visibility.includes(agent.name, agent.mailbox):
             return None
         signer = self._request.broker.access.signer_of_item(fields, peer.name)  # the peer trusts other keys
         if self._params.verified and not signer:

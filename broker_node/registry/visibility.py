@@ -70,15 +70,15 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
         return text in self.may and text not in self.never
 
 
-class Sight(msgspec.Struct, frozen=True, array_like=True):
+class Visibility(msgspec.Struct, frozen=True, array_like=True):
     """Brokers send it: append fields with defaults."""
 
     rules: tuple[Rule, ...] = ()  # a visible agent passes all of them
     grantees: frozenset[str] = frozenset(("anyone",))  # of the client
 
-    def within(self, *rules: Rule) -> Sight:
-        """The sight with further rules."""
-        return Sight((*self.rules, *(rule for rule in rules if rule.hides)), self.grantees)
+    def within(self, *rules: Rule) -> Visibility:
+        """The visibility with further rules."""
+        return Visibility((*self.rules, *(rule for rule in rules if rule.hides)), self.grantees)
 
     def includes(self, name: str, mailbox: str) -> bool:
         for rule in self.rules:  # noqa: SIM110  a generator takes twice as long, and this runs for each agent
@@ -91,4 +91,4 @@ class Sight(msgspec.Struct, frozen=True, array_like=True):
         return not self.grantees.isdisjoint((grantee, owner, OPERATOR_NAME))
 
 
-PUBLIC: Final = Sight()  # without access control: all agents, and no fields for certain users
+PUBLIC: Final = Visibility()  # without access control: all agents, and no fields for certain users

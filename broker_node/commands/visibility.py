@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.access.control import ClientAccess
-from broker_node.registry.sight import PUBLIC, Patterns, Rule, Sight
+from broker_node.registry.visibility import PUBLIC, Patterns, Rule, Visibility
 from mq9.access.principal import OPERATOR_NAME
 
 AGENTS: Final = b"$agents"
 
 
-def sight_of(access: ClientAccess | None) -> Sight:
+def visibility_of(access: ClientAccess | None) -> Visibility:
     """Raises FORBIDDEN if no grant lets the client find agents."""
     if access is None:
         return PUBLIC
     names = _rule(access, "receive", AGENTS)
     if not names.may:
         raise access.forbidden("receive", AGENTS)
-    return Sight(grantees=frozenset(access.identity.principal.grantees)).within(names)
+    return Visibility(grantees=frozenset(access.identity.principal.grantees)).within(names)
 
 
 def may_find(access: ClientAccess | None, name: str) -> bool:
@@ -26,9 +26,9 @@ def may_find(access: ClientAccess | None, name: str) -> bool:
     return access is None or _rule(access, "receive", AGENTS).permits(name)
 
 
-def only_recipients(sight: Sight, access: ClientAccess | None, root: bytes = b"") -> Sight:
-    """The sight without the agents to which the client may not send. In grants, their addresses follow the tokens `root`."""
-    return sight if access is None else sight.within(_rule(access, "send", root))
+def only_recipients(visibility: Visibility, access: ClientAccess | None, root: bytes = b"") -> Visibility:
+    """The visibility without the agents to which the client may not send. In grants, their addresses follow the tokens `root`."""
+    return visibility if access is None else visibility.within(_rule(access, "send", root))
 
 
 def _rule(access: ClientAccess, operation: str, root: bytes) -> Rule:

@@ -14,14 +14,14 @@ import pytest
 from broker_node.cluster.discovery.responder import DiscoveryResponder, Reply
 from broker_node.registry.agents import SELECTION_KEPT_MIN
 from broker_node.registry.clients import Registrant
-from broker_node.registry.sight import PUBLIC, Patterns, Rule, Sight
+from broker_node.registry.visibility import PUBLIC, Patterns, Rule, Visibility
 from mq9.v1 import peer_pb2 as wire
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
 from tests.registry.broker import RegistryBroker, WordModel, memory_opener
 
 pytestmark = pytest.mark.slow
 
-SIGHT = PUBLIC.within(Rule(Patterns.of(["*.shown"]), Patterns()))
+VISIBILITY = PUBLIC.within(Rule(Patterns.of(["*.shown"]), Patterns()))
 WORDS = ("apple", "pear", "plum", "cherry", "lemon", "melon", "grape", "peach")
 
 
@@ -37,10 +37,10 @@ def bodies(kind: str, count: int, words_max: int) -> list[dict[str, Any]]:
     return [{"name": f"{draw.choice(WORDS)}{n}.{kind}", "description": text, "note": text[:12]} for n, text in enumerate(texts)]
 
 
-def search(nodes: DiscoveryCluster, sight: Sight = SIGHT, **body: Any) -> dict[str, Any]:
+def search(nodes: DiscoveryCluster, visibility: Visibility = VISIBILITY, **body: Any) -> dict[str, Any]:
     replies: list[bytes] = []
     payload = msgspec.json.encode({"min_score": 0, **body})
-    nodes["a"].coordinator.discover(payload, 1, lambda _, reply: replies.append(reply), "", sight)
+    nodes["a"].coordinator.discover(payload, 1, lambda _, reply: replies.append(reply), "", visibility)
     nodes.loop.run_until(lambda: bool(replies))
     return msgspec.json.decode(replies[0])
 
