@@ -21,7 +21,7 @@ BY_WAY = {
     "admission.CLIENT": "SEND", "admission.TO_AGENT": "AGENT.SEND", "admission.V1": "v1", "admission.SENDS": "sends of ACK",
     "admission.DEAD_LETTER": "dead letter", "admission.NEXT_AGENT": "alternative", "admission.SESSION_COPY": "session",
     "admission.RELAYED": "task of a peer", "schedule_set.SCHEDULE": "schedule", "schedules.RUN": "schedule",
-    "origins.PARCEL": "peer", "publish.PUBLICATION": "JetStream", "scheduler.RUN": "schedule of a stream",
+    "origins.BATCH": "peer", "publish.PUBLICATION": "JetStream", "scheduler.RUN": "schedule of a stream",
     "exchanges.COPY": "AMQP exchange",
 }  # fmt: skip
 BY_ACTIVITY = {
@@ -37,7 +37,7 @@ WITHOUT_OWN_GRANT = {
     "answers._CHECKED": "test_questions.py shows that it needs the grant of the worker that has submitted the task",
     "origins.REFUSED": "becomes a dead letter in a mailbox that no sender chooses",
     "origins.SENDS_TO_PEER": "the gate checks each item of `sends`, and the outbox checks it again",
-    "origins.COPY_IN_PARCEL": "is a PARCEL with fewer options",
+    "origins.COPY_IN_BATCH": "is a BATCH with fewer options",
     "publish._REPUBLISHED": "the activity `republish` has checked the same subject",
     "restore.OF_USER": "is a part of a request with `manage`; test_snapshots.py shows that it also needs `publish`",
     "restore.OF_OPERATOR": "only for the operator, and without access control",

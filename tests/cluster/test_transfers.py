@@ -262,7 +262,7 @@ def test_message_for_a_mailbox_that_was_removed_is_dropped(exchange: Exchange) -
 @pytest.mark.parametrize("storage", ["durable", "memory"])
 @pytest.mark.parametrize("turns", range(5))
 def test_order_stays_across_merges_and_splits(exchange: Exchange, storage: str, turns: int) -> None:
-    """The merge comes while a row waits, its parcel is on its way, or the target has stored it."""
+    """The merge comes while a row waits, its batch is on its way, or the target has stored it."""
     cluster, apart = exchange.cluster, {range(4): "a", range(4, SLOTS): "a"}
     cluster.reshape(apart)
     source, target = (next(box for box in exchange.boxes if cluster.slot(box) == slot) for slot in (2, 6))

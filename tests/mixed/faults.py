@@ -251,7 +251,7 @@ async def copy_while_links_break(scene: Scene) -> None:
 
 
 async def cut_peer(scene: Scene) -> None:
-    """Parcels arrive in one of the clusters, but their receipts do not."""
+    """Batches arrive in one of the clusters, but their receipts do not."""
     senders, receivers = scene.rng.sample([[PEER], list(BROKERS)], 2)
     await _block(scene, senders, receivers, both_ways=False)
 

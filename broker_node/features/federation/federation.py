@@ -159,7 +159,7 @@ class Federation:
         return self.peers.get(text) or self._former[text]
 
     def _ship(self, shipment: Shipment, done: Answered) -> None:
-        """Bring a parcel to the partition of its mailbox."""
+        """Bring a batch to the partition of its mailbox."""
         if self._router is None:
             self._receive(shipment, done)
         elif self._router.feature_level < FEDERATION:

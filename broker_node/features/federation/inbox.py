@@ -1,4 +1,4 @@
-"""The inbox of a partition: stores the parcels of peers, each message once.
+"""The inbox of a partition: stores the batches of peers, each message once.
 
 A message needs what the SEND of a client needs: a grant of the peer's user, a mailbox with room, and the content policy. The
 commit that stores or refuses it also contains the mark of its stream. If an error can end by itself, the message and those after
@@ -31,10 +31,10 @@ from broker_node.core import (
     unseal,
 )
 from broker_node.features.federation.addresses import arriving_header
-from broker_node.features.federation.origins import COPY_IN_PARCEL, PARCEL
+from broker_node.features.federation.origins import BATCH, COPY_IN_BATCH
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import Kind, Mark, digest, mark_key, peer_in, ranges, stage_row, stand_in
-from broker_node.features.federation.wire import Answered, Letter, Parcel, Receipt, describe, read
+from broker_node.features.federation.wire import Answered, Letter, MessageBatch, Receipt, describe, read
 from mq9.access.principal import Actor, Author
 from mq9.errors import Mq9Error, NotLoaded, RequestError, StorageError, error
 from mq9.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
@@ -47,7 +47,7 @@ _SWEEP_S: Final = 3600.0
 _SWEEP_ROWS: Final = 1000
 _SWEEP_PAUSE_S: Final = 0.05
 _COMMAND: Final = "PEER.STORE"  # in the audit log
-_parcels: Final = msgspec.msgpack.Decoder(Parcel)
+_batches: Final = msgspec.msgpack.Decoder(MessageBatch)
 _marks: Final = msgspec.msgpack.Decoder(Mark)
 
 # A generator that yields what it must wait for. It continues when this function calls its `done`, where an error is raised.
@@ -55,43 +55,43 @@ _Steps = Generator[Callable[[Done], object], None, None]
 
 
 class Shipment(msgspec.Struct, array_like=True, frozen=True):
-    """A parcel on its way to the leader of its mailbox. Brokers send it as a msgpack array: append fields with defaults."""
+    """A batch on its way to the leader of its mailbox. Brokers send it as a msgpack array: append fields with defaults."""
 
     author: Author  # the user of the peer
     actor: Actor
     address: bytes
-    parcel: bytes
+    batch: bytes
 
 
 @holds(for_requests="active")
 class Inbox:
-    """Receives the parcels for one partition, and deletes the marks that are not needed any more."""
+    """Receives the batches for one partition, and deletes the marks that are not needed any more."""
 
     def __init__(self, broker: CommandHost, partition: Partition, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
         self.broker = broker
         self.partition = partition
         self.names = names
-        self.active: set[bytes] = set()  # marks whose parcel is being stored; the store has the valid value of all others
+        self.active: set[bytes] = set()  # marks whose batch is being stored; the store has the valid value of all others
         self._peers = {digest(name.encode()): peer for name, peer in peers.items()}
         self._sizes: Counter[bytes] = Counter()  # of the marks, by the digest of their peer
         self._sweep(self._delete_old())
 
     def receive(self, shipment: Shipment, done: Answered) -> None:
         """Store what is new, and answer when it is durable. Raises an Mq9Error before any change."""
-        parcel, backend = read(_parcels, shipment.parcel), self.partition.durable
-        key = mark_key(backend, shipment.author.name, parcel.stream, shipment.address)
+        batch, backend = read(_batches, shipment.batch), self.partition.durable
+        key = mark_key(backend, shipment.author.name, batch.stream, shipment.address)
         peer = self._peers.get(peer_in(key))
         if peer is None:
             raise error("UNAVAILABLE", reason="the brokers of the peer differ in --peers")
         if key in self.active:
-            raise error("UNAVAILABLE", reason="the peer is storing an earlier parcel")
+            raise error("UNAVAILABLE", reason="the peer is storing an earlier batch")
         if not backend.is_writable:
             raise error("STORAGE_FULL")
         value = backend.store.get(Table.PEER, key)
         if value is None and peer.marks_bytes > PEER_MARKS_BYTES_MAX:
             raise error("LIMIT_EXCEEDED", reason="the peer remembers too many streams and mailboxes of this cluster")
         self.active.add(key)
-        _Arrival(self, peer, shipment, key, value, done).begin(parcel)
+        _Arrival(self, peer, shipment, key, value, done).begin(batch)
 
     def read_mark(self, key: bytes, value: bytes | None) -> Mark:
         """Raises DATA_DAMAGED if another broker has an intact copy."""
@@ -101,7 +101,7 @@ class Inbox:
             self.partition.on_damaged(failure)
             if self.partition.has_intact_replica():
                 raise
-            log.warning("the mark of a peer is damaged, so one parcel may be stored twice; run `mq9 verify`")
+            log.warning("the mark of a peer is damaged, so one batch may be stored twice; run `mq9 verify`")
             return Mark()
 
     def count(self, peer: bytes, size: int) -> None:
@@ -150,7 +150,7 @@ class Inbox:
 
 
 class _Arrival:
-    """One parcel while it is being stored. For the content policy, it is the request of the peer's user."""
+    """One batch while it is being stored. For the content policy, it is the request of the peer's user."""
 
     def __init__(self, inbox: Inbox, peer: Peer, shipment: Shipment, key: bytes, value: bytes | None, done: Answered) -> None:
         self.broker, self.partition = inbox.broker, inbox.partition
@@ -174,8 +174,8 @@ class _Arrival:
         self._steps: _Steps
         self._results: list[Mq9Error | None] | None = None  # while `_resume` runs: of the step that has ended at once
 
-    def begin(self, parcel: Parcel) -> None:
-        self._steps = self._store_all(parcel)
+    def begin(self, batch: MessageBatch) -> None:
+        self._steps = self._store_all(batch)
         self._resume(None)
 
     def request_id(self) -> bytes:
@@ -208,7 +208,7 @@ class _Arrival:
             except StopIteration:
                 is_done = True
             except Exception:  # the staged messages need their mark, and the sender its answer
-                log.exception("a bug in a parcel of a peer")
+                log.exception("a bug in a batch of a peer")
                 self._obstacle, is_done = describe(error("INTERNAL")), True
             self._results = None
             self._stage_mark()
@@ -235,13 +235,13 @@ class _Arrival:
 
     # --- The steps ------------------------------------------------------------------------------------------------
 
-    def _store_all(self, parcel: Parcel) -> _Steps:
+    def _store_all(self, batch: MessageBatch) -> _Steps:
         try:
             mark = self._mark = self._inbox.read_mark(self._key, self._value)
             self._staged = mark.last
-            new = [letter for letter in parcel.letters if letter.number > mark.last]
+            new = [letter for letter in batch.letters if letter.number > mark.last]
             if new:  # the sender has committed all refusals that it does not send again
-                numbers = {letter.number for letter in parcel.letters}
+                numbers = {letter.number for letter in batch.letters}
                 mark.refusals = {number: text for number, text in mark.refusals.items() if number in numbers}
             for count, letter in enumerate(new, 1):
                 if letter.number > mark.last:
@@ -312,7 +312,7 @@ class _Arrival:
         if size > limit:
             raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
         header, is_copy = arriving_header(self._inbox.names, letter.header, letter.sender, name)
-        offer = Offer(COPY_IN_PARCEL if is_copy else PARCEL, self._source, self._address, header, b"", letter.payload)
+        offer = Offer(COPY_IN_BATCH if is_copy else BATCH, self._source, self._address, header, b"", letter.payload)
         offer.author, offer.request, offer.id_scope = self.author, self, letter.sender.encode() + b" "
         options = prepare(self.partition.mailboxes, offer)
         delay_ms = max(options.delay_ms - letter.waited_ms, 0)

@@ -15,7 +15,7 @@ _REFUSALS: Final[dict[str, Refusal]] = {
     "file": partial(error, "INVALID_REQUEST", reason=_NO_FILE),
     "archive": invalid_header("mq9-storage", "`archive` is not possible for a mailbox in another cluster"),
 }
-_IN_PARCEL: Final = ("session", "delay", "memory")
+_IN_BATCH: Final = ("session", "delay", "memory")
 _TASKS: Final = ("new task", "open task", "task group", "alternatives")
 
 
@@ -24,21 +24,21 @@ def _without_tasks(reason: str) -> dict[str, Refusal]:
 
 
 TO_PEER: Final = Origin(
-    name="a message for another cluster", permits=_IN_PARCEL + _TASKS, grant=None, policy="request", refusals=_REFUSALS
+    name="a message for another cluster", permits=_IN_BATCH + _TASKS, grant=None, policy="request", refusals=_REFUSALS
 )
 SENDS_TO_PEER: Final = replace(
-    TO_PEER, permits=_IN_PARCEL, refusals=_without_tasks("`sends` cannot open a task in another cluster: use a SEND")
+    TO_PEER, permits=_IN_BATCH, refusals=_without_tasks("`sends` cannot open a task in another cluster: use a SEND")
 )
 # `arriving_header` has cleaned the headers. The sender has made the copy for a session, but the peer needs the grant for it,
 # because the receiver will send its answers there.
-PARCEL: Final = Origin(
-    name="a parcel",
-    permits=_IN_PARCEL,
+BATCH: Final = Origin(
+    name="a batch",
+    permits=_IN_BATCH,
     grant="send",
     policy="request",
     is_clean=True,
-    refusals=_without_tasks("not possible in a parcel"),
+    refusals=_without_tasks("not possible in a batch"),
 )
-COPY_IN_PARCEL: Final = replace(PARCEL, keeps=("tier", "tags", "storage", "task"))
+COPY_IN_BATCH: Final = replace(BATCH, keeps=("tier", "tags", "storage", "task"))
 # It was admitted for the mailbox of the peer.
 REFUSED: Final = Origin(name="a refused message", permits=None, grant=None, policy=None, is_clean=True)

@@ -7,8 +7,8 @@
     commit: delete the rows, move refused ones   <-----   receipt
     STORE: the next rows
 
-Each mailbox has a queue, with at most one parcel on its way. The next parcel waits for the commit, because the peer remembers
-only the refusals of one parcel.
+Each mailbox has a queue, with at most one batch on its way. The next batch waits for the commit, because the peer remembers
+only the refusals of one batch.
 
 A message leaves only while its sender has the grant. Otherwise its queue stops. A queue cannot skip a number, so if it has
 messages of other users, this one is refused instead.
@@ -60,7 +60,7 @@ from broker_node.features.federation.rows import (
     stand_in,
     waiting_prefix,
 )
-from broker_node.features.federation.wire import STORE, Call, Letter, Parcel, Receipt, describe, one_line, read
+from broker_node.features.federation.wire import STORE, Call, Letter, MessageBatch, Receipt, describe, one_line, read
 from mq9.access.policy import ANONYMOUS
 from mq9.backoff import pause_after
 from mq9.errors import Mq9Error, StorageError, error
@@ -72,8 +72,8 @@ from mq9.protocol.options import SendOptions
 
 log = logging.getLogger("mq9.peers")
 
-PARCELS: Final = Activity("messages for a peer")
-_FEW: Final = 16  # messages in a parcel after the peer has taken none
+BATCHES: Final = Activity("messages for a peer")
+_FEW: Final = 16  # messages in a batch after the peer has taken none
 _FORMER_S: Final = 0.2  # between two looks whether the former queues of a mailbox have ended
 _ROWS: Final = 1000  # in one read of many
 _EXPIRED: Final = "TIMEOUT: the peer has not confirmed the message within --peer-keep-s"
@@ -240,7 +240,7 @@ class Outbox:
 
 @holds(for_requests="_staged")
 class _Queue:
-    """The messages for one mailbox of a peer. It is busy with a parcel, or waits for a commit, a timer or its turn."""
+    """The messages for one mailbox of a peer. It is busy with a batch, or waits for a commit, a timer or its turn."""
 
     def __init__(self, outbox: Outbox, peer: Peer, key: bytes, row: QueueRow) -> None:
         self.oldest_ms = outbox.partition.clock.wall_ms()
@@ -403,7 +403,7 @@ class _Queue:
         if len(self._row.sizes) > 1:
             texts = {number: f"FORBIDDEN: {reasons[messages[number].author]}{self._doubt(number)}" for number, _, _ in refused}
             self._remove(refused, texts)
-        elif mailboxes.stops.permits(PARCELS, self._row.address, "", first.author, self._needs, self.wake):
+        elif mailboxes.stops.permits(BATCHES, self._row.address, "", first.author, self._needs, self.wake):
             self.wake()  # a `never` line has just expired
         else:
             self._is_stopped = True
@@ -414,7 +414,7 @@ class _Queue:
     def _end_stop(self) -> None:
         if self._is_stopped:
             self._is_stopped, self.obstacle = False, ""
-            self._partition.mailboxes.stops.forget(PARCELS, self._row.address, "")
+            self._partition.mailboxes.stops.forget(BATCHES, self._row.address, "")
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
@@ -436,8 +436,8 @@ class _Queue:
         if stream is not None:
             self._is_busy = True
             self._sent = max(self._sent, letters[-1].number)
-            call = Call(0, STORE, self._row.address.rpartition(b"@")[0], msgspec.msgpack.encode(Parcel(stream, letters)))
-            self._peer.send_parcel(call, partial(self._on_answer, rows[: len(letters)]))
+            call = Call(0, STORE, self._row.address.rpartition(b"@")[0], msgspec.msgpack.encode(MessageBatch(stream, letters)))
+            self._peer.send_batch(call, partial(self._on_answer, rows[: len(letters)]))
 
     def _on_answer(self, rows: list[_Row], failure: Mq9Error | None, body: bytes) -> None:
         if self._is_closed:

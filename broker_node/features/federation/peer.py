@@ -20,7 +20,7 @@ from mq9.shares import Shares, TurnQueue
 
 log = logging.getLogger("mq9.peers")
 
-_PARCELS_PER_TURN: Final = 8  # of the event loop; a large one counts as several
+_BATCHES_PER_TURN: Final = 8  # of the event loop; a large one counts as several
 
 
 class Backlog(Protocol):
@@ -33,10 +33,10 @@ class Backlog(Protocol):
     def messages(self) -> int: ...
 
     def on_turn(self) -> None:
-        """Pass the next parcel to `Peer.send_parcel`."""
+        """Pass the next batch to `Peer.send_batch`."""
 
 
-@holds(for_requests="_parcels_bytes", for_clients="_calls")
+@holds(for_requests="_batches_bytes", for_clients="_calls")
 class Peer:
     """Sends calls over a link of this broker, or else through another broker that has one."""
 
@@ -51,7 +51,7 @@ class Peer:
         self.problem = problem  # why there is no link
         self._turns: TurnQueue[Backlog] = TurnQueue()
         self._in_turns: set[Backlog] = set()
-        self._parcels_bytes = 0  # on their way
+        self._batches_bytes = 0  # on their way
         self._calls = Shares(PEER_CALLS_BYTES_MAX)
         self._hooks = hooks
         self._given = 0  # turns in this turn of the event loop
@@ -113,7 +113,7 @@ class Peer:
         self._calls.add(account, size)
         self.call(call, on_answer)
 
-    # --- Parcels --------------------------------------------------------------------------------------------------
+    # --- Batches --------------------------------------------------------------------------------------------------
 
     def wait_for_turn(self, backlog: Backlog, account: str) -> None:
         """The backlog gets its turn when there is a way to the peer, and room on it. Users alternate."""
@@ -132,7 +132,7 @@ class Peer:
 
     def pump(self) -> None:
         """Give turns while there is room."""
-        while self._turns and self.is_connected and self._parcels_bytes < PARCELS_BYTES_MAX and self._given < _PARCELS_PER_TURN:
+        while self._turns and self.is_connected and self._batches_bytes < PARCELS_BYTES_MAX and self._given < _BATCHES_PER_TURN:
             if not self._given:
                 self._hooks.call_soon(self._on_next_turn)
             self._given += 1
@@ -144,13 +144,13 @@ class Peer:
         self._given = 0
         self.pump()
 
-    def send_parcel(self, call: Call, done: Answered) -> None:
+    def send_batch(self, call: Call, done: Answered) -> None:
         size = len(call.body) + PEER_CALL_BYTES
-        self._parcels_bytes += size
+        self._batches_bytes += size
         self._given += len(call.body) // PEER_CALL_BYTES
         self.call(call, partial(self._on_receipt, size, done))
 
     def _on_receipt(self, size: int, done: Answered, failure: Mq9Error | None, body: bytes) -> None:
-        self._parcels_bytes -= size
+        self._batches_bytes -= size
         done(failure, body)
         self.pump()

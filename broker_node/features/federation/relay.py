@@ -1,4 +1,4 @@
-"""Federation between the brokers of one cluster: parcels go to the leader of their mailbox, and calls to a broker with a link.
+"""Federation between the brokers of one cluster: batches go to the leader of their mailbox, and calls to a broker with a link.
 
 Each broker asks the others for the state of their peers once a second. So it knows their links, and can report the sums.
 """

@@ -75,7 +75,7 @@ class Mark(msgspec.Struct, array_like=True):
 
     last: int = 0
     used_ms: int = 0
-    refusals: dict[int, str] = {}  # of the last parcel, whose receipt may be lost
+    refusals: dict[int, str] = {}  # of the last batch, whose receipt may be lost
     has_stored: bool = False  # otherwise no message can be doubled without this row
 
 

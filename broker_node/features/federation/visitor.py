@@ -30,7 +30,7 @@ class Visitor:
     """`actor` names the peer, how it has proved this, and its IP address."""
 
     def __init__(self, host: Broker, names: ClusterNames, actor: Actor, ship: Callable[[Shipment, Answered], None]) -> None:
-        """`ship` brings a parcel to the leader of its mailbox."""
+        """`ship` brings a batch to the leader of its mailbox."""
         self._port = Port(host, "peer", next(_ids), FROM_PEER)
         self._port.name = f"peer {actor.name}"
         self.actor = self._port.actor = actor
@@ -85,7 +85,7 @@ class Visitor:
         header, is_copy = arriving_header(self._names, call.header, call.sender, self.actor.name)
         options = TO_PEER.parse(header)
         if is_copy or not options.task:
-            raise error("INVALID_REQUEST", reason="only messages of tasks travel outside a parcel")
+            raise error("INVALID_REQUEST", reason="only messages of tasks travel outside a batch")
         if b"@" in options.session and self._names.peer_of(options.session) != self.actor.name.encode():
             raise error("INVALID_HEADER", name="mq9-session", reason="must be in the cluster of the caller, or of the agent")
         if not options.idempotency_id:

@@ -16,7 +16,7 @@ T = TypeVar("T")
 HELLO: Final = b"$mq9.AI.PEER.HELLO"
 DATA: Final = b"$mq9.AI.PEER.DATA"
 
-# The kind of a call with a parcel. All other kinds are commands, such as TASK.GET.
+# The kind of a call with a batch. All other kinds are commands, such as TASK.GET.
 STORE: Final = "STORE"
 
 _TEXT_CHARS_MAX: Final = 300  # of an error from a peer
@@ -56,7 +56,7 @@ class Answer(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class Letter(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One message in a parcel. Its options are in its headers."""
+    """One message in a batch. Its options are in its headers."""
 
     number: Number
     sender: Sender
@@ -65,7 +65,7 @@ class Letter(msgspec.Struct, array_like=True, frozen=True, gc=False):
     waited_ms: Number  # in the outbox; the clocks of two clusters can differ
 
 
-class Parcel(msgspec.Struct, array_like=True, frozen=True):
+class MessageBatch(msgspec.Struct, array_like=True, frozen=True):
     """The body of STORE: the oldest messages for one mailbox, with rising numbers."""
 
     stream: Number

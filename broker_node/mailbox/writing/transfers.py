@@ -100,7 +100,7 @@ class Inquiry(msgspec.Struct, array_like=True, frozen=True):
     about: ObjectInquiry | None = None  # then the reply is an ObjectReply
 
 
-class Parcel(msgspec.Struct, array_like=True, frozen=True):
+class TransferBatch(msgspec.Struct, array_like=True, frozen=True):
     """A STORE request. Brokers send it as a msgpack array: append fields with defaults."""
 
     source: int  # slot
@@ -109,7 +109,7 @@ class Parcel(msgspec.Struct, array_like=True, frozen=True):
 
 
 _inquiries: Final = msgspec.msgpack.Decoder(Inquiry)
-_parcels: Final = msgspec.msgpack.Decoder(Parcel)
+_batches: Final = msgspec.msgpack.Decoder(TransferBatch)
 
 
 class TransferOwner(Protocol):
@@ -566,18 +566,18 @@ class Transfers:
 
     def on_store(self, body: bytes, done: ReplyDone) -> None:
         """Messages from another slot: store those that are new, and reply when they are durable."""
-        parcel = _parcels.decode(body)
-        backend = self._mailboxes.memory if parcel.stream else self._mailboxes.durable
-        if not (backend.is_writable or all(each.hold_change or each.note for _, each in parcel.transfers)):  # they can free space
+        batch = _batches.decode(body)
+        backend = self._mailboxes.memory if batch.stream else self._mailboxes.durable
+        if not (backend.is_writable or all(each.hold_change or each.note for _, each in batch.transfers)):  # they can free space
             raise error("STORAGE_FULL")
-        if not parcel.transfers:  # all rows were damaged
+        if not batch.transfers:  # all rows were damaged
             done(None, b"")
             return
-        row_key = transfer_key(self._slot_of(parcel.transfers[0][1].address), Direction.LAST_IN, parcel.source, parcel.stream)
+        row_key = transfer_key(self._slot_of(batch.transfers[0][1].address), Direction.LAST_IN, batch.source, batch.stream)
         last = known = self._read_last_in(backend, row_key)
         problem: StorageError | None = None
         with backend.commit.atomic():
-            for number, transfer in parcel.transfers:
+            for number, transfer in batch.transfers:
                 if number <= last:
                     continue
                 try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker_node.features.federation.outbox import PARCELS
+from broker_node.features.federation.outbox import BATCHES
 from tests.features.federation.world import Site, Wire
 from tests.mailbox.scenes import good
 from tests.support.later import Running, Scene, Situation
@@ -32,4 +32,4 @@ def _outbox(scene: Scene) -> Running:
     return Running(acts, lambda: scene.host.client().command("PEER.STATUS"))
 
 
-SITUATIONS = [Situation(PARCELS, _outbox, ("send $peers.eu.box",), settings={"cluster_name": "us", "peers": "eu"})]
+SITUATIONS = [Situation(BATCHES, _outbox, ("send $peers.eu.box",), settings={"cluster_name": "us", "peers": "eu"})]

@@ -197,7 +197,7 @@ class FailingStore(MemoryStore):
 
 @pytest.mark.parametrize(("sender_fails", "receiver_fails"), [((1,), ()), ((2,), (1,)), ((3, 4), (2,)), ((), (2, 3, 5))])
 def test_failed_commits_lose_and_double_nothing(sender_fails: tuple[int, ...], receiver_fails: tuple[int, ...]) -> None:
-    """The parcels are so large that the receiver needs several commits."""
+    """The batches are so large that the receiver needs several commits."""
     stores = FailingStore(*sender_fails), FailingStore(*receiver_fails)
     us, eu = Site("us", "eu", store=stores[0]), Site("eu", "us", store=stores[1])
     eu.create("box")

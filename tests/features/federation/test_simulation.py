@@ -41,7 +41,7 @@ class Schedule:
         self.eu.create(*BOXES)
         self.lives = [Site("us", "eu", is_cluster=self.rng.random() < 0.7)]
         self.wires: dict[Site, Wire] = {}
-        self.half_open: list[Wire] = []  # the sender has given up, and its last parcel may still arrive
+        self.half_open: list[Wire] = []  # the sender has given up, and its last batch may still arrive
         self.expected: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
 
