@@ -96,7 +96,7 @@ from broker_node.partition import Partition
 from broker_node.partition_part import PartitionPart
 from broker_node.port import ClientPort, Port, Reader, Replied, Result, Sent, failure_in, store_publication
 from broker_node.pubsub.profile import LIVE_START
-from broker_node.pubsub.publisher import TAP_BYTES, Confirmation, Terms
+from broker_node.pubsub.publisher import OBSERVED_BYTES, Confirmation, Terms
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import NO_MATCH, Match, Sublist, Subscription, without_wildcards
 from broker_node.registry.agents import UNAVAILABLE, Agent
@@ -144,7 +144,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "stored_options",
     # Subjects and subscriptions
     "COMMAND_PREFIX", "Confirmation", "CoreRouter", "FROM_PEER", "INBOX_PREFIX", "JS_ACK_PREFIX", "LIVE_START", "Match",
-    "NO_MATCH", "SEND_PREFIX", "STREAM_PREFIX", "Sublist", "Subscription", "TAP_BYTES", "Terms", "without_wildcards",
+    "NO_MATCH", "SEND_PREFIX", "STREAM_PREFIX", "Sublist", "Subscription", "OBSERVED_BYTES", "Terms", "without_wildcards",
     # Agents
     "Agent", "REPLY_BYTES_MAX", "Rule", "UNAVAILABLE", "card_of", "discover_here", "may_find", "only_recipients",
     "parse_discover", "parse_object", "visibility_of",

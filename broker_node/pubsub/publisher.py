@@ -21,7 +21,7 @@ from mq9.errors import Mq9Error, RequestError
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines
 
-TAP_BYTES: Final = 7  # this beginning of a subject selects its `Tap`
+OBSERVED_BYTES: Final = 7  # this beginning of a subject selects its `SubjectObserver`
 
 
 class Terms(msgspec.Struct):
@@ -86,7 +86,7 @@ class Sink(Protocol):
         """`take` without a reply to the client. It calls `done` also if it does not want the message."""
 
 
-class Tap(Protocol):
+class SubjectObserver(Protocol):
     """Sees what the NATS clients of this broker do with some subjects. Unlike a sink, it costs other subjects no call."""
 
     subjects: tuple[bytes, ...]  # the beginnings of those whose publications it needs
@@ -102,12 +102,12 @@ class Tap(Protocol):
 class Publisher:
     """`sinks` has only those with subjects, so an extension that is not in use costs a publication nothing."""
 
-    __slots__ = ("__weakref__", "_core", "barrier", "profiles", "reply_needs", "sinks", "slowed", "taps")
+    __slots__ = ("__weakref__", "_core", "barrier", "observers", "profiles", "reply_needs", "sinks", "slowed")
 
     def __init__(self, core: CoreRouter) -> None:
         self._core = core
         self.sinks: tuple[Sink, ...] = ()
-        self.taps: dict[bytes, Tap] = {}
+        self.observers: dict[bytes, SubjectObserver] = {}
         self.barrier: Barrier | None = None
         # By id: clients for which a sink has much work left. They read nothing until it calls these functions.
         self.slowed: dict[int, list[Callable[[], None]]] = {}
@@ -130,8 +130,8 @@ class Publisher:
         count = self._core.publish(message.subject, message.reply, message.header, message.payload, exclude)
         has_reply = False
         if terms is None:
-            if message.subject[:TAP_BYTES] in self.taps and count >= 0:
-                count += self.taps[message.subject[:TAP_BYTES]].on_publication(client, message)
+            if message.subject[:OBSERVED_BYTES] in self.observers and count >= 0:
+                count += self.observers[message.subject[:OBSERVED_BYTES]].on_publication(client, message)
             for sink in self.sinks:
                 if sink.take(client, message):
                     has_reply = sink.has_replies
@@ -155,19 +155,19 @@ class Publisher:
         for sink in self.sinks:
             sink.store(client, message, terms, done)
 
-    def tap(self, client: Client, message: Publish) -> bool:
-        """Show a publication only to its `Tap`. Returns whether that counts as a subscriber."""
-        tap = self.taps.get(message.subject[:TAP_BYTES])
-        return tap is not None and tap.on_publication(client, message)
+    def show_to_observer(self, client: Client, message: Publish) -> bool:
+        """Show a publication only to its `SubjectObserver`. Returns whether that counts as a subscriber."""
+        observer = self.observers.get(message.subject[:OBSERVED_BYTES])
+        return observer is not None and observer.on_publication(client, message)
 
     def on_subscription(self, client: Client, sub: Subscription) -> None:
-        """See `Tap`."""
-        if sub.subject[:TAP_BYTES] in self.taps:
-            self.taps[sub.subject[:TAP_BYTES]].on_subscription(client, sub)
+        """See `SubjectObserver`."""
+        if sub.subject[:OBSERVED_BYTES] in self.observers:
+            self.observers[sub.subject[:OBSERVED_BYTES]].on_subscription(client, sub)
 
     def takes_run(self, subject: bytes) -> bool:
         """Whether `publish_run` can pass on consecutive messages with this subject."""
-        if subject[:TAP_BYTES] in self.taps and subject.startswith(self.taps[subject[:TAP_BYTES]].subjects):
+        if subject[:OBSERVED_BYTES] in self.observers and subject.startswith(self.observers[subject[:OBSERVED_BYTES]].subjects):
             return False
         if self.sinks and self.has_reply(subject) and not self._core.has_subscribers(subject):
             return True

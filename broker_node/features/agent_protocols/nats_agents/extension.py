@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from broker_node.core import TAP_BYTES, Broker, Client, Extension, Subscription, holds
+from broker_node.core import OBSERVED_BYTES, Broker, Client, Extension, Subscription, holds
 from broker_node.features.agent_protocols.nats_agents import services, wire
 from broker_node.features.agent_protocols.nats_agents.calls import Call, refuse
 from broker_node.features.agent_protocols.nats_agents.instance import Instance
@@ -22,7 +22,7 @@ _SERVICES: Final = (b"$SRV.PING", b"$SRV.INFO", b"$SRV.STATS")
 
 @holds(for_clients="_instances")
 class NatsAgents(Extension):
-    """The `Tap` for the subjects of the protocol."""
+    """The `SubjectObserver` for the subjects of the protocol."""
 
     subjects: tuple[bytes, ...] = (wire.HEARTBEAT_PREFIX, _PROMPT, _STATUS, *_SERVICES)
 
@@ -31,7 +31,7 @@ class NatsAgents(Extension):
         self._instances: dict[Subscription, Instance] = {}
         self._heartbeats = services.Heartbeats(broker)
         if broker.settings.agent_protocols:
-            broker.publisher.taps.update({each[:TAP_BYTES]: self for each in self.subjects})
+            broker.publisher.observers.update({each[:OBSERVED_BYTES]: self for each in self.subjects})
             broker.registry.table.watchers[services.TAG] = self._heartbeats.on_agent
 
     def close(self) -> None:
