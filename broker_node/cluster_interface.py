@@ -40,11 +40,11 @@ class Cluster(AllBrokers, Protocol):
     def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
         """The slot of a mailbox (-1 outside a cluster), and its partition if it is on this broker."""
 
-    def forward_sends(self, sends: msg_send.SendRun, run: list[Publish]) -> int:
-        """Send a run to the broker that serves its mailbox. Returns how many messages; the others need `locate`."""
+    def forward_sends(self, sends: msg_send.SendBurst, burst: list[Publish]) -> int:
+        """Send a burst to the broker that serves its mailbox. Returns how many messages; the others need `locate`."""
 
-    def forward_mixed(self, sends: msg_send.MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish], Partition | None]:
-        """Divide the first SENDs of a run to many mailboxes, and forward those for other brokers.
+    def forward_mixed(self, sends: msg_send.MixedSendBurst, burst: list[Publish]) -> tuple[int, list[Publish], Partition | None]:
+        """Divide the first SENDs of a burst to many mailboxes, and forward those for other brokers.
 
         Returns how many it has divided, those that stay here, and one of their partitions if this broker may serve now.
         """

@@ -17,7 +17,7 @@ from broker_node.storage.interface import Table
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
-    from broker_node.client import Client, ReplyToRun
+    from broker_node.client import Client, ReplyToBurst
     from broker_node.commands.request import Command, Request, Route
     from broker_node.mailbox.model import Definition
     from broker_node.partition import Partition
@@ -35,7 +35,7 @@ class Api(Protocol):
     def on_request(self, client: Client, message: Publish, *, wants_echo: bool) -> None:
         """Check the grants, and process the request. Never raises."""
 
-    def process_run(self, client: Client, reply: ReplyToRun, run: list[Publish]) -> int:
+    def process_burst(self, client: Client, reply: ReplyToBurst, burst: list[Publish]) -> int:
         """Process the first of any publications together, if that is possible. Returns how many. Never raises."""
 
     def may_wait(self, subject: bytes) -> bool:

@@ -140,7 +140,7 @@ class Partition:
         self.deleter = MessageDeleter(self.mailboxes, self.archiver, self.fetcher.on_room)
         self.retention = Retention(self.mailboxes, self.groups, self.deleter, host.archive_pace)
         self.writer = MessageWriter(self.mailboxes, self.fetcher, self.deleter, self.retention)
-        self.durable.writer = self.memory.writer = self.writer  # a run to many partitions has only the mailboxes
+        self.durable.writer = self.memory.writer = self.writer  # a burst to many partitions has only the mailboxes
         self.delay_queue = DelayQueue(self.mailboxes, self.writer, self.on_task_due)
         self.transfers = Transfers(self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note)
         self._id_mover = IdMover(self.mailboxes)
@@ -358,7 +358,7 @@ class Partition:
         """Whether all brokers can read archived messages."""
         return self._owner.feature_level >= ARCHIVE
 
-    def has_forwarded_runs(self) -> bool:
+    def has_forwarded_bursts(self) -> bool:
         """Whether all brokers can read several messages in one row of another broker."""
         return self._owner.feature_level >= FORWARDED_RUNS
 

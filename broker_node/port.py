@@ -26,7 +26,7 @@ from broker_node.access.control import ClientAccess
 from broker_node.base.callbacks import Done
 from broker_node.base.coroutines import wait
 from broker_node.base.holdings import holds
-from broker_node.base.loops import RunReplies, run_replies
+from broker_node.base.loops import BurstReplies, burst_replies
 from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX
 from broker_node.client import Client
 from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch, FeedRequest
@@ -121,17 +121,17 @@ class Port(NullClient):
     def send(self, address: bytes, messages: Sequence[tuple[Publish, Result[Sent]]]) -> None:
         """Store messages in this order, each with its `done`. Their headers are those of a SEND, and their subjects are ignored.
 
-        Several messages without reply subjects are a run, which is much faster. The results can come in any order.
+        Several messages without reply subjects are a burst, which is much faster. The results can come in any order.
         """
         subject, inbox = b"%bMSG.SEND.%b" % (self._prefix, address), self._inbox
-        is_run = len(messages) > 1 and self.presence.is_connected
-        if is_run and not any(message.reply or len(message.header) > HEADERS_BYTES_MAX for message, _ in messages):
-            run = []
+        is_burst = len(messages) > 1 and self.presence.is_connected
+        if is_burst and not any(message.reply or len(message.header) > HEADERS_BYTES_MAX for message, _ in messages):
+            burst = []
             for message, done in messages:
                 reply_to = b"%b.%d" % (inbox, next(self._numbers))
                 self._sends[reply_to] = done
-                run.append(Publish(subject, reply_to, message.header, message.payload))
-            self._broker.on_run(self, run)
+                burst.append(Publish(subject, reply_to, message.header, message.payload))
+            self._broker.on_burst(self, burst)
             return
         kind = _LongSend if self.has_long_headers else Request
         for message, done in messages:
@@ -267,13 +267,13 @@ class Port(NullClient):
         elif (done := self._sends.pop(subject, None)) is not None:
             _on_sent(done, header, payload)
 
-    def reply_to_sends(self, sends: list[Publish], ids: RunReplies) -> None:
+    def reply_to_sends(self, sends: list[Publish], ids: BurstReplies) -> None:
         if isinstance(ids, int) and ids:
             for msg_id, send in enumerate(sends, ids):
                 if (done := self._sends.pop(send.reply, None)) is not None:
                     done(Sent(msg_id))
         else:
-            for send, payload in zip(sends, run_replies(ids, len(sends)), strict=False):
+            for send, payload in zip(sends, burst_replies(ids, len(sends)), strict=False):
                 self.reply(send.reply, b"", payload)
 
     def is_ready(self) -> bool:

@@ -10,7 +10,7 @@ from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan, ScanQueue
 from broker_node.client import Client
 from broker_node.commands.all_brokers import OnUses
-from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
+from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.names import uses_of
 from broker_node.commands.request import Request
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
@@ -76,11 +76,11 @@ class Standalone:
     def find_partition(self, address: bytes) -> tuple[int, Partition]:
         return -1, self.only_partition
 
-    def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
+    def forward_sends(self, sends: SendBurst, burst: list[Publish]) -> int:
         return 0  # there is no other broker
 
-    def forward_mixed(self, sends: MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish], Partition]:
-        return len(run), run, self.only_partition
+    def forward_mixed(self, sends: MixedSendBurst, burst: list[Publish]) -> tuple[int, list[Publish], Partition]:
+        return len(burst), burst, self.only_partition
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error:
         return failure

@@ -251,7 +251,7 @@ static PyObject *new_publish(PyObject *subject, const Frame *frame) {
     return message;
 }
 
-/* Whether the subject is that of a SEND. Those to different mailboxes are one run. */
+/* Whether the subject is that of a SEND. Those to different mailboxes are one burst. */
 static int is_send(Span subject) {
     static const char prefix[] = "$mq9.AI.MSG.SEND.";
     return subject.size > (Py_ssize_t)sizeof prefix - 1 && !memcmp(subject.start, prefix, sizeof prefix - 1);
@@ -262,7 +262,7 @@ static int is_no_command(Span subject) {
 }
 
 /* Subjects can differ if `may_differ` is true for both. */
-static PyObject *read_run(PyObject *arguments, int (*may_differ)(Span)) {
+static PyObject *read_burst(PyObject *arguments, int (*may_differ)(Span)) {
     PyObject *data;
     Py_ssize_t position, header_max, payload_max, count_max;
     if (!PyArg_ParseTuple(arguments, "Snnnn", &data, &position, &header_max, &payload_max, &count_max)) return NULL;
@@ -292,11 +292,11 @@ static PyObject *read_run(PyObject *arguments, int (*may_differ)(Span)) {
 }
 
 static PyObject *read_publications(PyObject *module, PyObject *arguments) {
-    return read_run(arguments, is_send);
+    return read_burst(arguments, is_send);
 }
 
 static PyObject *read_mixed(PyObject *module, PyObject *arguments) {
-    return read_run(arguments, is_no_command);
+    return read_burst(arguments, is_no_command);
 }
 
 /* --- count_plain ------------------------------------------------------------------------------------------------- */
@@ -431,9 +431,9 @@ static int read_number(PyObject *object, PyObject *name, uint64_t *number) {
 
 /* The attributes of a mailbox: first its numbers. */
 enum { ID, LAST_ID, SIZE_BYTES, DELAYED, LAST_MS, EXPIRES_MS, STAGED_OPS, COUNTS, ADDRESS, BACKEND, DEFINITION, IS_STATE_DIRTY,
-       ACCEPTS_RUNS };
+       ACCEPTS_BURSTS };
 static Slots mailbox_slots = {{"id", "last_id", "size_bytes", "delayed", "last_ms", "expires_ms", "staged_ops", "counts", "address",
-                               "backend", "definition", "is_state_dirty", "accepts_runs"}};
+                               "backend", "definition", "is_state_dirty", "accepts_bursts"}};
 
 /* Reads the numbers of a mailbox, and behind them its counts. Returns -1 with an exception if it is none. */
 static int read_counters(PyObject *mailbox, uint64_t numbers[COUNTS + TIERS]) {
@@ -550,12 +550,12 @@ static int is_same_hash(PyObject *one, PyObject *other) {
     return !difference;
 }
 
-/* Whether a client with this owner token may send a run to the mailbox. */
+/* Whether a client with this owner token may send a burst to the mailbox. */
 static int is_open(PyObject *mailbox, PyObject *owner_hash) {
     if (find_slots(&mailbox_slots, mailbox)) return -1;
     PyObject *definition = SLOT(mailbox_slots, mailbox, DEFINITION);
     if (find_slots(&definition_slots, definition)) return -1;
-    if (SLOT(mailbox_slots, mailbox, ACCEPTS_RUNS) != Py_True) return 0;
+    if (SLOT(mailbox_slots, mailbox, ACCEPTS_BURSTS) != Py_True) return 0;
     return owner_hash == Py_None || is_same_hash(SLOT(definition_slots, definition, 0), owner_hash);
 }
 
@@ -641,16 +641,16 @@ static int stage_message(Staging *staging, PyObject *mailbox, PyObject *fields[3
 
 static PyObject *stage_part(PyObject *module, PyObject *arguments) {
     Staging staging = {NULL};
-    PyObject *run;
-    if (!PyArg_ParseTuple(arguments, "O!(OO)(OK)O!(KK)O!", &PyList_Type, &run, &staging.find, &staging.command, &staging.entries_of,
+    PyObject *burst;
+    if (!PyArg_ParseTuple(arguments, "O!(OO)(OK)O!(KK)O!", &PyList_Type, &burst, &staging.find, &staging.command, &staging.entries_of,
                           &staging.until_ms, &PyDict_Type, &staging.active, &staging.messages_max, &staging.bytes_max, &PyLong_Type,
                           &staging.now))
         return NULL;
     staging.now_ms = PyLong_AsUnsignedLongLong(staging.now);
     int has_lists = !PyErr_Occurred() && (staging.mailboxes = PyList_New(0)) && (staging.msg_ids = PyList_New(0));
     int result = has_lists ? 1 : -1;
-    for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(run); i++) {
-        PyObject *message = PyList_GET_ITEM(run, i), *fields[3], *mailbox;
+    for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(burst); i++) {
+        PyObject *message = PyList_GET_ITEM(burst, i), *fields[3], *mailbox;
         if ((result = read_fields(message, fields))) break;
         PyObject *subject = Py_NewRef(SLOT(publish_slots, message, 3));
         if ((result = find_mailbox(&staging, subject, &mailbox)) > 0) result = stage_message(&staging, mailbox, fields);
@@ -702,11 +702,11 @@ static int add_to_shard(PyObject *parts, PyObject *shards, uint32_t hash, PyObje
 }
 
 static PyObject *divide_sends(PyObject *module, PyObject *arguments) {
-    PyObject *run, *find, *command, *shards;
+    PyObject *burst, *find, *command, *shards;
     unsigned char same_min;
     Py_ssize_t room;
-    if (!PyArg_ParseTuple(arguments, "O!(OO)O!bn", &PyList_Type, &run, &find, &command, &PyList_Type, &shards, &same_min, &room)) return NULL;
-    PyObject *messages = PyList_AsTuple(run), *parts = messages ? PyDict_New() : NULL;
+    if (!PyArg_ParseTuple(arguments, "O!(OO)O!bn", &PyList_Type, &burst, &find, &command, &PyList_Type, &shards, &same_min, &room)) return NULL;
+    PyObject *messages = PyList_AsTuple(burst), *parts = messages ? PyDict_New() : NULL;
     int result = parts ? 1 : -1;
     for (Py_ssize_t i = 0; result > 0 && i < PyTuple_GET_SIZE(messages); i++) {
         PyObject *message = PyTuple_GET_ITEM(messages, i), *fields[3];
@@ -1082,11 +1082,11 @@ static PyObject *write_frames(PyObject *module, PyObject *arguments) {
 #define PAIR_BYTES 16
 
 static PyObject *stream_messages(PyObject *module, PyObject *arguments) {
-    PyObject *run, *create_ms;
-    if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &run, &PyLong_Type, &create_ms)) return NULL;
+    PyObject *burst, *create_ms;
+    if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &burst, &PyLong_Type, &create_ms)) return NULL;
     PyObject *messages = PyList_New(0);
-    for (Py_ssize_t i = 0; messages && i < PyList_GET_SIZE(run); i++) {
-        PyObject *each = PyList_GET_ITEM(run, i), *header = PyObject_GetAttr(each, field_names[1]);
+    for (Py_ssize_t i = 0; messages && i < PyList_GET_SIZE(burst); i++) {
+        PyObject *each = PyList_GET_ITEM(burst, i), *header = PyObject_GetAttr(each, field_names[1]);
         PyObject *payload = header ? PyObject_GetAttr(each, field_names[2]) : NULL;
         PyObject *fields[STORED_FIELDS] = {Py_NewRef(create_ms), PyLong_FromLong(0), header, Py_NewRef(empty), Py_NewRef(empty),
                                            payload ? PyObject_GetAttr(each, subject_name) : NULL, payload};
@@ -1330,17 +1330,17 @@ static int read_acked_seq(PyObject *subject, PyObject *start, uint64_t *seq) {
 }
 
 static PyObject *read_acks(PyObject *module, PyObject *arguments) {
-    PyObject *run, *start, *fields[3];
+    PyObject *burst, *start, *fields[3];
     unsigned long long last;
     uint64_t seq;
-    if (!PyArg_ParseTuple(arguments, "O!SK", &PyList_Type, &run, &start, &last)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "O!SK", &PyList_Type, &burst, &start, &last)) return NULL;
     PyObject *seqs = PyList_New(0);
-    for (Py_ssize_t i = 0; seqs && i < PyList_GET_SIZE(run); i++) {
-        if (read_fields(PyList_GET_ITEM(run, i), fields)) {
+    for (Py_ssize_t i = 0; seqs && i < PyList_GET_SIZE(burst); i++) {
+        if (read_fields(PyList_GET_ITEM(burst, i), fields)) {
             Py_DECREF(seqs);
             return NULL;
         }
-        PyObject *subject = SLOT(publish_slots, PyList_GET_ITEM(run, i), 3);
+        PyObject *subject = SLOT(publish_slots, PyList_GET_ITEM(burst, i), 3);
         Py_ssize_t size = PyBytes_GET_SIZE(fields[2]);
         int is_plain = !PyBytes_GET_SIZE(fields[1]) && (!size || (size == 4 && !memcmp(PyBytes_AS_STRING(fields[2]), "+ACK", 4)));
         for (int field = 0; field < 3; field++) Py_DECREF(fields[field]);

@@ -52,15 +52,15 @@ def read_publications(data: bytes, position: int, header_max: int, payload_max: 
     They end before anything that the parser must read more carefully: another subject, an unusual spelling, or an invalid size.
     Consecutive messages with the same subject contain the same object.
     """
-    return _read_run(data, position, (header_max, payload_max, count_max), is_mixed=False)
+    return _read_burst(data, position, (header_max, payload_max, count_max), is_mixed=False)
 
 
 def read_mixed(data: bytes, position: int, header_max: int, payload_max: int, count_max: int) -> tuple[list[Publish], int]:
     """`read_publications`, where also subjects outside `$mq9.` can differ."""
-    return _read_run(data, position, (header_max, payload_max, count_max), is_mixed=True)
+    return _read_burst(data, position, (header_max, payload_max, count_max), is_mixed=True)
 
 
-def _read_run(data: bytes, position: int, limits: tuple[int, int, int], *, is_mixed: bool) -> tuple[list[Publish], int]:
+def _read_burst(data: bytes, position: int, limits: tuple[int, int, int], *, is_mixed: bool) -> tuple[list[Publish], int]:
     header_max, payload_max, count_max = limits
     messages: list[Publish] = []
     last = b""  # the subject of the previous message
@@ -94,7 +94,7 @@ def _is_header_block(header: bytes) -> bool:
 
 
 def _may_follow(subject: bytes, last: bytes, *, is_mixed: bool) -> bool:
-    """Whether a run continues with another subject."""
+    """Whether a burst continues with another subject."""
     if subject.startswith(_SEND) and last.startswith(_SEND):
         return True
     return is_mixed and not (subject.startswith(_COMMAND) or last.startswith(_COMMAND))
@@ -146,14 +146,14 @@ def pack_messages(
 
 
 def stage_part(
-    run: Sequence[Sent],
+    burst: Sequence[Sent],
     routes: tuple[Callable[[bytes], object], object],
     ids: tuple[Callable[[Any, bytes], dict[int, bytes] | None], int],
     active: Mapping[bytes, Box],
     room: tuple[int, int],
     now_ms: int,
 ) -> tuple[list[Box], list[int]]:
-    """Stage the first messages of a run, whose mailboxes have the same backend. Returns their mailboxes and their ids.
+    """Stage the first messages of a burst, whose mailboxes have the same backend. Returns their mailboxes and their ids.
 
     `MixedSends` explains the arguments, and continues with the first message that needs more than the usual checks. Without C,
     this is the first one.
@@ -162,16 +162,16 @@ def stage_part(
 
 
 def divide_sends(
-    run: list[Publish], routes: tuple[Callable[[bytes], Any], object], shards: list[int], same_min: int, bytes_max: int
+    burst: list[Publish], routes: tuple[Callable[[bytes], Any], object], shards: list[int], same_min: int, bytes_max: int
 ) -> dict[int, list[Any]]:
-    """The first messages of a run by shard: the slot of the first one, their size, and their list. `shards` is by slot.
+    """The first messages of a burst by shard: the slot of the first one, their size, and their list. `shards` is by slot.
 
     They have no options except an id, and at most `bytes_max` together. They end before a subject without a route to this
     command, an address with `$`, a negative shard, and `same_min` messages with the same subject.
     """
     find, command = routes
     parts: dict[int, list[Any]] = {}
-    for message, later in zip_longest(run, run[same_min - 1 :]) if shards else ():
+    for message, later in zip_longest(burst, burst[same_min - 1 :]) if shards else ():
         route = find(message.subject)
         if route is None or route.command is not command or route.argument.startswith(b"$"):
             break
@@ -211,12 +211,12 @@ def pack_states(rows: dict[bytes, bytes | None], mailboxes: Sequence[MailboxCoun
     return size
 
 
-# The replies to a run of requests: the ids of the messages, or the first of ascending ones, or 0 if the replies contain none, or
-# their payloads, or one payload for all.
-RunReplies = int | list[int] | list[bytes] | bytes
+# The replies to a burst of requests: the ids of the messages, or the first of ascending ones, or 0 if the replies contain none,
+# or their payloads, or one payload for all.
+BurstReplies = int | list[int] | list[bytes] | bytes
 
 
-def run_replies(ids: RunReplies, count: int) -> list[bytes]:
+def burst_replies(ids: BurstReplies, count: int) -> list[bytes]:
     """The payloads of these replies."""
     if isinstance(ids, bytes):
         return [ids] * count
@@ -235,7 +235,7 @@ def write_replies(
     """
     frames: list[bytes] = []
     size = 0
-    for payload, message in zip(run_replies(ids, len(messages)), messages, strict=True):
+    for payload, message in zip(burst_replies(ids, len(messages)), messages, strict=True):
         if not _has_prefix(message.reply, prefix):
             return None
         size += len(payload)
@@ -299,9 +299,9 @@ def write_frames(prefix: bytes, sid: bytes, parts: Parts) -> tuple[bytes, int] |
 # --- The rows of streams: see decision 0050 ---------------------------------------------------------------------------
 
 
-def stream_messages(run: list[Publish], create_ms: int) -> list[StoredMessage]:
+def stream_messages(burst: list[Publish], create_ms: int) -> list[StoredMessage]:
     """The publications as a stream stores them."""
-    return [StoredMessage(create_ms, 0, each.header, b"", b"", each.subject, each.payload) for each in run]
+    return [StoredMessage(create_ms, 0, each.header, b"", b"", each.subject, each.payload) for each in burst]
 
 
 def pack_stream_rows(
@@ -370,9 +370,9 @@ Messages = dict[int, StoredMessage]  # by sequence
 def stage_messages(
     states: dict[bytes, State], messages: list[StoredMessage], first: int, limit: int, tables: tuple[Messages, ...]
 ) -> int:
-    """Note the first messages of a run in the states of their subjects. Returns how many subjects begin.
+    """Note the first messages of a burst in the states of their subjects. Returns how many subjects begin.
 
-    `RunWriter` explains the arguments, and continues with the first message that needs more. Without C, this is the first one.
+    `BurstWriter` explains the arguments, and continues with the first message that needs more. Without C, this is the first one.
     """
     return 0
 
@@ -417,10 +417,10 @@ def delivery_parts(
     return ([each.reply for each in messages], replies, blocks, payloads), sum(map(len, blocks + payloads))
 
 
-def read_acks(run: list[Publish], start: bytes, last: int) -> list[int]:
+def read_acks(burst: list[Publish], start: bytes, last: int) -> list[int]:
     """The sequences, up to `last`, in the first messages that only say +ACK to a reply subject that begins with `start`."""
     seqs = []
-    for each in run:
+    for each in burst:
         found = each.subject.startswith(start) and _ACK_NUMBERS(each.subject, len(start))
         if not found or each.header or each.payload not in (b"+ACK", b"") or int(found[1]) > last:
             break

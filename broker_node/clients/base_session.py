@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from broker_node.clients.host import Commands, SessionHost
 
 log = logging.getLogger("mq9.clients")
-F = TypeVar("F")  # a frame, or a run of them
+F = TypeVar("F")  # a frame, or a burst of them
 
 _VERIFICATION_S: Final = 0.1  # of a password, on a busy processor
 
@@ -192,18 +192,18 @@ class BaseSession(ABC, Generic[F]):
     def _on_admitted(self) -> None:
         self._is_turn_over = False
         if self._can_resume():
-            self._run_pending()
+            self._burst_pending()
 
     def resume(self) -> None:
         """Continue with the pending frames, if neither the client nor the broker has to catch up any more."""
         if self._can_resume() and self._take_turn(self._pending_bytes):
-            self._run_pending()
+            self._burst_pending()
 
     def _can_resume(self) -> bool:
         must_wait = self._is_turn_over or self.is_authenticating or self.link.is_stopped or self.holds
         return not (self._pending_frames is None or self._ignores_input or must_wait)
 
-    def _run_pending(self) -> None:
+    def _burst_pending(self) -> None:
         pending, self._pending_frames = self._pending_frames, None
         assert pending is not None, "`_can_resume` comes first"
         self.link.resume_reading()

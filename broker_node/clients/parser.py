@@ -55,7 +55,7 @@ _HEADER_END: Final = b"\r\n\r\n"
 _SIZE_DIGITS_MAX: Final = 9  # far above the hard limit of payloads, and int() is still fast
 _VERBS: Final = frozenset((b"PUB", b"HPUB", b"SUB", b"UNSUB"))
 WRONG_PORT: Final = "this port is for NATS clients: start the broker with --amqp-port, and connect AMQP clients there"
-RUN_MAX: Final = 256  # publications in one list
+BURST_MAX: Final = 256  # publications in one list
 _PING: Final = Ping()
 _PONG: Final = Pong()
 
@@ -103,12 +103,12 @@ class Parser:
     def feed(
         self,
         data: bytes,
-        is_run: Callable[[bytes], bool] = _never,
+        is_burst: Callable[[bytes], bool] = _never,
         split: Callable[[list[Publish]], Iterator[Publish | list[Publish]]] | None = None,
     ) -> Iterator[Frame | list[Publish]]:
         """Yield the frames that `data` completes, in order. Raises ProtocolError after the last valid frame.
 
-        Consecutive publications to one subject come in a list if `is_run(subject)`, except those with large headers.
+        Consecutive publications to one subject come in a list if `is_burst(subject)`, except those with large headers.
         With `split`, this function divides consecutive publications outside `$mq9.`, whatever their subjects are.
 
         The caller must exhaust the iterator before the next `feed`. The iterator parses a frame only when the
@@ -121,12 +121,12 @@ class Parser:
             position = yield from self._resume(data)
         read = read_publications if split is None else read_mixed
         while position < end:
-            messages, position = read(data, position, HEADERS_BYTES_MAX, self.max_payload, RUN_MAX)
+            messages, position = read(data, position, HEADERS_BYTES_MAX, self.max_payload, BURST_MAX)
             if not messages:
                 position = yield from self._parse_line(data, position)
             elif split is not None and not messages[0].subject.startswith(b"$mq9."):
                 yield from split(messages)
-            elif len(messages) > 1 and is_run(messages[0].subject):
+            elif len(messages) > 1 and is_burst(messages[0].subject):
                 yield messages
             else:
                 yield from messages

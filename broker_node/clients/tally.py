@@ -48,16 +48,16 @@ class Tally:
     open: dict[bytes, float] = field(default_factory=dict)  # by reply subject: when the request has arrived
 
     def on_frame(self, session: Session, frame: Frame | list[Publish]) -> bool:
-        """Returns whether the session must process the frame. A run counts as one request, because it costs about as much."""
-        run = frame if isinstance(frame, list) else [frame] if isinstance(frame, Publish) else []
-        if not (run and run[0].subject.startswith(COMMAND_PREFIX)):
+        """Returns whether the session must process the frame. A burst counts as one request, because it costs about as much."""
+        burst = frame if isinstance(frame, list) else [frame] if isinstance(frame, Publish) else []
+        if not (burst and burst[0].subject.startswith(COMMAND_PREFIX)):
             return True
-        subject = run[0].subject
+        subject = burst[0].subject
         if subject == LEAVE:
             self._host.on_leaving(session, self)
             return False
         now_s = self._host.now_s()
-        self.open.update({each.reply: now_s for each in run if each.reply})
+        self.open.update({each.reply: now_s for each in burst if each.reply})
         self._count(session, subject)
         return True
 

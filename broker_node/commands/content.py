@@ -3,7 +3,7 @@
     screen_values  the result, the event, the snapshot, the steps and the parts of a task;
                    `screen_continued_text` for parts with text
     screen_reason  the reason of a failure or a cancellation
-    count_clean    runs: a message with a finding ends the run, and comes to `admit`
+    count_clean    bursts: a message with a finding ends the burst, and comes to `admit`
 
 They run on the leader of the mailbox, and only if the access document has `check` lines. Decision 0038 has the reasons.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker_node.commands.request import Permission, Request, RequestRun
+from broker_node.commands.request import Permission, Request, RequestBurst
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.screening import grantees_of, lines_for, record, rejection
 from broker_node.storage.object_rows import Link
@@ -24,20 +24,20 @@ _PIECE_CHARS: Final = POLICY_SEARCH_BYTES_MAX // 4  # one search reads so many c
 _OVERLAP_CHARS: Final = 512
 
 
-def count_clean(checks: Checks, requests: RequestRun, run: list[Publish]) -> int:
-    """How many requests at the start of a run can be stored as they are. A run of ACKs has no content."""
+def count_clean(checks: Checks, requests: RequestBurst, burst: list[Publish]) -> int:
+    """How many requests at the start of a burst can be stored as they are. A burst of ACKs has no content."""
     if requests.route.command.permission is not Permission.SEND:
-        return len(run)
+        return len(burst)
     grantees, route, subject = grantees_of(requests.author), requests.broker.route, b""
     check: Check | None = None
-    for count, message in enumerate(run):
+    for count, message in enumerate(burst):
         if message.subject != subject:
             subject = message.subject
             check = checks.line_for(route(subject).argument)
             check = check if check is not None and check.unless.isdisjoint(grantees) else None
         if check is not None and (INJECTION in check.actions or check.find(message.header, message.payload)):
             return count
-    return len(run)
+    return len(burst)
 
 
 # --- Tasks ------------------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from broker_node.access.control import ClientAccess
 from broker_node.base.dialect import Dialect
-from broker_node.base.loops import RunReplies
+from broker_node.base.loops import BurstReplies
 from broker_node.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.clients import DISCONNECTED
@@ -82,7 +82,7 @@ class NullClient:
         """The same."""
         return 0
 
-    def reply_to_sends(self, sends: list[Publish], ids: RunReplies) -> None:
+    def reply_to_sends(self, sends: list[Publish], ids: BurstReplies) -> None:
         """The same."""
 
     def queue_replies(self, sends: list[Publish], ids: list[int]) -> None:

@@ -1,4 +1,4 @@
-"""Finds the messages of a run that have the same problem as one that was rejected.
+"""Finds the messages of a burst that have the same problem as one that was rejected.
 
 A client can send again as soon as it has the error. So an error must cost the broker less than a message that is stored.
 """
@@ -13,12 +13,12 @@ from mq9.nats.frames import Publish
 from mq9.protocol.headers import plain_idempotency_id
 
 
-def count_same(partition: Partition, client: Client, route: Route, run: list[Publish], failure: Mq9Error) -> int:
-    """The broker has rejected the first message of `run`. Returns how many of the next ones it would reject with the same error.
+def count_same(partition: Partition, client: Client, route: Route, burst: list[Publish], failure: Mq9Error) -> int:
+    """The broker has rejected the first message of `burst`. Returns how many of the next ones would get the same error.
 
     Only SENDs without options count: their errors concern no other mailbox.
     """
-    rejected = run[0]
+    rejected = burst[0]
     if route.command.permission is not Permission.SEND or plain_idempotency_id(rejected.header) is None:
         return 0
     mailbox = partition.mailboxes.lookup(route.argument)
@@ -32,7 +32,7 @@ def count_same(partition: Partition, client: Client, route: Route, run: list[Pub
         case _:
             return 0
     owner = id_owner(client.access.author if client.access is not None else None)
-    for count, message in enumerate(run[1:]):
+    for count, message in enumerate(burst[1:]):
         idempotency_id = plain_idempotency_id(message.header)
         if (
             message.subject != rejected.subject
@@ -41,7 +41,7 @@ def count_same(partition: Partition, client: Client, route: Route, run: list[Pub
             or (mailbox is not None and idempotency_id and partition.writer.ids.find(mailbox, owner + idempotency_id) is not None)
         ):
             return count
-    return len(run) - 1
+    return len(burst) - 1
 
 
 def _is_never_permitted(client: Client, route: Route) -> bool:

@@ -94,7 +94,7 @@ class Command(NamedTuple):
     durations: str = ""  # the histogram of the time until the reply: a field of `Counters`
     error_fields: Mapping[str, object] = {}  # added to every error reply, because clients read them without a check
     name: str = ""  # in the audit log
-    run: type[RequestRun] | None = None  # processes consecutive requests together
+    burst: type[RequestBurst] | None = None  # processes consecutive requests together
     reject: Callable[[Request, Mq9Error], None] | None = None  # sends an error in another form than that of mq9
 
 
@@ -227,7 +227,7 @@ class Request:
     @property
     def account(self) -> Principal:
         """Who pays for what the request creates, and for the time that it takes. SEND and ACK need no account."""
-        return self.client.account if self.command.run is None else NO_ACCOUNT
+        return self.client.account if self.command.burst is None else NO_ACCOUNT
 
     def mailbox(self) -> Mailbox:
         """The mailbox about which the gate has decided. Raises MAILBOX_NOT_FOUND."""
@@ -396,7 +396,7 @@ class Request:
 
 
 @dataclass(slots=True)
-class RequestRun(ABC):
+class RequestBurst(ABC):
     """Consecutive requests of one client with the same subject, without a `Request` for each.
 
     A busy client sends many requests without a pause. Together, they take a fraction of the time, and their results are the same.
@@ -408,7 +408,7 @@ class RequestRun(ABC):
     route: Route
     slot: int
     started_s: float
-    event: AuditEvent | None = None  # one for the whole run
+    event: AuditEvent | None = None  # one for the whole burst
     author: Author | None = field(init=False)  # with access control, the idempotency ids belong to this user
 
     is_long_poll: ClassVar = False
@@ -425,44 +425,44 @@ class RequestRun(ABC):
         """What begins the idempotency ids of the requests."""
         return id_owner(self.author)
 
-    def process(self, partition: Partition, run: list[Publish]) -> int:
-        """Process the first requests of `run`, and return how many. The next one needs the handler of the command."""
+    def process(self, partition: Partition, burst: list[Publish]) -> int:
+        """Process the first requests of `burst`, and return how many. The next one needs the handler of the command."""
         if partition.audit is None:
-            return self._stage(partition, run)
-        trace_ids = {trace_id_in(message.header) for message in run if message.header} or {b""}
+            return self._stage(partition, burst)
+        trace_ids = {trace_id_in(message.header) for message in burst if message.header} or {b""}
         if len(trace_ids) > 1:
             return 0  # each request needs an event of its own
         self.event = AuditEvent(self.client.actor, self.route.command.name, trace_id=trace_ids.pop())
-        return partition.audit.run(self, self._stage, partition, run)
+        return partition.audit.run(self, self._stage, partition, burst)
 
     @abstractmethod
-    def _stage(self, partition: Partition, run: list[Publish]) -> int:
+    def _stage(self, partition: Partition, burst: list[Publish]) -> int:
         """`process` without the audit log."""
 
-    def _on_staged(self, run: list[Publish]) -> int:
+    def _on_staged(self, burst: list[Publish]) -> int:
         """Count the requests whose changes are staged."""
-        self.broker.counters.commands += len(run)
+        self.broker.counters.commands += len(burst)
         if self.event is not None:
-            self.event.size = sum([len(message.payload) for message in run])
-        return len(run)
+            self.event.size = sum([len(message.payload) for message in burst])
+        return len(burst)
 
-    def _on_stored(self, failure: Mq9Error | None, first_id: int, run: list[Publish]) -> None:
+    def _on_stored(self, failure: Mq9Error | None, first_id: int, burst: list[Publish]) -> None:
         """The changes are durable, or have failed."""
         if failure is None:
             if self.event is not None and self.broker.audit is not None:  # nothing has changed on the disk
                 self.broker.audit.add(self.event)
-            self.reply(run, first_id)
+            self.reply(burst, first_id)
             return
-        for request in self.requests(run):
+        for request in self.requests(burst):
             request.fail(failure)
 
-    def reply(self, run: list[Publish], first_id: int) -> None:
+    def reply(self, burst: list[Publish], first_id: int) -> None:
         """Send the replies. They contain ascending ids of messages, unless `first_id` is 0."""
-        self.client.reply_to_sends(run, first_id)
+        self.client.reply_to_sends(burst, first_id)
 
-    def requests(self, run: list[Publish]) -> Iterator[Request]:
+    def requests(self, burst: list[Publish]) -> Iterator[Request]:
         """A request for each message, which can be rejected."""
-        for message in run:
+        for message in burst:
             route, slot = self._target_of(message)
             request = Request(self.broker, self.client, route, message.reply, message.header, message.payload)
             request.slot, request.author, request.is_authorized = slot, self.author, True

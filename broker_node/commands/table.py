@@ -83,12 +83,12 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"MAILBOX", b"PURGE"): Command(mailbox_purge.handle, _S.ADDRESS, _P.MANAGE),
     (b"GROUP", b"REMOVE"): Command(group_remove.handle, _S.ADDRESS, _P.RECEIVE),
     (b"MSG", b"SEND"): Command(
-        msg_send.handle, _S.ADDRESS, _P.SEND, repeat=_R.WITH_ID, durations="send_seconds", run=msg_send.SendRun
+        msg_send.handle, _S.ADDRESS, _P.SEND, repeat=_R.WITH_ID, durations="send_seconds", burst=msg_send.SendBurst
     ),
     (b"MSG", b"FETCH"): Command(
         msg_fetch.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS, is_long_poll=True, durations="fetch_seconds"
     ),
-    (b"MSG", b"ACK"): Command(msg_ack.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS, has_sends=True, run=msg_ack.AckRun),
+    (b"MSG", b"ACK"): Command(msg_ack.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS, has_sends=True, burst=msg_ack.AckBurst),
     (b"MSG", b"DONE"): Command(msg_done.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS),
     (b"MSG", b"QUERY"): Command(msg_query.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),
     (b"MSG", b"DELETE"): Command(msg_delete.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, error_fields={"deleted": False}),

@@ -64,8 +64,8 @@ class Tenant:
         """The command with full addresses."""
         return self._command(message, self.subject(message.subject))
 
-    def run(self, messages: list[Publish]) -> list[Publish]:
-        """`command` for a run. Only if all have the same subject, the first and the last one share its object."""
+    def burst(self, messages: list[Publish]) -> list[Publish]:
+        """`command` for a burst. Only if all have the same subject, the first and the last one share its object."""
         subject = cache(self.subject) if messages[0].subject is messages[-1].subject else self.subject
         return [self._command(each, subject(each.subject)) for each in messages]
 

@@ -25,7 +25,7 @@ from broker_node.base.steps import Steps
 from broker_node.base.subjects import COMMAND_PREFIX, FROM_PEER, INBOX_PREFIX, JS_ACK_PREFIX, SEND_PREFIX, STREAM_PREFIX
 from broker_node.base.timers import RUN_MAX, Timer, TimerHeap
 from broker_node.broker import Broker
-from broker_node.client import Client, ReplyToRun
+from broker_node.client import Client, ReplyToBurst
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.session import Session
 from broker_node.clients.tenant_subjects import space_of
@@ -133,7 +133,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "owned_mailboxes", "slots_of", "url_address",
     # Work for a client, with its rights
     "AccessControl", "Activity", "AnySession", "Client", "ClientAccess", "ClientPort", "FeedFetch", "ListPage", "Need",
-    "Outcome", "Port", "Reader", "Replied", "ReplyToRun", "Result", "Search", "Sent", "Session", "Tenant", "failure_in",
+    "Outcome", "Port", "Reader", "Replied", "ReplyToBurst", "Result", "Search", "Sent", "Session", "Tenant", "failure_in",
     "resolve_name", "space_of", "store_publication",
     # Commands of an extension, and requests between brokers
     "Command", "CommandHost", "Commands", "Dialect", "InternalRequest", "NO_SLOT", "Permission", "Repeat", "Request", "Route",

@@ -223,7 +223,7 @@ class AuditLog:
             self._backend.commit.then(done)
 
     def add_sends(self, actor: Actor, mailboxes: list[Mailbox], msg_ids: list[int], run: Sequence[Sent]) -> None:
-        """`add_change` for each message of a run to several mailboxes."""
+        """`add_change` for each message of a burst to several mailboxes."""
         now_ms, logs = self._clock.wall_ms(), {}
         for mailbox, msg_id, message in zip(mailboxes, msg_ids, run, strict=True):
             size, trace_id = len(message.payload), trace_id_in(message.header) if message.header else b""

@@ -79,7 +79,7 @@ class Sink(Protocol):
     def take(self, client: Client, message: Publish) -> bool:
         """Returns whether it has taken the message. The subject can be invalid."""
 
-    def take_run(self, client: Client, run: list[Publish]) -> bool:
+    def take_burst(self, client: Client, burst: list[Publish]) -> bool:
         """`take` for many messages with one subject."""
 
     def store(self, client: Client, message: Publish, terms: Terms, done: Done | None) -> None:
@@ -165,20 +165,20 @@ class Publisher:
         if sub.subject[:OBSERVED_BYTES] in self.observers:
             self.observers[sub.subject[:OBSERVED_BYTES]].on_subscription(client, sub)
 
-    def takes_run(self, subject: bytes) -> bool:
-        """Whether `publish_run` can pass on consecutive messages with this subject."""
+    def takes_burst(self, subject: bytes) -> bool:
+        """Whether `publish_burst` can pass on consecutive messages with this subject."""
         if subject[:OBSERVED_BYTES] in self.observers and subject.startswith(self.observers[subject[:OBSERVED_BYTES]].subjects):
             return False
         if self.sinks and self.has_reply(subject) and not self._core.has_subscribers(subject):
             return True
-        return self._core.takes_run(subject)
+        return self._core.takes_burst(subject)
 
-    def publish_run(self, client: Client, run: list[Publish], wants_echo: bool) -> bool:
+    def publish_burst(self, client: Client, burst: list[Publish], wants_echo: bool) -> bool:
         """`publish` for many messages with one subject. Returns whether a sink replies."""
-        self._core.publish_run(run, None if wants_echo else client)
+        self._core.publish_burst(burst, None if wants_echo else client)
         has_reply = False
         for sink in self.sinks:
-            has_reply |= sink.take_run(client, run) and sink.has_replies
+            has_reply |= sink.take_burst(client, burst) and sink.has_replies
         return has_reply
 
     def has_reply(self, subject: bytes) -> bool:

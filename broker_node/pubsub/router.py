@@ -14,10 +14,10 @@ from typing import Final
 
 from broker_node.base.holdings import holds
 from broker_node.pubsub.fanout import AT_ONCE_MAX, Fanout
-from broker_node.pubsub.sublist import NO_MATCH, Match, Receiver, RunReceiver, Sublist, Subscription, without_wildcards
+from broker_node.pubsub.sublist import NO_MATCH, BurstReceiver, Match, Receiver, Sublist, Subscription, without_wildcards
 from mq9.nats.frames import Publish
 
-_RUN_RECEIVERS_MAX: Final = 16  # with more, the messages are processed one by one, so that a turn cannot take too long
+_BURST_RECEIVERS_MAX: Final = 16  # with more, the messages are processed one by one, so that a turn cannot take too long
 INVALID_SUBJECT = -1  # returned by `publish` for an invalid subject
 
 
@@ -93,24 +93,24 @@ class CoreRouter:
         """The queue groups with a member for this subject, on any broker."""
         return {members[0].queue for members in (self.sublist.match(subject) or NO_MATCH).queues}
 
-    def takes_run(self, subject: bytes) -> bool:
-        """Whether `publish_run` can deliver consecutive messages with this subject: to a few subscriptions, which all stay."""
+    def takes_burst(self, subject: bytes) -> bool:
+        """Whether `publish_burst` can deliver consecutive messages with this subject: to a few subscriptions, which all stay."""
         match = self.sublist.match(subject)
-        if match is None or match.queues or not 0 < len(match.plain) <= _RUN_RECEIVERS_MAX:
+        if match is None or match.queues or not 0 < len(match.plain) <= _BURST_RECEIVERS_MAX:
             return False
         return not (any(sub.limit for sub in match.plain) or (self.fanout is not None and self.fanout.waiting))
 
-    def publish_run(self, run: list[Publish], exclude: Receiver | None) -> None:
+    def publish_burst(self, burst: list[Publish], exclude: Receiver | None) -> None:
         """`publish` for many messages with one subject."""
-        match = self.sublist.match(run[0].subject)
+        match = self.sublist.match(burst[0].subject)
         for sub in match.plain if match is not None else ():
             client = sub.client
             if client is exclude:
                 continue
-            if isinstance(client, RunReceiver):
-                client.receive_run(sub, run)
+            if isinstance(client, BurstReceiver):
+                client.receive_burst(sub, burst)
             else:
-                for message in run:
+                for message in burst:
                     client.receive(sub, message.subject, message.reply, message.header, message.payload)
 
     def answer_no_responders(self, client: Receiver, reply: bytes, header: bytes) -> None:

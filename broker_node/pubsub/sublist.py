@@ -36,10 +36,10 @@ class Receiver(Protocol):
 
 
 @runtime_checkable
-class RunReceiver(Protocol):
+class BurstReceiver(Protocol):
     """A receiver that can receive many messages in one step."""
 
-    def receive_run(self, sub: Subscription, run: list[Publish]) -> None:
+    def receive_burst(self, sub: Subscription, burst: list[Publish]) -> None:
         """`receive` for messages with one subject."""
 
 

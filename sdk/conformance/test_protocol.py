@@ -38,7 +38,7 @@ WITHOUT_VECTOR = {
     "close",
     "post",
     "next_id",
-    "send_run",
+    "send_burst",
 }
 # `stream` selects the form of a reply, which only the Python client needs to know (python_driver.py).
 # With `seal_for`, the request is random: see test_sealed.py.

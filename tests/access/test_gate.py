@@ -183,7 +183,7 @@ PLACES: Final = {
     "broker_node/v1/wire.py": "`may_receive`",
 }
 _OPENS: Final = re.compile(
-    r"mailboxes\.(?:find|lookup|by_mailbox_id|create|redefine|remove)\(|(?:writer|delay_queue)\.(?:send|accept|send_run)\b"
+    r"mailboxes\.(?:find|lookup|by_mailbox_id|create|redefine|remove)\(|(?:writer|delay_queue)\.(?:send|accept|send_burst)\b"
     r"|transfers\.(?:stage|stage_later|check)\(|active\.get\("
 )
 

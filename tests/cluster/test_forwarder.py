@@ -317,12 +317,12 @@ RUNS = {
 
 
 @pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
-def test_runs_have_the_replies_of_a_single_broker(cluster: InProcessCluster, run: list[tuple[bytes, bytes]]) -> None:
+def test_bursts_have_the_replies_of_a_single_broker(cluster: InProcessCluster, run: list[tuple[bytes, bytes]]) -> None:
     box = cluster.address_at("b")
     single = InProcessBroker()
     clients = single.client(), cluster["a"].client()
     expected, found = [
-        (client.send_run(box, run), client.command("MAILBOX.CREATE", {"name": box})["error"], client.send_run(box, run))
+        (client.send_burst(box, run), client.command("MAILBOX.CREATE", {"name": box})["error"], client.send_burst(box, run))
         for client in clients
     ]
     for reply in (*found[2], *expected[2]):
@@ -339,7 +339,7 @@ def test_run_follows_its_mailbox(cluster: InProcessCluster) -> None:
     alice.command("MAILBOX.CREATE", {"name": box})
     slot = cluster.slot(box)
     cluster.remove_leader(slot)
-    assert alice.send_run(box, RUNS["plain"]) == []
+    assert alice.send_burst(box, RUNS["plain"]) == []
     cluster.elect(slot, "a")
     cluster.advance(1)
     found = alice.command(f"MSG.QUERY.{box}", {"encoding": "text"})["messages"]
@@ -355,7 +355,7 @@ def test_run_on_a_broken_link_is_stored_once(cluster: InProcessCluster) -> None:
     run = [
         Publish(subject, b"r%d" % number, header_block(msg_id=str(number)) if number % 2 else b"", b"x") for number in range(8)
     ]
-    cluster["a"].broker.on_run(alice, run)
+    cluster["a"].broker.on_burst(alice, run)
     while cluster["b"].router.stats()["carried_out"] < 9:
         cluster.loop.turn()
     cluster.network.cut("a", "b")

@@ -253,7 +253,7 @@ def test_outcomes_without_a_reply_subject() -> None:
     sender.command("MAILBOX.CREATE", {"name": box})
     client.publish(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"window": window}})
     for _ in range(TIMES * FORWARDS_MAX // window):
-        cluster["b"].broker.on_run(sender, [Publish(f"$mq9.AI.MSG.SEND.{box}".encode(), b"", b"", b"x")] * window)
+        cluster["b"].broker.on_burst(sender, [Publish(f"$mq9.AI.MSG.SEND.{box}".encode(), b"", b"", b"x")] * window)
         cluster.run()
         assert len(client.outcomes) == window
         outcomes, client.outcomes, client.received = client.outcomes, [], []

@@ -61,7 +61,7 @@ def publish(cluster: InProcessCluster, client: InProcessClient, messages: list[M
         Publish(f"$mq9.AI.MSG.SEND.{box}".encode(), b"%d" % number, header, payload)
         for number, (box, header, payload) in enumerate(messages)
     ]
-    cluster["a"].broker.on_run(client, run)
+    cluster["a"].broker.on_burst(client, run)
 
 
 def results(client: InProcessClient, count: int) -> list[Any]:
@@ -137,7 +137,7 @@ def test_run_to_one_mailbox_with_ids_has_grants_too(cluster: InProcessCluster) -
     box, closed = open_boxes(cluster, alice)[1], open_boxes(cluster, alice, "closed.")[1]
     eve.send(box, b"first")
     run = [(header_block(msg_id="1"), b"x"), (header_block(msg_id="2"), b"x"), (header_block(session=closed), b"x")]
-    found = [[reply.get("code") or reply["msg_id"] for reply in each.send_run(box, run)] for each in (eve, alice, eve)]
+    found = [[reply.get("code") or reply["msg_id"] for reply in each.send_burst(box, run)] for each in (eve, alice, eve)]
     assert found == [[3, 4, "FORBIDDEN"], [5, 6, "FORBIDDEN"], [3, 4, "FORBIDDEN"]]
 
 
@@ -217,7 +217,7 @@ def test_long_and_short_runs_to_one_mailbox_keep_their_order(cluster: InProcessC
     for box, count in zip(boxes * 3, (1, 20, 2, 8, 1, 7, 3, 9, 30), strict=True):
         subject = f"$mq9.AI.MSG.SEND.{box}".encode()  # one object, as the parser returns it
         run += [Publish(subject, b"%d" % number, b"", b"%d" % number) for number in range(len(run), len(run) + count)]
-    cluster["a"].broker.on_run(alice, run)
+    cluster["a"].broker.on_burst(alice, run)
     cluster.run()
     ids = results(alice, len(run))
     for box in boxes:
@@ -232,7 +232,7 @@ def test_replies_for_one_mailbox_arrive_in_order(cluster: InProcessCluster) -> N
     boxes = open_boxes(cluster, alice)
     headers = (b"", b"", header_block(priority="low"), b"", header_block(ttl=9), b"")
     run = [Publish(f"$mq9.AI.MSG.SEND.{box}".encode(), box.encode(), header, b"x") for header in headers for box in boxes]
-    cluster["a"].broker.on_run(alice, run)
+    cluster["a"].broker.on_burst(alice, run)
     cluster.run()
     for box in boxes:
         assert [msgspec.json.decode(payload)["msg_id"] for _, payload in alice.replies(box.encode())] == [2, 3, 4, 5, 6, 7]

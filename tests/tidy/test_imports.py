@@ -190,7 +190,7 @@ def _bypasses(tree: ast.Module) -> Iterator[str]:
                 yield from (f"extends {kind}" for kind in kinds if kind == "Port" or _is_built_by_core(kind))
             case ast.FunctionDef(name="reply_to_sends"):  # every `Client` has it
                 yield "imitates a client"
-            case ast.Attribute(attr="is_authorized" | "on_command" | "on_run" as name):
+            case ast.Attribute(attr="is_authorized" | "on_command" | "on_burst" as name):
                 yield f"uses {name}"
 
 

@@ -81,9 +81,9 @@ class ClusterRouter(CoreRouter):
     def queue_groups(self, subject: bytes) -> set[bytes]:
         return super().queue_groups(subject) | {members[0].queue for members in (self.interest.match(subject) or NO_MATCH).queues}
 
-    def takes_run(self, subject: bytes) -> bool:
-        """`publish_run` delivers only to subscribers of this broker."""
-        return super().takes_run(subject) and self.interest.match(subject) is NO_MATCH
+    def takes_burst(self, subject: bytes) -> bool:
+        """`publish_burst` delivers only to subscribers of this broker."""
+        return super().takes_burst(subject) and self.interest.match(subject) is NO_MATCH
 
     def deliver_here(self, message: CoreMessage) -> None:
         """Deliver a message of another broker to local subscribers.

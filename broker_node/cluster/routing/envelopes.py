@@ -21,7 +21,7 @@ from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 
 ROW_BYTES: Final = 96  # more than a row takes besides the fields that are counted
-RUN_BYTES_MAX: Final = 256 * 1024  # of the messages in one row, except the last message or run
+BURST_BYTES_MAX: Final = 256 * 1024  # of the messages in one row, except the last message or burst
 
 
 class Forward(msgspec.Struct, array_like=True, gc=False):
@@ -88,7 +88,7 @@ def sends_in(row: Forward) -> list[Publish]:
     return [Publish(row.subject, row.reply, row.header, row.payload), *others]
 
 
-def split_run(row: Forward, slot_of: Callable[[bytes], int]) -> list[Forward]:
+def split_burst(row: Forward, slot_of: Callable[[bytes], int]) -> list[Forward]:
     """A row for each request in this one. `slot_of` gets a subject."""
     if not row.following:
         return [row]

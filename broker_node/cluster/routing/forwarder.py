@@ -39,18 +39,18 @@ from broker_node.client import Client
 from broker_node.cluster.routing.envelopes import (
     ALIVE,
     ANSWER,
+    BURST_BYTES_MAX,
     MOVED,
     NOT_LEADER,
     PROBE,
     PUSHED,
     RETURNED,
     ROW_BYTES,
-    RUN_BYTES_MAX,
     SENT_AWAY,
     STOP_WINDOW,
     Forward,
     Reply,
-    split_run,
+    split_burst,
 )
 from broker_node.cluster.routing.pending import PendingRequests
 from broker_node.cluster.routing.relayed_windows import RelayedWindow
@@ -58,7 +58,7 @@ from broker_node.cluster.routing.send_rows import Origin, SendRow, origin_of, si
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.feeds import FEED_FETCH
 from broker_node.commands.forwardable import NO_SLOT, Forwardable, InternalRequest, NullClient
-from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
+from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.request import Request
 from broker_node.registry.clients import Presence
 from mq9.clock import Clock
@@ -72,8 +72,8 @@ from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
 INTERNAL_WAIT_S: Final = 1.0  # of the broker's own requests, if too few brokers run
-_SAME_MIN: Final = 8  # so many consecutive SENDs to one mailbox cost less in one row than as a part of a run to many mailboxes
-_ROW_RUNS_MAX: Final = 64  # more would save nothing, and a rejected message is searched among them
+_SAME_MIN: Final = 8  # so many consecutive SENDs to one mailbox cost less in one row than as a part of a burst to many mailboxes
+_ROW_BURSTS_MAX: Final = 64  # more would save nothing, and a rejected message is searched among them
 _WAIT_BYTES: Final = 1024  # more than a waiting request with the longest address
 _NO_INBOX: Final = b"$mq9.IN.DONE"  # a reply subject whose replies no client gets
 
@@ -236,13 +236,15 @@ class Forwarder:
         link = self._link_to_leader(request.slot)
         return self._send_over(link, request) if link is not None else 0
 
-    def forward_mixed(self, sends: MixedSendRun, run: list[Publish], served: Container[int]) -> tuple[int, list[Publish], int]:
-        """Add the first SENDs of a run to the rows for their shards, which are sent after this turn of the event loop. The next
-        SEND needs the gate, or must wait, or begins a run to one mailbox.
+    def forward_mixed(
+        self, sends: MixedSendBurst, burst: list[Publish], served: Container[int]
+    ) -> tuple[int, list[Publish], int]:
+        """Add the first SENDs of a burst to the rows for their shards, which are sent after this turn of the event loop. The next
+        SEND needs the gate, or must wait, or begins a burst to one mailbox.
 
         Returns how many messages are before that one, those of them that stay here, and one of the `served` slots among them.
         """
-        if self._is_closed or self.in_flight + len(run) > FORWARDS_MAX:
+        if self._is_closed or self.in_flight + len(burst) > FORWARDS_MAX:
             return 0, [], NO_SLOT
         shards = self._shards
         if shards and (self.pending.bytes or self._returning):
@@ -253,14 +255,14 @@ class Forwarder:
         here: list[Publish] = []
         unsent: list[Publish] = []
         slot_here, count, sent_bytes, origin = NO_SLOT, 0, 0, origin_of(sends)
-        for shard, (slot, size, part) in divide_sends(run, routes, shards, _SAME_MIN, RUN_BYTES_MAX).items():
+        for shard, (slot, size, part) in divide_sends(burst, routes, shards, _SAME_MIN, BURST_BYTES_MAX).items():
             count += len(part)
             if shard in served:
                 here += part
                 slot_here = slot
             elif (row := self._open_row(shard, slot, origin)) is not None:
                 sends.on_forwarded(len(part))
-                row.runs.append((sends, part))
+                row.bursts.append((sends, part))
                 row.messages += part
                 row.size += size
                 sent_bytes += size
@@ -274,7 +276,7 @@ class Forwarder:
     def _open_row(self, shard: int, slot: int, origin: Origin) -> SendRow | None:
         """The row for more messages. None: there is no link to the leader."""
         row = self._open_rows.get(shard)
-        if row is not None and row.origin == origin and row.size < RUN_BYTES_MAX and len(row.runs) < _ROW_RUNS_MAX:
+        if row is not None and row.origin == origin and row.size < BURST_BYTES_MAX and len(row.bursts) < _ROW_BURSTS_MAX:
             return row
         link = self._link_to_leader(slot)
         if link is None:
@@ -290,16 +292,16 @@ class Forwarder:
         while self._open_rows:
             self._send_row(self._open_rows.popitem()[1], is_mixed=True)
 
-    def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
+    def forward_sends(self, sends: SendBurst, burst: list[Publish]) -> int:
         """Send consecutive SENDs to one mailbox in one row. Returns how many: all, or 0 if they need `forward`."""
-        slot, count, size = sends.slot, len(run), size_of(run)
-        if self._is_closed or slot in self.pending or self.in_flight + count > FORWARDS_MAX or size > RUN_BYTES_MAX:
+        slot, count, size = sends.slot, len(burst), size_of(burst)
+        if self._is_closed or slot in self.pending or self.in_flight + count > FORWARDS_MAX or size > BURST_BYTES_MAX:
             return 0
         link = self._link_to_leader(slot)
         if link is None:
             return 0
         self._send_open_rows()
-        self._send_row(SendRow(link, origin_of(sends), slot, size, run, [(sends, run)]), is_mixed=False)
+        self._send_row(SendRow(link, origin_of(sends), slot, size, burst, [(sends, burst)]), is_mixed=False)
         self._on_sent(sends.client, count, size)
         return count
 
@@ -312,7 +314,7 @@ class Forwarder:
         if view.feature_level >= (SHARDS if is_mixed else FORWARDED_RUNS):
             link.send_row("forwards", envelope, row.size + ROW_BYTES * count)
             return
-        for message, single in zip(row.messages, split_run(envelope, lambda _: row.slot), strict=True):  # a shard has one slot
+        for message, single in zip(row.messages, split_burst(envelope, lambda _: row.slot), strict=True):  # a shard has one slot
             link.send_row("forwards", single, size_of([message]) + ROW_BYTES)
 
     def _on_sent(self, client: Client, count: int, size: int) -> None:
@@ -508,11 +510,11 @@ class Forwarder:
         self.in_flight -= count
         self._bytes -= found.size if count == len(found.messages) else size_of(found.messages[:count])
         start = 0
-        for sends, run in found.runs:
-            stored = run[: count - start]
+        for sends, burst in found.bursts:
+            stored = burst[: count - start]
             stop = start + len(stored)
             if stored and sends.client.id in self._clients:
-                if isinstance(sends, MixedSendRun):
+                if isinstance(sends, MixedSendBurst):
                     sends.on_part_stored(stored, reply.msg_ids[start:stop])
                 else:
                     sends.reply(stored, int(reply.payload))

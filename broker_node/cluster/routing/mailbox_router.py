@@ -32,7 +32,7 @@ from broker_node.cluster.routing.request_slots import slot_for, slot_of_mailbox
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.all_brokers import Agents, OnUses, Uses
 from broker_node.commands.forwardable import Forwardable, InternalRequest
-from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
+from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.names import LOOK_UP, uses_of
 from broker_node.commands.request import Request, Scope
 from broker_node.mailbox.context import context
@@ -179,11 +179,11 @@ class MailboxRouter:
     def _on_look_up(self, slot: int, text: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
         done(None, msgspec.msgpack.encode(uses_of(text.decode(), self.partition(slot).mailboxes, self._broker.registry)))
 
-    def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
-        return self.forwarder.forward_sends(sends, run)
+    def forward_sends(self, sends: SendBurst, burst: list[Publish]) -> int:
+        return self.forwarder.forward_sends(sends, burst)
 
-    def forward_mixed(self, sends: MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish], Partition | None]:
-        count, here, slot = self.forwarder.forward_mixed(sends, run, self.partitions_here.slots)
+    def forward_mixed(self, sends: MixedSendBurst, burst: list[Publish]) -> tuple[int, list[Publish], Partition | None]:
+        count, here, slot = self.forwarder.forward_mixed(sends, burst, self.partitions_here.slots)
         return count, here, self.partitions_here.get(slot)
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error | None:

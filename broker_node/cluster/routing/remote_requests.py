@@ -20,6 +20,7 @@ from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.envelopes import (
     ALIVE,
     ANSWER,
+    BURST_BYTES_MAX,
     DONE,
     MOVED,
     NOT_LEADER,
@@ -28,18 +29,17 @@ from broker_node.cluster.routing.envelopes import (
     RETURNED,
     RETURNING,
     ROW_BYTES,
-    RUN_BYTES_MAX,
     SENT_AWAY,
     STOP_WINDOW,
     Forward,
     Reply,
     read_forwards,
     sends_in,
-    split_run,
+    split_burst,
 )
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.forwardable import NO_SLOT, InternalRequest, NullClient
-from broker_node.commands.handlers.msg_send import SendRun
+from broker_node.commands.handlers.msg_send import SendBurst
 from broker_node.commands.request import Request, id_owner
 from broker_node.commands.table import COMMANDS
 from broker_node.commands.windows import acknowledge
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from broker_node.broker import Broker
 
 _SEND: Final = COMMANDS[b"MSG", b"SEND"]
-_RUN_MAX: Final = 64  # rows in one call of `MixedSends.send`; the list is copied again after each row that it rejects
+_BURST_MAX: Final = 64  # rows in one call of `MixedSends.send`; the list is copied again after each row that it rejects
 _STORED_BYTES: Final = Reply(0, payload=SEND_REPLY % (1 << 64)).size
 _ID_BYTES: Final = 9  # of a number in a row
 _ACKS_WAIT_S: Final = 0.05  # nobody waits for the replies to acknowledgements, so those of this time share a batch
@@ -140,7 +140,7 @@ class RemoteRequest(Request):
         return reply
 
     def respond_messages(self, messages: list[Fetched], fence: str) -> None:
-        if not self.partition.has_forwarded_runs():
+        if not self.partition.has_forwarded_bursts():
             for header, payload in stream_parts(messages, fence):
                 self.respond(payload, header)
         elif self.reply_to:
@@ -150,7 +150,7 @@ class RemoteRequest(Request):
         start = size = 0
         for end, fetched in enumerate(messages, 1):
             size += 2 * ROW_BYTES + len(fence) + sum(map(len, fetched.message[2:]))
-            if size > RUN_BYTES_MAX or end == len(messages):
+            if size > BURST_BYTES_MAX or end == len(messages):
                 reply = self._new_reply()
                 reply.outcome, reply.messages, reply.fence = outcome, messages[start:end], fence
                 self._link.send_row("replies", reply, size)
@@ -170,7 +170,7 @@ class RemoteRequest(Request):
         self._link.send_row("replies", Reply(self._number, MOVED), ROW_BYTES)
 
 
-class RemoteSends(SendRun):
+class RemoteSends(SendBurst):
     """Consecutive SENDs of a `RemoteClient` to one mailbox."""
 
     __slots__ = ("_broker", "_dropped", "_link", "_row")
@@ -183,12 +183,12 @@ class RemoteSends(SendRun):
         self._row = row
         self._dropped = dropped
 
-    def reply(self, run: list[Publish], first_id: int) -> None:
-        self._link.send_row("replies", Reply(self._row.request, payload=b"%d" % first_id, stored=len(run)), ROW_BYTES)
+    def reply(self, burst: list[Publish], first_id: int) -> None:
+        self._link.send_row("replies", Reply(self._row.request, payload=b"%d" % first_id, stored=len(burst)), ROW_BYTES)
 
-    def requests(self, run: list[Publish]) -> Iterator[Request]:
+    def requests(self, burst: list[Publish]) -> Iterator[Request]:
         assert isinstance(self.client, RemoteClient)
-        for forward in split_run(self._row, lambda _: self.slot)[: len(run)]:
+        for forward in split_burst(self._row, lambda _: self.slot)[: len(burst)]:
             yield RemoteRequest(self._broker, self._link, self.client, forward, self._dropped)
 
 
@@ -241,11 +241,11 @@ class RemoteRequestHandler:
             for row in rows:
                 if not row.following:
                     self._process(link, row)
-                elif (count := self._store_run(link, row)) <= len(row.following):
+                elif (count := self._store_burst(link, row)) <= len(row.following):
                     self._on_rows(link, self._split(row)[count:])
 
     def _split(self, row: Forward) -> list[Forward]:
-        return split_run(row, lambda subject: self._broker.find_partition(self._broker.route(subject).argument)[0])
+        return split_burst(row, lambda subject: self._broker.find_partition(self._broker.route(subject).argument)[0])
 
     def return_forwards(self, link: PeerLink, forwards: Iterable[bytes]) -> None:
         """This broker has closed. Without a reply, the other one would not know that it may repeat these requests."""
@@ -275,13 +275,13 @@ class RemoteRequestHandler:
         sender = Sender(self._broker.routes.get, _SEND, id_owner(author), actor or NO_ACTOR)
         done = partial(self._on_plain_stored, link)
         position = 0
-        while run := rows[position : position + _RUN_MAX]:
+        while burst := rows[position : position + _BURST_MAX]:
             may_store = self._view.may_serve() and not self._returning
-            count = self._partitions.mixed_sends.send(run, sender, done) if may_store else 0
+            count = self._partitions.mixed_sends.send(burst, sender, done) if may_store else 0
             self._processed += count
             position += count
-            if count < len(run):
-                self._process(link, run[count])
+            if count < len(burst):
+                self._process(link, burst[count])
                 position += 1
 
     def _on_plain_stored(self, link: PeerLink, failure: Mq9Error | None, msg_ids: list[int], rows: list[Forward]) -> None:
@@ -294,7 +294,7 @@ class RemoteRequestHandler:
             client.actor = forward.actor or NO_ACTOR
             RemoteRequest(self._broker, link, client, forward, self._dropped).fail(failure)
 
-    def _store_run(self, link: PeerLink, row: Forward) -> int:
+    def _store_burst(self, link: PeerLink, row: Forward) -> int:
         """Store the first SENDs of a row together. Returns how many."""
         partition = self._partitions.get(row.slot)
         if partition is None or self._returning or row.epoch > self._view.epoch(row.slot):
@@ -302,29 +302,29 @@ class RemoteRequestHandler:
         if not row.subjects:
             client = self._client(link, row)
             client.actor = row.actor or NO_ACTOR
-            count = self._broker.process_run(
+            count = self._broker.process_burst(
                 RemoteSends(self._broker, link, client, row, self._dropped), partition, sends_in(row)
             )
         elif self._has_checks(row):
             return 0
         else:
             sender = Sender(self._broker.routes.get, _SEND, id_owner(row.author), row.actor or NO_ACTOR)
-            count = self._partitions.mixed_sends.send_part(sends_in(row), sender, partial(self._on_run_stored, link, row))
+            count = self._partitions.mixed_sends.send_part(sends_in(row), sender, partial(self._on_burst_stored, link, row))
         self._processed += count
         return count
 
-    def _on_run_stored(
-        self, link: PeerLink, row: Forward, failure: Mq9Error | None, msg_ids: list[int], run: list[Publish]
+    def _on_burst_stored(
+        self, link: PeerLink, row: Forward, failure: Mq9Error | None, msg_ids: list[int], burst: list[Publish]
     ) -> None:
         if failure is None:
-            link.send_row("replies", Reply(row.request, stored=len(run), msg_ids=msg_ids), ROW_BYTES + _ID_BYTES * len(run))
+            link.send_row("replies", Reply(row.request, stored=len(burst), msg_ids=msg_ids), ROW_BYTES + _ID_BYTES * len(burst))
         else:
-            self._on_plain_stored(link, failure, [], self._split(row)[: len(run)])
+            self._on_plain_stored(link, failure, [], self._split(row)[: len(burst)])
 
     def _process(self, link: PeerLink, forward: Forward) -> None:
         internal = self._internal.get(forward.subject)
         if internal is not None and forward.slot == NO_SLOT:
-            self._run_internal(link, forward, internal)
+            self._burst_internal(link, forward, internal)
             return
         if not forward.request:
             self._on_notice(link, forward)
@@ -337,7 +337,7 @@ class RemoteRequestHandler:
             return
         self._processed += 1
         if internal is not None:
-            self._run_internal(link, forward, internal)
+            self._burst_internal(link, forward, internal)
             return
         client = self._client(link, forward)
         if not (forward.reply or forward.header) and self._acknowledge(link, client, forward):
@@ -403,7 +403,7 @@ class RemoteRequestHandler:
         link.send_row("replies", Reply(client_id, PROBE), ROW_BYTES)
         return True
 
-    def _run_internal(self, link: PeerLink, forward: Forward, handler: InternalHandler) -> None:
+    def _burst_internal(self, link: PeerLink, forward: Forward, handler: InternalHandler) -> None:
         def on_done(failure: Mq9Error | None, payload: bytes) -> None:
             reply = Reply(forward.request, payload=payload)
             if failure is not None:

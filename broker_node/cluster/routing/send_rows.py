@@ -8,7 +8,7 @@ from typing import Final
 
 from broker_node.cluster.routing.envelopes import Forward
 from broker_node.cluster.view import PeerLink
-from broker_node.commands.request import Request, RequestRun
+from broker_node.commands.request import Request, RequestBurst
 from mq9.access.principal import Actor, Author
 from mq9.nats.frames import Publish
 
@@ -18,14 +18,14 @@ _content: Final = attrgetter("reply", "header", "payload")
 Origin = tuple[int, Actor | None, Author | None]  # what the leader needs of a client; the number is its dialect
 
 
-def origin_of(sends: RequestRun) -> Origin:
+def origin_of(sends: RequestBurst) -> Origin:
     """Clients with the same origin can share a row."""
     return sends.client.dialect, sends.client.actor if sends.broker.audit is not None else None, sends.author
 
 
-def size_of(run: list[Publish]) -> int:
+def size_of(burst: list[Publish]) -> int:
     """The sum of `Request.size`."""
-    return sum([len(each.subject) + len(each.reply) + len(each.header) + len(each.payload) for each in run])
+    return sum([len(each.subject) + len(each.reply) + len(each.header) + len(each.payload) for each in burst])
 
 
 @dataclass(slots=True)
@@ -37,7 +37,7 @@ class SendRow:
     slot: int  # of the first message
     size: int = 0
     messages: list[Publish] = field(default_factory=list)
-    runs: list[tuple[RequestRun, list[Publish]]] = field(default_factory=list)  # the same by client
+    bursts: list[tuple[RequestBurst, list[Publish]]] = field(default_factory=list)  # the same by client
     number: int = 0  # of the first message, when the row is sent
 
     def envelope(self, epoch: int, *, is_mixed: bool) -> Forward:
@@ -64,8 +64,8 @@ class SendRow:
     def request(self, number: int) -> Request:
         """One of the messages as a request of its own."""
         position = number - self.number
-        for sends, run in self.runs:
-            if position < len(run):
-                return next(sends.requests([run[position]]))
-            position -= len(run)
+        for sends, burst in self.bursts:
+            if position < len(burst):
+                return next(sends.requests([burst[position]]))
+            position -= len(burst)
         raise AssertionError("the row does not have this number")

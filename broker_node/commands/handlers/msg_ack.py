@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from broker_node.commands.content import screen_reason
-from broker_node.commands.request import Request, RequestRun
+from broker_node.commands.request import Request, RequestBurst
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.model import Mailbox
@@ -53,29 +53,29 @@ def handle(request: Request) -> None:
         request.finish(None)
 
 
-class AckRun(RequestRun):
+class AckBurst(RequestBurst):
     """Consecutive ACKs of one client, each of one message of a mailbox."""
 
     __slots__ = ()
 
-    def _stage(self, partition: Partition, run: list[Publish]) -> int:
+    def _stage(self, partition: Partition, burst: list[Publish]) -> int:
         mailbox = self.mailbox(partition)
-        ack = _read_run(run)
+        ack = _read_burst(burst)
         count = partition.ack_processor.count_independent(mailbox, ack)
         if not count:
             return 0
-        ack, run = ack._replace(msg_ids=ack.msg_ids[:count]), run[:count]
+        ack, burst = ack._replace(msg_ids=ack.msg_ids[:count]), burst[:count]
         if self.event is not None:
             describe(self.event, ack)
-        partition.ack_processor.ack(mailbox, ack, lambda failure: self._on_stored(failure, 0, run), count)
-        return self._on_staged(run)
+        partition.ack_processor.ack(mailbox, ack, lambda failure: self._on_stored(failure, 0, burst), count)
+        return self._on_staged(burst)
 
 
-def _read_run(run: list[Publish]) -> Ack:
+def _read_burst(burst: list[Publish]) -> Ack:
     """The first requests as one, if they only acknowledge a message each, for the same group and in the same way."""
     first: SingleAckRequest | None = None
     msg_ids: list[int] = []
-    for message in run:
+    for message in burst:
         try:
             body = decode(single_ack_decoder, message.payload)
         except Mq9Error:

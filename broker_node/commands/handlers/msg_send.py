@@ -14,7 +14,7 @@ from broker_node.base.loops import SEND_REPLY
 from broker_node.base.subjects import FROM_PEER
 from broker_node.commands.quarantine import admit_or_hold
 from broker_node.commands.references import attach_upload, find_input_files
-from broker_node.commands.request import Request, RequestRun, Route
+from broker_node.commands.request import Request, RequestBurst, Route
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, Offer, admit, prepare
 from broker_node.mailbox.writing.delay_queue import delay_fields
@@ -27,7 +27,7 @@ from mq9.protocol.options import IN_MEMORY
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
 
-# How long the replies to the first part of a run wait for the other parts. A forwarded part also waits in the queues of
+# How long the replies to the first part of a burst wait for the other parts. A forwarded part also waits in the queues of
 # a link and of another broker, so it usually needs two or three times as long.
 _WAIT_FACTOR: Final = 4  # times the time of the first part
 _WAIT_S_MAX: Final = 0.1
@@ -115,41 +115,41 @@ class _EarlyReply:
             done(failure, msg_id, duplicate)
 
 
-class SendRun(RequestRun):
+class SendBurst(RequestBurst):
     """Consecutive SENDs of one client to one mailbox."""
 
     __slots__ = ()
 
-    def _stage(self, partition: Partition, run: list[Publish]) -> int:
+    def _stage(self, partition: Partition, burst: list[Publish]) -> int:
         mailbox = self.mailbox(partition)
-        return self._on_staged(run[: partition.writer.send_run(mailbox, run, self.id_owner, self._on_stored)])
+        return self._on_staged(burst[: partition.writer.send_burst(mailbox, burst, self.id_owner, self._on_stored)])
 
-    def reply(self, run: list[Publish], first_id: int) -> None:
+    def reply(self, burst: list[Publish], first_id: int) -> None:
         """The messages are stored."""
-        self.broker.counters.send_seconds.add(self.broker.clock.monotonic_s() - self.started_s, len(run))
-        self.client.reply_to_sends(run, first_id)
+        self.broker.counters.send_seconds.add(self.broker.clock.monotonic_s() - self.started_s, len(burst))
+        self.client.reply_to_sends(burst, first_id)
 
 
 @dataclass(slots=True)
-class MixedSendRun(RequestRun):
+class MixedSendBurst(RequestBurst):
     """Consecutive SENDs of one client to different mailboxes.
 
     In a cluster, each shard stores its *part* at another moment. A busy client answers each reply with a new request, so
-    separate writes of the replies would make its runs shorter and shorter. Therefore the replies to the earlier parts wait
+    separate writes of the replies would make its bursts shorter and shorter. Therefore the replies to the earlier parts wait
     a limited time for the last one (decision 0134).
     """
 
     _open: int = field(default=0, init=False)  # messages for whose result earlier replies wait
     _timer: Cancellable | None = field(default=None, init=False)  # ends this wait
 
-    def process(self, partition: Partition, run: list[Publish]) -> int:
+    def process(self, partition: Partition, burst: list[Publish]) -> int:
         """The audit log gets an event for each message."""
-        return self._stage(partition, run)
+        return self._stage(partition, burst)
 
-    def _stage(self, partition: Partition, run: list[Publish]) -> int:
+    def _stage(self, partition: Partition, burst: list[Publish]) -> int:
         find = self.broker.known_routes(self.client).get
         sender = Sender(find, self.route.command, self.id_owner, self.client.actor)
-        count = self.broker.cluster.mixed_sends.send(run, sender, self._on_all_stored)
+        count = self.broker.cluster.mixed_sends.send(burst, sender, self._on_all_stored)
         self.broker.counters.commands += count
         self._open += count
         return count
@@ -173,10 +173,10 @@ class MixedSendRun(RequestRun):
             wait_s = min(_WAIT_FACTOR * needed_s, _WAIT_S_MAX)
             self._timer = self.broker.hooks.call_later(wait_s, self._on_wait_over)
 
-    def requests(self, run: list[Publish]) -> Iterator[Request]:
+    def requests(self, burst: list[Publish]) -> Iterator[Request]:
         """These messages continue alone, so later parts do not wait for them."""
-        self._open -= len(run)
-        return RequestRun.requests(self, run)
+        self._open -= len(burst)
+        return RequestBurst.requests(self, burst)
 
     def _on_wait_over(self) -> None:
         self._stop_waiting()
@@ -187,11 +187,11 @@ class MixedSendRun(RequestRun):
         self._timer.cancel()
         self._open, self._timer = 0, None
 
-    def _on_all_stored(self, failure: Mq9Error | None, ids: list[int], run: list[Publish]) -> None:
+    def _on_all_stored(self, failure: Mq9Error | None, ids: list[int], burst: list[Publish]) -> None:
         if failure is None:
-            self.on_part_stored(run, ids)
+            self.on_part_stored(burst, ids)
             return
-        for request in self.requests(run):
+        for request in self.requests(burst):
             request.fail(failure)
 
     def _target_of(self, message: Publish) -> tuple[Route, int]:

@@ -61,7 +61,7 @@ class RemoteCommands:
         self._peers = peers
         rows = {row.name: row for row in commands.values()}
         self._rows = {name: rows[name]._replace(handler=self._call) for name in TASK_COMMANDS}
-        self._rows[SEND] = rows[SEND]._replace(handler=self._send, run=None)
+        self._rows[SEND] = rows[SEND]._replace(handler=self._send, burst=None)
 
     def resolve(self, subject: bytes) -> Route:
         """`find_route` for a broker that knows names of clusters."""

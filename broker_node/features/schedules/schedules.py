@@ -69,7 +69,7 @@ _OVERTAKE_MS: Final = 250  # a schedule with a timer of its own waits so long fo
 _WAIT_MS_MAX: Final = 1000  # the timer uses the monotonic clock, and somebody may correct the other clocks meanwhile
 _ENTRIES_PER_QUEUE: Final = 64  # in one round
 _ROUND_BYTES_MAX: Final = 4 * 1024 * 1024  # no further run is staged before the commit
-_RUN_BYTES: Final = 4096  # a run counts as so many bytes more than its message, so a round has at most 1,024 runs
+_BURST_BYTES: Final = 4096  # a run counts as so many bytes more than its message, so a round has at most 1,024 runs
 _ROWS_PER_RUN: Final = 25  # a scan reads this many rows in the time of one run
 _LISTED: Final = 10  # for each mailbox in MAILBOX.LS, whose page then has as many as one of SCHEDULE.LIST
 _FIRST_OWNER: Final = -(1 << 20)  # of the scans; neither connections nor the reclaimer have these ids
@@ -295,7 +295,7 @@ class Schedules(PartitionPart):
         entries = ((queue, key) for queue in queues for key in queue.keys(queue.now_ms(self._clock), _ENTRIES_PER_QUEUE))
         for queue, key in entries:
             stored_bytes = self._on_entry(queue, key)
-            size_bytes += stored_bytes + _RUN_BYTES
+            size_bytes += stored_bytes + _BURST_BYTES
             yield _ROWS_PER_RUN + stored_bytes // SCAN_ROW_BYTES
             if size_bytes > _ROUND_BYTES_MAX:
                 break

@@ -12,7 +12,7 @@ The `Origin` says how each step applies. Code that needs the options before step
 These steps run on the leader of the mailbox. The broker of the client decides about the grants for a request before it forwards
 it: commands/gate.py asks `check_send` and `check_item` what the options need.
 
-The options are the rows of mq9/protocol/options.py. Runs of messages without options do not come here: see
+The options are the rows of mq9/protocol/options.py. Bursts of messages without options do not come here: see
 `plain_idempotency_id`.
 """
 

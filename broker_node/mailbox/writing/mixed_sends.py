@@ -1,8 +1,8 @@
 """Consecutive SENDs to different mailboxes of this broker, which are stored in one step.
 
 It only processes messages without options, except an idempotency id, for mailboxes that are in use and have room. Anything else
-ends the run, and `MessageWriter` decides. In a cluster, the mailboxes can belong to several partitions, which commit separately.
-So a run has *parts*: consecutive messages for the same partition.
+ends the burst, and `MessageWriter` decides. In a cluster, the mailboxes can belong to several partitions, which commit
+separately. So a burst has *parts*: consecutive messages for the same partition.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Target(Protocol):
 
 
 class Sender(msgspec.Struct, gc=False):
-    """The client of a run."""
+    """The client of a burst."""
 
     find: Callable[[bytes], Target | None]  # what it may do with a subject without another check
     command: object  # the SEND among the commands
@@ -76,42 +76,42 @@ class MixedSends:
         self._window_ms = 1000 * host.settings.dedup_window_s
         self._room = Room(host)
 
-    def send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
-        """Store the first messages of `run`, and call `done` for each part of them. Returns how many; `MessageWriter.send` must
+    def send(self, burst: list[Message], sender: Sender, done: Done[Message]) -> int:
+        """Store the first messages of `burst`, and call `done` for each part of them. Returns how many; `MessageWriter.send` must
         process the next one. In a cluster, the lease of the broker must be valid. Never raises."""
-        total = count = self.send_part(run, sender, done)
-        while count and total < len(run):
-            count = self.send_part(run[total:], sender, done)
+        total = count = self.send_part(burst, sender, done)
+        while count and total < len(burst):
+            count = self.send_part(burst[total:], sender, done)
             total += count
         return total
 
-    def send_part(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
+    def send_part(self, burst: list[Message], sender: Sender, done: Done[Message]) -> int:
         """`send` for the first part."""
         try:
             with self._commit.atomic():
-                return self._send(run, sender, done)
+                return self._send(burst, sender, done)
         except Exception:  # not with the handler, which would take a staged message for a stored one
             log.exception("a bug in a SEND")
             self._counters.errors += 1
-            done(error("INTERNAL"), [], run)
-            return len(run)
+            done(error("INTERNAL"), [], burst)
+            return len(burst)
 
-    def _send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
+    def _send(self, burst: list[Message], sender: Sender, done: Done[Message]) -> int:
         now_ms = self._clock.wall_ms()
         until_ms = now_ms + self._window_ms
         mailboxes, msg_ids = stage_part(
-            run,
+            burst,
             (sender.find, sender.command),
             (partial(self._ids.plain_entries, sender.id_owner, until_ms), until_ms),
             self._active,
             self._room.limits_for_c(),
             now_ms,
         )
-        if len(mailboxes) < len(run):
-            self._stage_others(run[len(mailboxes) :], sender, now_ms, mailboxes, msg_ids)
+        if len(mailboxes) < len(burst):
+            self._stage_others(burst[len(mailboxes) :], sender, now_ms, mailboxes, msg_ids)
         if not mailboxes:
             return 0
-        backend, part = mailboxes[0].backend, run[: len(mailboxes)]
+        backend, part = mailboxes[0].backend, burst[: len(mailboxes)]
         if self._has_audit and (audit := backend.writer.mailboxes.audit) is not None:
             audit.add_sends(sender.actor, mailboxes, msg_ids, part)
         backend.commit.then(self._on_stored, mailboxes, msg_ids, now_ms, part, done)

@@ -3,9 +3,9 @@
     way                       messages                                      asks
     `MessageWriter.send`      one, with any options                         `fits`, in `check_room`
     `Sends.open_task`         one that only opens a task                    the same
-    `MessageWriter.send_run`  many to one mailbox                           `is_open` and `left`, once for all
+    `MessageWriter.send_burst`  many to one mailbox                           `is_open` and `left`, once for all
     `MixedSends`              many to several mailboxes                     `fits`
-    `stage_part` in C         the same, for the usual ones                  `Mailbox.accepts_runs`, and `limits_for_c`
+    `stage_part` in C         the same, for the usual ones                  `Mailbox.accepts_bursts`, and `limits_for_c`
 
 The answer is "yes" or "not without a decision". Only `MessageWriter.check_room` makes this decision: it asks the rules of an
 extension, removes old messages, or raises the error. So each other way stops at the first message without a "yes".
@@ -36,7 +36,7 @@ class Room:
 
     def is_open(self, mailbox: Mailbox, size: int) -> bool:
         """Whether only `left` limits the next messages, which have this size together."""
-        return mailbox.accepts_runs and self.has_storage(mailbox, size)
+        return mailbox.accepts_bursts and self.has_storage(mailbox, size)
 
     def has_storage(self, mailbox: Mailbox, size: int) -> bool:
         """Whether the disk or the memory, and the account of the mailbox, can take so many more bytes."""

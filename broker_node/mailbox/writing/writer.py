@@ -41,8 +41,8 @@ from mq9.protocol.priority import NORMAL
 
 # The result of a SEND: (error or None, msg_id, duplicate). The msg_id of a delayed message is DELAYED_ID.
 SendDone = Callable[[Mq9Error | None, int, bool], None]
-# The result of a run of SENDs: (error or None, first msg_id, messages).
-RunDone = Callable[[Mq9Error | None, int, list[Publish]], None]
+# The result of a burst of SENDs: (error or None, first msg_id, messages).
+BurstDone = Callable[[Mq9Error | None, int, list[Publish]], None]
 DELAYED_ID: Final = -1
 ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # messages in one commit
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
@@ -122,8 +122,8 @@ class MessageWriter:
         else:
             mailbox.backend.commit.then(self._on_stored, mailbox, options.key, msg_id, replaced, done)
 
-    def send_run(self, mailbox: Mailbox, run: list[Publish], id_owner: bytes, done: RunDone) -> int:
-        """Store the first messages of `run` together, which takes a fraction of the time. Returns how many. `id_owner`: to whom
+    def send_burst(self, mailbox: Mailbox, burst: list[Publish], id_owner: bytes, done: BurstDone) -> int:
+        """Store the first messages of `burst` together, which takes a fraction of the time. Returns how many. `id_owner`: to whom
         their idempotency ids belong.
 
         `send` must process the next one, because it has options, is a duplicate or has no room. If the result is not 0, calls
@@ -131,44 +131,44 @@ class MessageWriter:
         """
         backend, commit = mailbox.backend, mailbox.backend.commit
         # Only a store in memory needs the size, and the sum takes time.
-        size = sum([len(message.payload) for message in run]) if backend.in_memory is not None else 0
+        size = sum([len(message.payload) for message in burst]) if backend.in_memory is not None else 0
         if not self.room.is_open(mailbox, size):
             return 0
         now_ms = self.mailboxes.clock.wall_ms()
         first_id = mailbox.last_id + 1
         with commit.atomic():
-            count = self._stage_ids(mailbox, run, id_owner, now_ms + self.dedup_window_ms)
+            count = self._stage_ids(mailbox, burst, id_owner, now_ms + self.dedup_window_ms)
             if not count:
                 return 0
-            run = run[:count]
+            burst = burst[:count]
             mailbox.last_ms = create_ms = max(mailbox.last_ms, now_ms)
             rows = commit.batch.tables[Table.MESSAGE]
-            size = pack_messages(rows, mailbox.id, NORMAL, first_id, create_ms, run)
+            size = pack_messages(rows, mailbox.id, NORMAL, first_id, create_ms, burst)
             mailbox.last_id += count
             mailbox.counts[NORMAL] += count
             mailbox.size_bytes += size
             commit.batch.bytes_staged += size
             if not mailbox.is_state_dirty:
                 backend.mark_dirty(mailbox)
-            mailbox.after_commit(self._on_run_stored, mailbox, first_id, run, done)
+            mailbox.after_commit(self._on_burst_stored, mailbox, first_id, burst, done)
             if len(rows) > ROWS_MAX:
                 commit.seal()
         return count
 
-    def _stage_ids(self, mailbox: Mailbox, run: list[Publish], id_owner: bytes, until_ms: int) -> int:
-        """How many messages at the start of `run` are new, have room, and have no options except an idempotency id.
+    def _stage_ids(self, mailbox: Mailbox, burst: list[Publish], id_owner: bytes, until_ms: int) -> int:
+        """How many messages at the start of `burst` are new, have room, and have no options except an idempotency id.
         Stages these ids."""
         room_messages, room_bytes = self.room.left(mailbox)
-        if room_messages < len(run) or mailbox.size_bytes > mailbox.backend.crowded_bytes:
-            self.retention.prepare(mailbox, len(run))
+        if room_messages < len(burst) or mailbox.size_bytes > mailbox.backend.crowded_bytes:
+            self.retention.prepare(mailbox, len(burst))
             room_messages, room_bytes = self.room.left(mailbox)
-        run = run[: max(room_messages, 0)]
+        burst = burst[: max(room_messages, 0)]
         next_id = mailbox.last_id + 1
         position = 0
-        while position < len(run):
-            count, size, start, ends = count_plain(run, position, room_bytes)
+        while position < len(burst):
+            count, size, start, ends = count_plain(burst, position, room_bytes)
             if not count:  # there may be other headers, for example of a trace
-                message = run[position]
+                message = burst[position]
                 size = len(message.header) + len(message.payload)
                 idempotency_id = plain_idempotency_id(message.header) if size <= room_bytes else None
                 if idempotency_id is None:
@@ -182,13 +182,13 @@ class MessageWriter:
                 break
         return position
 
-    def _on_run_stored(
-        self, failure: Mq9Error | None, mailbox: Mailbox, first_id: int, run: list[Publish], done: RunDone
+    def _on_burst_stored(
+        self, failure: Mq9Error | None, mailbox: Mailbox, first_id: int, burst: list[Publish], done: BurstDone
     ) -> None:
-        self.on_committed(failure, mailbox, b"", first_id + len(run) - 1, None)
+        self.on_committed(failure, mailbox, b"", first_id + len(burst) - 1, None)
         if failure is None:
-            self.counters.sends += len(run)
-        done(failure, first_id, run)
+            self.counters.sends += len(burst)
+        done(failure, first_id, burst)
 
     def stage(self, mailbox: Mailbox, new: NewMessage, now_ms: int, age_ms: int = 0) -> StoredMessage:
         """Put the rows of one message into the open batch. Its id is then `mailbox.last_id`.

@@ -2,7 +2,7 @@
 
     greeting --> start-ok, with credentials --> tune-ok --> open --> channels --> close
 
-Publications and acknowledgements are processed in runs, and many can be in progress. Any other method waits for them, and later
+Publications and acknowledgements are processed in bursts, and many can be in progress. Any other method waits for them, and later
 input waits for its reply. So a client sees the effects of its frames in their order, whichever brokers lead its queues.
 """
 
@@ -103,7 +103,7 @@ class AmqpConnection(BaseSession[Input]):
     has_ended: bool = False
     _parser: Parser = field(init=False)
     _expected: type[Frame] | None = commands.Connection.StartOk  # None: the connection is open
-    _collecting: dict[Channel, None] = field(default_factory=dict)  # they have a run that has not begun
+    _collecting: dict[Channel, None] = field(default_factory=dict)  # they have a burst that has not begun
     _in_progress: int = 0
     _waiting: Method | None = None  # until nothing is in progress
     _places: int = 0
@@ -174,7 +174,7 @@ class AmqpConnection(BaseSession[Input]):
         return channel
 
     def flush(self) -> None:
-        """Begin the runs that the channels have collected."""
+        """Begin the bursts that the channels have collected."""
         channels, self._collecting = self._collecting, {}
         for channel in channels:
             channel.publisher.flush()

@@ -1,4 +1,4 @@
-"""The publications of one channel: collects runs, passes them on, and confirms or returns their messages."""
+"""The publications of one channel: collects bursts, passes them on, and confirms or returns their messages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _WEIGHT_BYTES: Final = 4096  # a large message counts as several, so that at mos
 
 
 @dataclass(slots=True, eq=False)
-class _Run:
+class _Burst:
     """Consecutive publications with one target. They are confirmed together."""
 
     target: Target
@@ -53,29 +53,34 @@ class Publisher:
         self.confirms = False
         self._channel = channel
         self._next_tag = 1
-        self._run: _Run | None = None  # it has not begun
-        self._messages: list[tuple[Publish, Routed]] = []  # of this run
+        self._burst: _Burst | None = None  # it has not begun
+        self._messages: list[tuple[Publish, Routed]] = []  # of this burst
         self._properties = self._header = self._reply = b""  # of its latest message, which the next one often repeats
-        self._begun: dict[_Run, None] = {}
+        self._begun: dict[_Burst, None] = {}
 
     def add(self, content: Content) -> None:
         """Raises AmqpError."""
         if content.size != len(content.body):
             raise AmqpError(Code.PRECONDITION_FAILED, f"message size {content.size} is larger than --max-payload")
-        run = self._run
-        if run is None or run.target != content.target or run.count >= AMQP_RUN_MAX or content.properties != self._properties:
+        burst = self._burst
+        if (
+            burst is None
+            or burst.target != content.target
+            or burst.count >= AMQP_RUN_MAX
+            or content.properties != self._properties
+        ):
             values = self._values(content)
             self._properties, self._header = content.properties, header_of(content.target, values)
             self._reply = permitted_reply(self._channel.connection, values)
             are_calls = b"reply-to" in values and value(self._header, "mq9-task") == NEW_TASK
             way = content.target, are_calls, more_keys_in(values)
-            if run is None or (run.target, run.are_calls, run.more_keys) != way or run.count >= AMQP_RUN_MAX:
+            if burst is None or (burst.target, burst.are_calls, burst.more_keys) != way or burst.count >= AMQP_RUN_MAX:
                 self.flush()
-                self._run = run = _Run(*way, self._next_tag)
-        done = partial(self._on_routed, run, run.first_tag + run.count, content)
+                self._burst = burst = _Burst(*way, self._next_tag)
+        done = partial(self._on_routed, burst, burst.first_tag + burst.count, content)
         self._messages.append((Publish(b"", self._reply, self._header, content.body), done))
-        run.count += 1
-        run.weight += 1 + (content.size + len(self._header)) // _WEIGHT_BYTES
+        burst.count += 1
+        burst.weight += 1 + (content.size + len(self._header)) // _WEIGHT_BYTES
 
     def _values(self, content: Content) -> Values:
         values, connection = read_properties(content.properties), self._channel.connection
@@ -89,13 +94,13 @@ class Publisher:
         return values
 
     def flush(self) -> None:
-        run, messages = self._run, self._messages
-        self._run, self._messages = None, []
-        if run is not None and self._channel.is_open:
-            self._next_tag += run.count * self.confirms
-            self._begun[run] = None
-            self._channel.connection.add_progress(run.weight)
-            self.route(run.target, messages, run.more_keys, are_calls=run.are_calls)
+        burst, messages = self._burst, self._messages
+        self._burst, self._messages = None, []
+        if burst is not None and self._channel.is_open:
+            self._next_tag += burst.count * self.confirms
+            self._begun[burst] = None
+            self._channel.connection.add_progress(burst.weight)
+            self.route(burst.target, messages, burst.more_keys, are_calls=burst.are_calls)
 
     def route(
         self,
@@ -117,29 +122,29 @@ class Publisher:
         else:
             connection.routing.publish(target.exchange, target.key, messages, more_keys)
 
-    def _on_routed(self, run: _Run, tag: int, content: Content, result: bool | Failure) -> None:
-        channel, target = self._channel, run.target
+    def _on_routed(self, burst: _Burst, tag: int, content: Content, result: bool | Failure) -> None:
+        channel, target = self._channel, burst.target
         if isinstance(result, bool):
             if not result and target.is_mandatory:
                 method = method_frame(channel.number, Basic.Return, Code.NO_ROUTE, "NO_ROUTE", target.exchange, target.key)
                 channel.send_message(method, content.properties, content.body)
         elif self.confirms and isinstance(result, Mq9Error) and not isinstance(result, RequestError):
-            run.refused |= {tag}
+            burst.refused |= {tag}
         elif not is_overflow(result):
             channel.fail(result, Basic.Publish)
         elif channel.transaction is not None:
             channel.transaction.is_partial = True
-        run.ended += 1
-        if run.ended == run.count:
+        burst.ended += 1
+        if burst.ended == burst.count:
             if self.confirms and channel.is_open:
-                self._confirm(run)
-            del self._begun[run]
-            channel.connection.add_progress(-run.weight)
+                self._confirm(burst)
+            del self._begun[burst]
+            channel.connection.add_progress(-burst.weight)
 
-    def _confirm(self, run: _Run) -> None:
-        channel, tags = self._channel, range(run.first_tag, run.first_tag + run.count)
-        if run is next(iter(self._begun)) and not run.refused:
-            channel.connection.link.send(ack_frame(channel.number, tags[-1], run.count > 1))
+    def _confirm(self, burst: _Burst) -> None:
+        channel, tags = self._channel, range(burst.first_tag, burst.first_tag + burst.count)
+        if burst is next(iter(self._begun)) and not burst.refused:
+            channel.connection.link.send(ack_frame(channel.number, tags[-1], burst.count > 1))
         else:
             for tag in tags:
-                channel.send(Basic.Nack if tag in run.refused else Basic.Ack, tag, 0)
+                channel.send(Basic.Nack if tag in burst.refused else Basic.Ack, tag, 0)

@@ -267,14 +267,14 @@ class _Append:
         """Give the messages to the port: together if none can be refused alone, and otherwise one by one."""
         is_stream = address.startswith(STREAM_PREFIX)
         sends = [(message, partial(self._on_result, index)) for index, message in enumerate(messages, start)]
-        is_run = not is_stream and self._is_run(mailbox, messages)
-        runs = [sends] if is_run else [[each] for each in sends]
-        for run in runs:
-            self._pending += len(run)
+        is_burst = not is_stream and self._is_burst(mailbox, messages)
+        bursts = [sends] if is_burst else [[each] for each in sends]
+        for burst in bursts:
+            self._pending += len(burst)
             if is_stream:
-                self._publish(*run[0])
+                self._publish(*burst[0])
             else:
-                self._client.port.send(address, run)
+                self._client.port.send(address, burst)
             if self._failure is not None:
                 return
 
@@ -289,7 +289,7 @@ class _Append:
                 sequence.advance(0, ignore_result)  # a smaller batch must not overtake this one
             raise
 
-    def _is_run(self, mailbox: Mailbox, messages: list[Publish]) -> bool:
+    def _is_burst(self, mailbox: Mailbox, messages: list[Publish]) -> bool:
         """Whether the mailbox takes all of the messages or none."""
         settings = self._broker.settings
         size = sum([len(each.header) + len(each.payload) + _RECORD_BYTES for each in messages])

@@ -82,7 +82,7 @@ class MqttConnection(BaseSession[_Input]):
     _last: Disconnect | None = None  # of the client
     _is_connected: bool = False  # the CONNACK is sent
     _has_ended: bool = False
-    _is_called: bool = False  # the conversation runs, and must not learn of the end before it has returned
+    _is_called: bool = False  # the conversation bursts, and must not learn of the end before it has returned
     _timer: Timer | None = None  # for the keep alive
 
     def __post_init__(self) -> None:
@@ -108,7 +108,7 @@ class MqttConnection(BaseSession[_Input]):
         if self._caller.presence.is_silent:
             self._caller.presence.on_life()
         self._parser.feed(data)
-        return _in_runs(self._parser)
+        return _in_bursts(self._parser)
 
     def _run(self, frames: Iterator[_Input]) -> None:
         now_s = self._manager.clock.monotonic_s
@@ -156,11 +156,11 @@ class MqttConnection(BaseSession[_Input]):
             self._conversation.on_packet(frame)
         return 0
 
-    def _until(self, run: deque[Publish], end_s: float) -> Iterator[Publish]:
+    def _until(self, burst: deque[Publish], end_s: float) -> Iterator[Publish]:
         """Take publications until the turn is over: each can have thousands of subscribers."""
         now_s = self._manager.clock.monotonic_s
-        while run:
-            packet = run.popleft()
+        while burst:
+            packet = burst.popleft()
             self.in_bytes += len(packet.payload)
             if self.farewell is not None and packet.qos:
                 self.farewell.on_request(packet.packet_id)
@@ -421,27 +421,27 @@ class MqttLink:
         self._connection.forget_subscription(b"%d" % id(sub))
 
 
-def _in_runs(parser: Parser) -> Iterator[_Input]:
+def _in_bursts(parser: Parser) -> Iterator[_Input]:
     """The complete packets, with consecutive publications or PUBACKs together. An error comes after earlier packets."""
     packet = parser.next_packet()
     while packet is not None:
-        run: deque[Publish] = deque()
+        burst: deque[Publish] = deque()
         acks: list[Ack] = []
         failure = None
         try:
-            while isinstance(packet, Publish) and len(run) < MQTT_RUN_MAX:
-                run.append(packet)
+            while isinstance(packet, Publish) and len(burst) < MQTT_RUN_MAX:
+                burst.append(packet)
                 packet = parser.next_packet()
             while isinstance(packet, Ack) and packet.kind is _PUBACK and len(acks) < MQTT_RUN_MAX:
                 acks.append(packet)
                 packet = parser.next_packet()
         except MqttError as raised:
             failure = raised
-        if packet is not None and not (run or acks):
+        if packet is not None and not (burst or acks):
             yield packet
             packet = parser.next_packet()
-        while run:  # until all are taken
-            yield run
+        while burst:  # until all are taken
+            yield burst
         if acks:
             yield acks
         if failure is not None:

@@ -51,7 +51,7 @@ def test_message_arrives_with_its_options_and_its_sender(us: Site, eu: Site, wir
     assert (us.status().sent, us.status().waiting_bytes, eu.status().received) == (2, 0, 2)
 
 
-def test_runs_keep_their_order(us: Site, eu: Site, wire: Wire) -> None:
+def test_bursts_keep_their_order(us: Site, eu: Site, wire: Wire) -> None:
     us.create("here")
     messages = [(("orders.in@eu", "here@us", "here")[number % 3], b"", b"%d" % number) for number in range(900)]
     assert not [reply for reply in us.operator.send_mixed(messages) if reply["error"]]
@@ -203,7 +203,7 @@ def test_failed_commits_lose_and_double_nothing(sender_fails: tuple[int, ...], r
     eu.create("box")
     wire, accepted = Wire(us, eu), []
     for start in (0, 300):
-        replies = us.operator.send_run("box@eu", [(b"", b"%d" % number) for number in range(start, start + 300)])
+        replies = us.operator.send_burst("box@eu", [(b"", b"%d" % number) for number in range(start, start + 300)])
         accepted += [str(number) for number, reply in enumerate(replies, start) if not reply["error"]]
         us.loop.advance(1)
     wire.run(20)

@@ -89,9 +89,9 @@ class Model:
     def fetch(self, box: str, count: int) -> None:
         config = {"num_msgs": count, "max_wait_ms": 0, "hold": True, "fence": True, "ack_wait_ms": 20_000}
         subject = self.client.publish(f"MSG.FETCH.{box}", {"group_name": "g", "deliver": "earliest", "config": config})
-        self.open.append((subject, lambda reply: [self.on_run(each | {"mail_address": box}) for each in reply["messages"]]))
+        self.open.append((subject, lambda reply: [self.on_burst(each | {"mail_address": box}) for each in reply["messages"]]))
 
-    def on_run(self, run: Reply) -> None:
+    def on_burst(self, run: Reply) -> None:
         box = run["mail_address"]
         assert run["payload"] == self.inputs.setdefault((box, run["task"]), run["payload"]) != ""
         if ended := run["headers"].get("mq9-cleanup"):

@@ -29,7 +29,9 @@ BYTES = 34  # of a message of `fill`
 def fill(js: JsClient, subject: str, count: int) -> None:
     """Store `count` messages, at most 250 or a multiple."""
     for _ in range(0, count, 250):
-        js.broker.broker.publisher.publish_run(js, [Publish(subject.encode(), b"", b"", b"m")] * min(count, 250), wants_echo=True)
+        js.broker.broker.publisher.publish_burst(
+            js, [Publish(subject.encode(), b"", b"", b"m")] * min(count, 250), wants_echo=True
+        )
         js.broker.loop.run()
 
 

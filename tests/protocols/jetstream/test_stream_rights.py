@@ -42,7 +42,7 @@ def publish_on_each_way(js: JsClient, subject: str, lines: bytes = b"", status: 
         return Publish(subject.encode(), reply, b"NATS/1.0%b\r\n%b%b\r\n" % (status, lines, more), b"m")
 
     entrance.take(js, message())
-    entrance.take_run(js, [message(), message()])
+    entrance.take_burst(js, [message(), message()])
     entrance.take(js, message(more=b"Nats-Batch-Id: b\r\nNats-Batch-Sequence: 1\r\nNats-Batch-Commit: 1\r\n"))
     entrance.take(js, message(b"_INBOX.b.10.ok.1.2.$FI"))
     entrance.store(js, message(), Terms(), None)

@@ -158,7 +158,7 @@ class Run:
         replies = [self.js.begin("nobody") for _ in range(count)]
         header = self.random.choice([b"", b"NATS/1.0\r\na: b\r\n\r\n"])
         run = [Publish(subject.encode(), each.pop().subject.encode(), header, b"x") for each in replies]
-        self.broker.broker.publisher.publish_run(self.js, run, wants_echo=True)
+        self.broker.broker.publisher.publish_burst(self.js, run, wants_echo=True)
         return [(each, self.model.publish(subject, {})) for each in replies]
 
     def step(self) -> None:

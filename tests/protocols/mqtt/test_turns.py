@@ -36,7 +36,7 @@ def test_many_copies_delay_only_their_publisher(scene: Scene) -> None:
     other.subscribe("one")
     flooder, seen = client_of(host, "eve"), []
     with WorkCounter(host.loop) as work:
-        publisher.publish_run(flooder, [Message(b"all", b"", b"", b"%d" % number) for number in range(50)], True)
+        publisher.publish_burst(flooder, [Message(b"all", b"", b"", b"%d" % number) for number in range(50)], True)
         assert list(publisher.slowed) == [flooder.id]
         assert host.broker.parts[MqttSessions].copies.waiting_bytes < 100_000
         terms = Terms(lambda _: seen.append(_stats(scene)["copies"]))

@@ -304,14 +304,14 @@ class Routing:
 
     async def _publish(self, exchange: str) -> None:
         """Take the first publications. If their queues cannot be found, all of them get the error."""
-        run = self._next_run(exchange)
+        burst = self._next_burst(exchange)
         try:
-            routes = await self._route(exchange, run)
+            routes = await self._route(exchange, burst)
         except (Mq9Error, AmqpError) as failure:
-            for _ in run:
+            for _ in burst:
                 self._take().done(failure)
             return
-        routed = self._take_routed(run, routes)
+        routed = self._take_routed(burst, routes)
         has_copies = bool(exchange) and any(len(bindings) > 1 for _, bindings in routed)
         for binding, same in groupby(routed, partial(_direct_queue, has_copies)):
             if binding is not None:
@@ -321,22 +321,22 @@ class Routing:
             else:
                 self._send_copies(same)
 
-    def _next_run(self, exchange: str) -> list[_Publication]:
+    def _next_burst(self, exchange: str) -> list[_Publication]:
         """The first steps, while they are publications to this exchange."""
-        run: list[_Publication] = []
+        burst: list[_Publication] = []
         size_bytes = 0
         for step in islice(self._steps, AMQP_RUN_MAX):
             if isinstance(step, _Job) or step.exchange != exchange or size_bytes >= PAYLOAD_BYTES_MAX:
                 break
-            run.append(step)
+            burst.append(step)
             size_bytes += len(step.message.header) + len(step.message.payload)
-        return run
+        return burst
 
-    def _take_routed(self, run: list[_Publication], routes: list[list[Binding]]) -> list[tuple[_Publication, list[Binding]]]:
+    def _take_routed(self, burst: list[_Publication], routes: list[list[Binding]]) -> list[tuple[_Publication, list[Binding]]]:
         """Take as many publications as one commit can have. Those that the client may not send get their error."""
         routed: list[tuple[_Publication, list[Binding]]] = []
         size_bytes = 0
-        for each, bindings in zip(run, routes, strict=False):
+        for each, bindings in zip(burst, routes, strict=False):
             size_bytes += len(bindings) * len(each.message.payload)
             # A commit checks the room of its queues once, so it can have only one copy for a queue with a limit.
             must_be_first = len(bindings) > 1 and any(binding.is_limited for binding in bindings)
@@ -350,24 +350,24 @@ class Routing:
                 each.done(failure)
         return routed
 
-    async def _route(self, exchange: str, run: list[_Publication]) -> list[list[Binding]]:
-        if any(each.more_keys for each in run):
+    async def _route(self, exchange: str, burst: list[_Publication]) -> list[list[Binding]]:
+        if any(each.more_keys for each in burst):
             self._require(AMQP_ROUTES, "CC")
         if exchange:
             self._require(AMQP, "AMQP")
             address, ask = self._exchange(exchange), Ask(exchange, connection=self._id)
-            envelopes = [Envelope(each.key, each.more_keys, each.message.header) for each in run]
+            envelopes = [Envelope(each.key, each.more_keys, each.message.header) for each in burst]
             routes = await self._extension.without_stale(address, await find_queues(self._port, address, ask, envelopes))
         else:
             routes = [
-                [Binding(await self._find(key), key=key) for key in dict.fromkeys((each.key, *each.more_keys))] for each in run
+                [Binding(await self._find(key), key=key) for key in dict.fromkeys((each.key, *each.more_keys))] for each in burst
             ]
-        return await self._prepare(run, routes, has_scales=bool(exchange))
+        return await self._prepare(burst, routes, has_scales=bool(exchange))
 
-    async def _prepare(self, run: list[_Publication], routes: list[list[Binding]], *, has_scales: bool) -> list[list[Binding]]:
+    async def _prepare(self, burst: list[_Publication], routes: list[list[Binding]], *, has_scales: bool) -> list[list[Binding]]:
         """Tell the queues about messages that expire soon, and get the `max_priority` that their bindings lack."""
         asked: dict[bytes, bool] = {}
-        for each, bindings in zip(run, routes, strict=False):
+        for each, bindings in zip(burst, routes, strict=False):
             if _depends_on_queue(header := each.message.header):
                 is_short = self._broker.feature_level >= AMQP_ROUTES and model.expires_soon(header) is not None
                 if is_short or not has_scales:

@@ -74,14 +74,14 @@ def pull_from(consumer: Consumer, request: Request, body: bytes) -> None:
         consumer.stream.host.outlet.send(to, to, b"", status("409 Consumer is push based"), b"")
 
 
-def plain_seqs(consumer: Consumer, start: bytes, run: list[Publish]) -> list[int]:
+def plain_seqs(consumer: Consumer, start: bytes, burst: list[Publish]) -> list[int]:
     """The sequences in the first messages that are valid, only say +ACK, and whose subjects begin with `start`."""
     config = consumer.config
     if config.sample_freq or config.ack_policy == "none" or (config.ack_policy == "all" and consumer.owner.removes_acked):
         return []
-    seqs = read_acks(run, start, consumer.unacked.after)
+    seqs = read_acks(burst, start, consumer.unacked.after)
     for count, seq in enumerate(seqs) if consumer.stream.mailbox.definition.restore is not None else ():
-        if is_undone(consumer.stream, seq, run[count].subject.split(b".")[7]):
+        if is_undone(consumer.stream, seq, burst[count].subject.split(b".")[7]):
             return seqs[:count]
     return seqs
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from broker_node.core import Broker, Client, Done, Port, Replied, ReplyToRun, Request, Route, Steps, Terms, store_publication
+from broker_node.core import Broker, Client, Done, Port, Replied, ReplyToBurst, Request, Route, Steps, Terms, store_publication
 from broker_node.core.streams import JS_API_PREFIX, JS_REQUESTS
-from broker_node.protocols.jetstream.api import grants, routes, runs
+from broker_node.protocols.jetstream.api import bursts, grants, routes
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, REPUBLISHED
 from broker_node.protocols.jetstream.api.retained import failure_in
 from broker_node.protocols.jetstream.streams.directory import Directory
@@ -91,14 +91,14 @@ class StreamEntrance:
             self._broker.core.show(message, None if wants_echo else client)
         self.on_message(client, message)
 
-    def process_run(self, client: Client, reply: ReplyToRun, run: list[Publish]) -> int:
+    def process_burst(self, client: Client, reply: ReplyToBurst, burst: list[Publish]) -> int:
         for sink in self._broker.publisher.sinks:
-            if sink is not self and any(sink.wants(message.subject) for message in run):
+            if sink is not self and any(sink.wants(message.subject) for message in burst):
                 return 0
-        return runs.process(self._broker, client, reply, run)
+        return bursts.process(self._broker, client, reply, burst)
 
     def may_wait(self, subject: bytes) -> bool:
-        return subject.startswith(runs.PULL_PREFIX)
+        return subject.startswith(bursts.PULL_PREFIX)
 
     def resolve(self, subject: bytes) -> Route | None:
         return routes.resolve(subject) if subject.startswith(JS_PREFIX) else None
@@ -113,9 +113,9 @@ class StreamEntrance:
             self.on_message(client, message, stream)
         return bool(stream)
 
-    def take_run(self, client: Client, run: list[Publish]) -> bool:
-        if stream := self._directory.stream_of(run[0].subject):
-            for message in run[runs.store_published(self._broker, client, run, stream) :]:
+    def take_burst(self, client: Client, burst: list[Publish]) -> bool:
+        if stream := self._directory.stream_of(burst[0].subject):
+            for message in burst[bursts.store_published(self._broker, client, burst, stream) :]:
                 self.on_message(client, message, stream)
         return bool(stream)
 

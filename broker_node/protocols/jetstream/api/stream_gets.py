@@ -35,7 +35,7 @@ _END_OF_BATCH: Final = b"NATS/1.0 204 EOB\r\n%b%b\r\n"
 _ONLY_PLACE: Final = (
     b"NATS/1.0\r\nNats-Stream: %b\r\nNats-Subject: %%b\r\nNats-Sequence: %%d\r\nNats-Time-Stamp: %%b.%%03d000Z\r\n\r\n"
 )
-_RUN_BYTES: Final = 256 * 1024  # of the replies to a run; then the session checks whether its client reads them
+_BURST_BYTES: Final = 256 * 1024  # of the replies to a burst; then the session checks whether its client reads them
 _LINES_BYTES: Final = 256  # about the headers that a reply adds to a message
 
 
@@ -163,7 +163,7 @@ def last_values(stream: Stream, subjects: list[bytes]) -> tuple[list[bytes], lis
     if not stream.config.allow_direct or stream.mailbox.staged_ops:
         return [], []
     seqs = list(takewhile(bool, [head[0] for head in stream.stored_heads(subjects)]))
-    messages, shift_ms = stream.read_many(seqs, _RUN_BYTES), stream.partition.clock.shift_ms
+    messages, shift_ms = stream.read_many(seqs, _BURST_BYTES), stream.partition.clock.shift_ms
     form = _ONLY_PLACE % stream.name.encode().replace(b"%", b"%%")
     headers = [
         _header(stream, Entry(seq, message))

@@ -14,7 +14,7 @@ from broker_node.core import Done, Scan, Timer, holds
 from broker_node.protocols.jetstream.consumers.backlog import fill_all, fill_last
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, ConsumerConfig, parse_time_ms
 from broker_node.protocols.jetstream.consumers.consumer_store import Head
-from broker_node.protocols.jetstream.consumers.delivery_runs import deliver_run
+from broker_node.protocols.jetstream.consumers.delivery_bursts import deliver_burst
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.push import Push
 from broker_node.protocols.jetstream.consumers.rights import DeliveryPermit
@@ -383,7 +383,7 @@ class Consumer:
         limit = min(limit, CONSUMER_UNACKED_MAX) if limit > 0 else CONSUMER_UNACKED_MAX
         is_crowded = self._has_acks and not self.owner.items.has_room(self.head.account, _STEP_MESSAGES)
         room = min(_STEP_MESSAGES, (1 if is_crowded else limit) - len(unacked.open))
-        count, size = deliver_run(self, room, _STEP_BYTES, now_s)
+        count, size = deliver_burst(self, room, _STEP_BYTES, now_s)
         for step in range(_STEP_MESSAGES - count):
             if not sender.is_wanted:
                 return inf

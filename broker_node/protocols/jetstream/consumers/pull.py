@@ -434,7 +434,7 @@ class Pull:
         request = next(iter(self._requests))
         return request.to, 0 if request.size or request.expires_s <= now_s else request.messages
 
-    def on_run_sent(self, count: int, now_s: float) -> None:
+    def on_burst_sent(self, count: int, now_s: float) -> None:
         """The first request has got so many messages."""
         request = next(iter(self._requests))
         request.messages -= count

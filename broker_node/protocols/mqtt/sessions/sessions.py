@@ -249,13 +249,13 @@ class MqttSessions:
         return self.directory.match(subject) is not None
 
     def take(self, client: Client, message: Message) -> bool:
-        return self.take_run(client, [message])
+        return self.take_burst(client, [message])
 
-    def take_run(self, client: Client, run: list[Message]) -> bool:
-        if not self.wants(run[0].subject):
+    def take_burst(self, client: Client, burst: list[Message]) -> bool:
+        if not self.wants(burst[0].subject):
             return False
-        runs = itertools.groupby(run, _qos_in)
-        return sum(self.copies.add(Publication(client, list(same), qos, b"", ignore_result)) for qos, same in runs if qos) > 0
+        bursts = itertools.groupby(burst, _qos_in)
+        return sum(self.copies.add(Publication(client, list(same), qos, b"", ignore_result)) for qos, same in bursts if qos) > 0
 
     def store(self, client: Client, message: Message, terms: Terms, done: Done | None) -> None:
         if not isinstance(terms, DeviceTerms):

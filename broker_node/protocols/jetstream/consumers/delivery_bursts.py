@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
 
 
-def deliver_run(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
+def deliver_burst(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
     """Send up to `room` messages, if the consumer has no special rules for them. Returns their number and size."""
     count = size = 0
     while count < room and size < bytes_max and (sent := _deliver(consumer, room - count, bytes_max - size, now_s))[0]:
@@ -20,7 +20,7 @@ def deliver_run(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> 
 
 
 def _deliver(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
-    """`deliver_run` for one block of the backlog."""
+    """`deliver_burst` for one block of the backlog."""
     sender, unacked, backlog, config = consumer.sender, consumer.unacked, consumer.backlog, consumer.config
     if backlog.count < 2 or not isinstance(sender, Pull) or unacked.due.count or config.headers_only:
         return 0, 0
@@ -37,7 +37,7 @@ def _deliver(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tup
     numbers = unacked.consumer_seq, backlog.count, consumer.partition.clock.shift_ms
     parts, size = delivery_parts(messages, seqs, consumer.ack_start, numbers)
     receive(parts)
-    sender.on_run_sent(len(seqs), now_s)
+    sender.on_burst_sent(len(seqs), now_s)
     backlog.discard_until(seqs[-1])
     consumer.on_delivered(seqs, now_s)
     return len(seqs), size

@@ -1,4 +1,4 @@
-"""Consecutive publications that a stream stores in one step. A message that may be rejected ends the run: see publish.py."""
+"""Consecutive publications that a stream stores in one step. A message that may be rejected ends the burst: see publish.py."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Final
 from broker_node.core import Table, ignore_result
 from broker_node.core.streams import PLAIN_RECORD_BYTES, ROWS_MAX, NewIds, stream_messages
 from broker_node.protocols.jetstream.streams import storing
+from broker_node.protocols.jetstream.streams.burst_writer import BurstWriter
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS
-from broker_node.protocols.jetstream.streams.run_writer import RunWriter
 from broker_node.protocols.jetstream.streams.storing import ID_START
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_headers import number_in, options_in
@@ -30,29 +30,29 @@ _BEFORE_ID: Final = b"NATS/1.0\r\nNats-Msg-Id: "
 _ONLY_ID: Final = re.compile(re.escape(_BEFORE_ID) + rb"([!-}]{1,256})\r\n\r\n").fullmatch  # `~` can begin an owner token
 
 
-def store(stream: Stream, run: list[Publish], done: Stored) -> int:
+def store(stream: Stream, burst: list[Publish], done: Stored) -> int:
     """Stage the first messages, whose subjects the stream accepts. Returns how many, and calls `done` after their commit."""
-    if not _is_plain(stream) or _has_fast_ingest(run):
+    if not _is_plain(stream) or _has_fast_ingest(burst):
         return 0
-    headers = [each.header for each in run if each.header]
+    headers = [each.header for each in burst if each.header]
     joined = b"".join(headers)  # so that one search examines all messages
     lowered = joined.lower()
     if _has_unusual_header(headers, joined, lowered):
         return 0
     config, writer, commit = stream.config, stream.writer, stream.mailbox.backend.commit
-    size = _content_bytes(run) + len(joined) + len(run) * PLAIN_RECORD_BYTES
-    size = writer.size_of_records(len(run), size, len(headers))
-    is_over = _exceeds_limits(stream, len(run), size)
-    if (is_over and _depends_on_order(stream, joined)) or not _has_room(stream, run, size):
+    size = _content_bytes(burst) + len(joined) + len(burst) * PLAIN_RECORD_BYTES
+    size = writer.size_of_records(len(burst), size, len(headers))
+    is_over = _exceeds_limits(stream, len(burst), size)
+    if (is_over and _depends_on_order(stream, joined)) or not _has_room(stream, burst, size):
         return 0
-    create_ms, change = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms), RunWriter(stream)
+    create_ms, change = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms), BurstWriter(stream)
     options = _Options(stream, create_ms) if b"nats-" in lowered else None
     with commit.atomic():
-        count = change.stage(run, create_ms, options.accept if options is not None else None)
+        count = change.stage(burst, create_ms, options.accept if options is not None else None)
         if not count:
             return 0
         writer.last_msg_id = options.last_id if options is not None else b""
-        on_stored = partial(done, run[:count], change.first)
+        on_stored = partial(done, burst[:count], change.first)
         change.commit(ignore_result if is_over else on_stored)
         if is_over:
             stream.trimmer.run(stream.trimmer.apply_limits(of_subjects=False), on_stored)
@@ -88,8 +88,8 @@ def _is_plain(stream: Stream) -> bool:
     return not (config.sealed or config.no_ack or config.republish or stream.transform is not None)
 
 
-def _has_fast_ingest(run: list[Publish]) -> bool:
-    return b".$FI" in b"".join([each.reply for each in run])  # the end of its reply subjects
+def _has_fast_ingest(burst: list[Publish]) -> bool:
+    return b".$FI" in b"".join([each.reply for each in burst])  # the end of its reply subjects
 
 
 def _has_unusual_header(headers: list[bytes], joined: bytes, lowered: bytes) -> bool:
@@ -99,8 +99,8 @@ def _has_unusual_header(headers: list[bytes], joined: bytes, lowered: bytes) -> 
     return has_long_header or has_status or b"mq9-" in lowered
 
 
-def _content_bytes(run: list[Publish]) -> int:
-    return sum([len(each.subject) + len(each.payload) for each in run])
+def _content_bytes(burst: list[Publish]) -> int:
+    return sum([len(each.subject) + len(each.payload) for each in burst])
 
 
 def _exceeds_limits(stream: Stream, count: int, size: int) -> bool:
@@ -109,15 +109,15 @@ def _exceeds_limits(stream: Stream, count: int, size: int) -> bool:
 
 
 def _depends_on_order(stream: Stream, headers: bytes) -> bool:
-    """Whether a full stream must remove messages between those of a run, and not after the last one."""
+    """Whether a full stream must remove messages between those of a burst, and not after the last one."""
     return stream.config.discard == "new" or stream.config.max_msgs_per_subject > 0 or _LAST in headers
 
 
-def _has_room(stream: Stream, run: list[Publish], size: int) -> bool:
+def _has_room(stream: Stream, burst: list[Publish], size: int) -> bool:
     config, backend, account = stream.config, stream.mailbox.backend, stream.mailbox.definition.account
     if not backend.is_writable or account in stream.partition.mailboxes.full_accounts or not backend.has_room(account, size):
         return False
-    if config.max_msg_size > 0 and any(len(each.header) + len(each.payload) > config.max_msg_size for each in run):
+    if config.max_msg_size > 0 and any(len(each.header) + len(each.payload) > config.max_msg_size for each in burst):
         return False
     return not 0 < config.max_bytes < size
 

@@ -1,4 +1,4 @@
-"""The replies to a run of SENDs wait for its other shards, but not for long, and delay nothing else (decision 0134)."""
+"""The replies to a burst of SENDs wait for its other shards, but not for long, and delay nothing else (decision 0134)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Divides the publications of a JetStream client into runs, and into messages that need the usual way."""
+"""Divides the publications of a JetStream client into bursts, and into messages that need the usual way."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Processed(list[Publish]):
 
 
 def split(
-    messages: list[Publish], process: Callable[[list[Publish]], int], is_run: Callable[[bytes], bool]
+    messages: list[Publish], process: Callable[[list[Publish]], int], is_burst: Callable[[bytes], bool]
 ) -> Iterator[Publish | list[Publish]]:
     """`process` takes the first messages of a list, and returns how many. The caller can pause after each result.
 
@@ -34,7 +34,7 @@ def split(
             start, subject = position, messages[position].subject
             while position < end and messages[position].subject is subject:
                 position += 1
-            if position - start > 1 and is_run(subject):
+            if position - start > 1 and is_burst(subject):
                 yield messages[start:position]
             else:
                 yield from messages[start:position]

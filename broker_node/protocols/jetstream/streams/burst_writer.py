@@ -18,8 +18,8 @@ from mq9.protocol.message import StoredMessage
 Admit = Callable[[StoredMessage, int, int], bool]
 
 
-class RunWriter:
-    """One run: `stage`, and then `commit` if it has taken messages."""
+class BurstWriter:
+    """One burst: `stage`, and then `commit` if it has taken messages."""
 
     __slots__ = ("_added", "_added_bytes", "_changes", "_removed", "_removed_bytes", "_stream", "first")
 
@@ -33,18 +33,18 @@ class RunWriter:
 
     # --- Staging --------------------------------------------------------------------------------------------------
 
-    def stage(self, run: list[Publish], create_ms: int, admit: Admit | None) -> int:
+    def stage(self, burst: list[Publish], create_ms: int, admit: Admit | None) -> int:
         """Stage the first messages, and return how many. An Mq9Error leaves the stream as it was."""
         stream, writer = self._stream, self._stream.writer
-        self._changes = writer.states_of({each.subject for each in run})
-        messages, limit = stream_messages(run, create_ms), stream.config.max_msgs_per_subject
+        self._changes = writer.states_of({each.subject for each in burst})
+        messages, limit = stream_messages(burst, create_ms), stream.config.max_msgs_per_subject
         oldest = self._only_messages() if limit == 1 else {}
         writer.changing.update(self._changes)
         if admit is None and not stream.config.discard_new_per_subject:
             tables = oldest, writer.added, self._added, self._removed
             writer.subjects += stage_messages(self._changes, messages, self.first, limit, tables)
             writer.removed.update(self._removed)
-        if len(self._added) < len(run):
+        if len(self._added) < len(burst):
             with suppress(Mq9Error):  # a damaged row: the usual way reports it
                 self._stage_each(messages[len(self._added) :], admit, oldest)
             for subject in [subject for subject, changing in self._changes.items() if not changing.steps]:
@@ -54,7 +54,7 @@ class RunWriter:
         return len(self._added)
 
     def _only_messages(self) -> dict[int, StoredMessage]:
-        """The durable messages that the run replaces in a stream without history; not all, if they are large."""
+        """The durable messages that the burst replaces in a stream without history; not all, if they are large."""
         visible = self._stream.last_seq
         seqs = [each.last for each in self._changes.values() if 0 < each.last <= visible]
         return dict(zip(seqs, self._stream.read_many(seqs, STREAM_STEP_BYTES), strict=False))

@@ -134,7 +134,7 @@ class Script:
 
 
 @pytest.mark.parametrize("seed", seeds(len(STREAMS), slow=14, long=140))
-def test_runs_equal_single_requests(seed: int, tmp_path: Path) -> None:
+def test_bursts_equal_single_requests(seed: int, tmp_path: Path) -> None:
     (tmp_path / "grants").write_text(GRANTS)
     settings = {"access_file": str(tmp_path / "grants"), "audit_retention_s": 3600} if seed % 2 else {}
     fast, slow, script = Side(is_slow=False, **settings), Side(is_slow=True, **settings), Script(seed)
@@ -160,7 +160,7 @@ def test_runs_equal_single_requests(seed: int, tmp_path: Path) -> None:
         script.lasts = {each: fast.rig.broker.partition.parts[Streams].find("S").last_of(each.encode()) for each in SUBJECTS}
     assert fast.events() == slow.events()
     assert fast.rig.broker.partition.parts[Streams].find("S").last_seq > 20
-    if config.get("storage") != "memory":  # a run waits once for its commit
+    if config.get("storage") != "memory":  # a burst waits once for its commit
         assert fast.rig.broker.commit.stats.completions < slow.rig.broker.commit.stats.completions
     fast.rig.finish()
     slow.rig.finish()
@@ -183,7 +183,7 @@ class MixedRuns(Run):
             Publish(subject.encode(), each.pop().subject.encode(), header_block(lines) if lines else b"", b"x")
             for subject, each, lines in zip(subjects, replies, headers, strict=True)
         ]
-        taken = self.broker.broker.parts[StreamEntrance].process_run(self.js, reply, run)
+        taken = self.broker.broker.parts[StreamEntrance].process_burst(self.js, reply, run)
         self.taken += taken
         for message in run[taken:]:
             self.broker.broker.parts[StreamEntrance].on_message(self.js, message, b"S")
