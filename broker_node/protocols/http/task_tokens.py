@@ -1,7 +1,7 @@
-"""Tokens with which a web page reads one task. Decision 0127 has the reasons.
+"""TASK.TOKEN.{address}.{task}: a token with which a web page reads the task, or also answers it.
 
-    TASK.TOKEN.{address}.{task}    a caller gets a token
-    $HTTP.TOKEN.{address}          the broker of a page gets its content; no client can send this
+The broker of a page gets the content of a token with `$HTTP.TOKEN.{address}`, which no client can send. Decision 0127 has the
+reasons.
 
 A token is the address of the mailbox, a dot, and the encrypted `Permit`. Each mailbox has its own key, in one row.
 """
