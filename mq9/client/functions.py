@@ -149,11 +149,13 @@ def attempt_failure(failure: BaseException) -> RuntimeError:
     return replacement
 
 
+_HINT: Final = "pass the function itself, without calling it. An agent of a framework needs `agent_worker` or `graph_worker`"
+
+
 def _parameters(function: Callable[..., Any]) -> tuple[Any, bool]:
     """The annotation of the first parameter, and whether there is a second one for the task."""
     if not callable(function):
-        hint = "pass the function itself, without calling it. An agent of a framework needs `agent_worker` or `graph_worker`"
-        raise error("INVALID_REQUEST", reason=f"this {type(function).__name__} is not a function: {hint}")
+        raise error("INVALID_REQUEST", reason=f"this {type(function).__name__} is not a function: {_HINT}")
     try:
         parameters = inspect.signature(function, eval_str=True).parameters.values()
     except NameError as failure:

@@ -40,11 +40,7 @@ def test_public_surface_is_listed() -> None:
 def test_every_command_has_one_handler_file() -> None:
     commands = {"_".join(token.decode().lower() for token in noun_verb) for noun_verb in COMMANDS}
     modules = {command.handler.__module__.rpartition(".")[2] for command in COMMANDS.values()}
-    files = {
-        source.module.rpartition(".")[2]
-        for source in python("broker_node")
-        if "\ndef handle(request: " in source.text and "protocols" not in source.path
-    }
+    files = {source.module.rpartition(".")[2] for source in python("broker_node") if "\ndef handle(request: " in source.text}
     assert commands == modules == files
 
 

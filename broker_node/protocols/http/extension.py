@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from broker_node.core import Measure, Route, ServerExtension, ServerHost, url_address
-from broker_node.protocols.http import task_tokens
+from broker_node.protocols.http import task_token
 from mq9.limits import HTTP_CONNECTIONS_MAX
 from mq9.settings import Settings
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 class HttpExtension(ServerExtension):
     """Only a broker with --http-port loads the server. Each broker can lead the mailbox of a token."""
 
-    commands: ClassVar = {(b"TASK", b"TOKEN"): task_tokens.ISSUE}
+    commands: ClassVar = {(b"TASK", b"TOKEN"): task_token.ISSUE}
     _server: HttpServer | None = None
 
     def resolve(self, subject: bytes) -> Route | None:
-        return task_tokens.resolve(subject)
+        return task_token.resolve(subject)
 
     def reserved_descriptors(self) -> int:
         return HTTP_CONNECTIONS_MAX if self.broker.settings.http_port >= 0 else 0

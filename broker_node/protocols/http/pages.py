@@ -13,7 +13,7 @@ from broker_node.core import Port, ServerHost, failure_in
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.headers import command_header
 from broker_node.protocols.http.login import unauthorized
-from broker_node.protocols.http.task_tokens import Opened, Permit, opening_request
+from broker_node.protocols.http.task_token import Opened, Permit, opening_request
 from broker_node.protocols.http.tasks import find_task
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity, Principal

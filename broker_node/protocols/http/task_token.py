@@ -77,7 +77,7 @@ def invalid_token() -> Mq9Error:
     return error("FORBIDDEN", reason="the token of the task is not valid")
 
 
-def _issue(request: Request) -> None:
+def handle(request: Request) -> None:
     """Reply: `{error, token, expires_ms}`."""
     body, partition = decode(_decoder, request.payload), request.partition
     mailbox, task = request.mailbox(), id_in(request.argument)
@@ -143,7 +143,7 @@ def _bytes_in(text: str) -> bytes:
     return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
 
 
-ISSUE: Final = Command(_issue, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS)
+ISSUE: Final = Command(handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS)
 _OPEN_COMMAND: Final = Command(_open, Scope.ADDRESS, None, repeat=Repeat.ALWAYS, name="HTTP.TOKEN")
 
 
