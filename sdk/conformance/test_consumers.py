@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 from typing import Any
 
 import pytest
@@ -126,12 +127,12 @@ async def test_lost_reply_of_a_fetch(proxy: Proxy, sdk: Driver, client: Any, box
     worker = await behind.work(box, **GROUP)
     while not (await client.mailbox_info(box)).groups:
         pass
-    proxy.lose_replies = True
-    await client.send(box, "x")
-    while not (await group(client, box))[1]:
-        pass
+    proxy.lose_from = b"its reply is lost", base64.b64encode(b"its reply is lost")
+    await client.send(box, "its reply is lost")
+    await proxy.has_dropped.wait()
+    await group(client, box)  # the broker has then sent the rest of this reply
     proxy.lose_replies = False
-    assert (await worker.event("run")).value == "x"
+    assert (await worker.event("run")).value == "its reply is lost"
 
 
 async def test_error_ends_the_consumer(client: Any, box: str) -> None:

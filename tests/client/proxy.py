@@ -17,6 +17,7 @@ class Proxy:
         self._links: set[_Link] = set()
         self.lose_replies = False  # drops the data of the server on all connections
         self.lose_requests = False  # the same for the data of the clients
+        self.lose_from: tuple[bytes, ...] = ()  # the first reply with one of these texts sets `lose_replies`
         self.dropped = bytearray()
         self.has_dropped = asyncio.Event()
 
@@ -92,6 +93,8 @@ class _Link:
             if self.frozen:
                 await self._closed.wait()  # reads nothing more from either side
                 return
+            if from_server and any(text in data for text in self._proxy.lose_from):
+                self._proxy.lose_replies, self._proxy.lose_from = True, ()
             if self._proxy.lose_replies if from_server else self._proxy.lose_requests:
                 self._proxy.dropped += data
                 self._proxy.has_dropped.set()
