@@ -325,7 +325,7 @@ class Connection(asyncio.Protocol):
     def close(self, error: str = "", *, lingers: bool = False) -> None:
         """Send the queued frames and the `error`, if there is one, and close the connection.
 
-        `lingers`: the last frame is an error, which a client that still writes must be able to read.
+        `lingers`: a client that still writes must be able to read the last frames, for example an error.
         """
         if self.is_closing:
             return

@@ -71,6 +71,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._is_new = True  # the client has sent nothing
         self.is_waiting = False  # for the next turn
         self._has_ended = False  # the client sends nothing more
+        self._is_lingering = False  # the broker sends nothing more, and ignores the input
         self.wants_input = True  # the `Connection` reads
         self.pause_writing: Callable[[], None] = self._connection.pause_writing
         self.resume_writing: Callable[[], None] = self._connection.resume_writing
@@ -86,6 +87,8 @@ class WebSocketConnection(asyncio.Protocol):
         if self._is_new and data.startswith(_MQTT_CONNECT):  # the parser of HTTP would wait for the end of a line
             log.info("a client from %s sent MQTT without WebSocket to a port for WebSocket", self._network)
             self._raw.abort()
+            return
+        if self._is_lingering:
             return
         self._is_new = False
         self._input += data
@@ -116,7 +119,7 @@ class WebSocketConnection(asyncio.Protocol):
         if content:
             self._connection.data_received(b"".join(content))  # together, because each call is a turn of the session
         self._flush()
-        if self._frames.handshake_exc is not None or self._frames.close_expected():
+        if not self._is_lingering and (self._frames.handshake_exc is not None or self._frames.close_expected()):
             self._raw.close()
         if self._raw.is_closing():
             self._input.clear()
@@ -173,11 +176,22 @@ class WebSocketConnection(asyncio.Protocol):
             self._flush()
         self._raw.close()
 
+    def can_write_eof(self) -> bool:
+        return self._frames.state is State.OPEN and self._raw.can_write_eof()
+
+    def write_eof(self) -> None:
+        """Send a close frame, but leave the end of the socket to the client."""
+        self._frames.send_close(CloseCode.NORMAL_CLOSURE)
+        self._flush()
+        self._is_lingering = True
+        self._input.clear()
+        self._raw.write_eof()
+
     # --- Internal -------------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
         """Write the bytes that the framing has produced."""
-        if self._raw.is_closing():
+        if self._raw.is_closing() or self._is_lingering:
             return
         for data in self._frames.data_to_send():
             if data:
@@ -206,6 +220,8 @@ class _Transport(asyncio.Transport):
         self._raw = raw
         self._websocket = websocket
         self.close: Callable[[], None] = websocket.close
+        self.can_write_eof: Callable[[], bool] = websocket.can_write_eof
+        self.write_eof: Callable[[], None] = websocket.write_eof
         self.abort: Callable[[], None] = raw.abort
         self.is_closing: Callable[[], bool] = raw.is_closing
         self.get_extra_info: Callable[..., Any] = raw.get_extra_info
@@ -224,6 +240,3 @@ class _Transport(asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self._websocket.write(bytes(data))
-
-    def can_write_eof(self) -> bool:
-        return False

@@ -12,8 +12,10 @@ from pathlib import Path
 import aiohttp
 import nats
 import pytest
+from websockets.client import ClientProtocol
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
+from websockets.uri import parse_uri
 
 from mq9.limits import PUSH_WINDOW_BYTES
 from tests.broker.conftest import Host
@@ -279,3 +281,22 @@ async def test_stopping_server_sends_a_close_frame(start_server: MakeServer) -> 
             pass
         assert (message.type, message.data) == (aiohttp.WSMsgType.CLOSE, aiohttp.WSCloseCode.OK)
     assert await stopping == 0
+
+
+def test_client_can_write_after_the_close_frame(hosted: Hosted) -> None:
+    """A client whose write fails drops the replies that it has not read yet."""
+    frames = ClientProtocol(parse_uri(_url(hosted)))
+    frames.send_request(frames.connect())
+    with socket.create_connection((HOST, hosted.server.ws_port), TIMEOUT_S) as plain:
+        plain.sendall(b"".join(frames.data_to_send()))
+        while not frames.events_received():
+            frames.receive_data(plain.recv(65536))
+        frames.send_binary(b"PING\r\n")
+        ping = b"".join(frames.data_to_send())
+        hosted.on_loop(lambda: [session.close() for session in list(hosted.server.clients.sessions.values())])
+        while data := plain.recv(65536):
+            frames.receive_data(data)
+        assert frames.close_rcvd is not None
+        for _ in range(3):
+            plain.sendall(ping)
+            hosted.on_loop(lambda: None)  # the broker has had a turn
