@@ -124,11 +124,9 @@ async def test_long_interruption(proxy: Proxy, sdk: Driver, client: Any, box: st
 async def test_lost_reply_of_a_fetch(proxy: Proxy, sdk: Driver, client: Any, box: str) -> None:
     """K8: a consumer gets the messages of a FETCH whose reply was lost before the end of their lease."""
     behind = await sdk.connect(proxy.url, timeout_s=0.2)
-    worker = await behind.work(box, **GROUP)
-    while not (await client.mailbox_info(box)).groups:
-        pass
+    await client.send(box, "its reply is lost")  # first, because a later message could arrive in a window, without a FETCH
     proxy.lose_from = b"its reply is lost", base64.b64encode(b"its reply is lost")
-    await client.send(box, "its reply is lost")
+    worker = await behind.work(box, **GROUP)
     await proxy.has_dropped.wait()
     await group(client, box)  # the broker has then sent the rest of this reply
     proxy.lose_replies = False

@@ -57,7 +57,9 @@ class EndlessSession(BrokerSession):
 
     def _apply(self, delta: meta.Delta) -> None:
         mine = next((broker for broker in delta.brokers if broker.id == self.node), None)
-        self._ignores_changes = self._ignores_changes or (mine is not None and self._had_lease and self._is_over(mine))
+        if mine is not None and self._had_lease:
+            is_fenced = mine.incarnation == self.incarnation and mine.state == meta.FENCED
+            self._ignores_changes |= is_fenced or mine.incarnation > self.incarnation
         if not self._ignores_changes:
             super()._apply(delta)
 

@@ -30,13 +30,13 @@ PACKAGES: Final = ("mq9", "broker_node", "meta_service")
 INVALIDATE: Final = """
 import sys
 from pathlib import Path
-from broker_node.cluster.replication.shard_logs import stored_shards
-from broker_node.cluster.replication.shard_log import ShardLog
+from broker_node.cluster.replication import shard_logs
 from broker_node.storage.interface import Batch
 from broker_node.storage.lmdb_store import LmdbStore
 store, batch = LmdbStore(Path(sys.argv[1])), Batch()
-for shard in stored_shards(store):
-    ShardLog(store, shard).restart(batch, 0, needs_snapshot=True)
+log_class = getattr(shard_logs, "ShardLog", None) or shard_logs.SlotLog  # its name in the previous release
+for shard in shard_logs.stored_shards(store):
+    log_class(store, shard).restart(batch, 0, needs_snapshot=True)
 store.commit(batch)
 store.close()
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from collections.abc import Callable, Iterator
 from importlib import import_module
@@ -25,6 +26,20 @@ STARTS = ("", "a", "aB", "\r\n", "\r\na", "\r\nmq9-key", "CONNECT", "HPUB a ", "
 PIECES = (" ", "\t", "\n", "\r\n", ".", ",", ":", "-", "_", "*", ">", "0", "a", "A", "a ", "a.", "aB", "é", "。", "天", " and")
 END = "\0"
 
+NO_CONSTANTS = {
+    # These make expressions from fixed names. The test measures the constants with their results.
+    "mq9.protocol.headers.lines",
+    "mq9.protocol.broker_headers._lines",
+    "mq9.protocol.broker_headers.other_own_lines",
+    # A fixed text, with the prefix of a tenant.
+    "broker_node.commands.tenants._TenantRequest",
+    # These read the access document, which only an operator writes.
+    "mq9.access.lines._VALUES",
+    "mq9.access.lines._has_open_bracket",
+    "mq9.access.signers._ends_signers",
+    "mq9.access.tenants.check_name",
+}
+
 Apply = Callable[[Any], object]  # applies an expression to a text
 
 
@@ -38,6 +53,13 @@ def _expressions(module: str, text: str) -> Iterator[tuple[str, Apply, bool]]:
             )
             for method in methods:
                 yield f"{module}.{name}", method, isinstance(pattern.pattern, bytes)
+
+
+def _users_of_re(module: str, text: str) -> Iterator[str]:
+    """The constants, functions and classes of a module that contain an expression."""
+    for node in ast.parse(text).body:
+        if re.search(r"\bre\.(?!escape)[a-z]+\(", ast.unparse(node)):
+            yield f"{module}.{getattr(node, 'name', None) or re.split('[: ]', ast.unparse(node))[0]}"
 
 
 def _cpu_s(apply: Apply, text: str | bytes) -> float:
@@ -68,11 +90,13 @@ def _slow_input(apply: Apply, *, is_bytes: bool) -> str | None:
 @pytest.mark.slow
 def test_every_expression_takes_linear_time() -> None:
     slow: dict[str, str] = {}
+    unmeasured: set[str] = set()
     for path in sorted(path for package in ("mq9", "broker_node", "meta_service") for path in (ROOT / package).rglob("*.py")):
         text = path.read_text()
-        calls = re.findall(r"\bre\.(?!escape)[a-z]+\(", text)
         module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        expressions = list(_expressions(module, text)) if calls else []
-        assert len(calls) == len({name for name, *_ in expressions}), f"{module}: an expression is not a constant"
+        expressions = list(_expressions(module, text)) if re.search(r"\bre\.[a-z]+\(|lines\(", text) else []
+        measured = {name for name, *_ in expressions}
+        unmeasured |= {name for name in _users_of_re(module, text) if name not in measured}
         slow |= {name: found for name, apply, is_bytes in expressions if (found := _slow_input(apply, is_bytes=is_bytes))}
+    assert unmeasured == NO_CONSTANTS
     assert not slow
