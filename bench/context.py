@@ -176,7 +176,7 @@ def measure_costs(lines: list[Line], messages: int, embedding: str) -> tuple[flo
         send("other", context=4096)  # loads the model
         broker.loop.run_until(lambda: not histories.is_embedding)
         client.command("MAILBOX.REMOVE.other")
-        client.send_burst("talk", [(b"", text) for text in islice(texts, messages)])
+        client.send_run("talk", [(b"", text) for text in islice(texts, messages)])
         start_s = time.process_time()
         send("talk", context=4096)
         broker.loop.run_until(lambda: not histories.is_embedding)

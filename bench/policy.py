@@ -150,7 +150,7 @@ def _send_us(lines: str) -> tuple[float, float]:
         client = broker.client()
         client.access = broker.broker.access.access_of(Identity(Principal("planner"), "none", ""), "127.0.0.1")
         alone = _best_us(partial(client.send, "box", payload), 1000)
-        run = _best_us(partial(client.send_burst, "box", [(b"", payload)] * RUN_MESSAGES), 30) / RUN_MESSAGES
+        run = _best_us(partial(client.send_run, "box", [(b"", payload)] * RUN_MESSAGES), 30) / RUN_MESSAGES
         assert not client.send("box", payload)["error"], "the times are those of rejected messages"
         broker.close()
     return alone, run

@@ -81,7 +81,7 @@ async def put_to_sleep(client: mq9.Client, count: int) -> None:
         for first in batches:
             numbers = range(first, min(count, first + BATCH))
             requests = [(b"%d" % number, {"mq9-task": "new", "mq9-msg-id": client.next_id()}) for number in numbers]
-            for receipt in await client.send_burst("jobs", requests):
+            for receipt in await client.send_run("jobs", requests):
                 if isinstance(receipt, mq9.Mq9Error):
                     raise receipt
             missing = len(numbers)

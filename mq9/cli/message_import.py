@@ -130,7 +130,7 @@ class Import:
             sys.stderr.write(f"\r{end:,} lines{_share()}" + "\n" * (not self._runs))
 
     async def _send(self, run: Run) -> None:
-        results = await self._client.send_burst(self._address, [message for _, message in run])
+        results = await self._client.send_run(self._address, [message for _, message in run])
         for (number, _), result in zip(run, results, strict=True):
             if isinstance(result, Receipt):
                 self.known += result.duplicate

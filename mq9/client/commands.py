@@ -373,7 +373,7 @@ class CommandClient:
         return fields
 
     @finds_agent
-    async def send_burst(self, mail_address: str, messages: Sequence[EncodedMessage]) -> list[Receipt | Mq9Error]:
+    async def send_run(self, mail_address: str, messages: Sequence[EncodedMessage]) -> list[Receipt | Mq9Error]:
         """Send many messages at once. Returns the receipt or the error of each.
 
         This takes a fifth of the processor time of `send`. Every message needs the header `mq9-msg-id`, so that this method can
@@ -382,7 +382,7 @@ class CommandClient:
         used, target = self.own_mailboxes.get(mail_address), subject("MSG.SEND", self._destination(mail_address))
         results = await self._connection.request_all(target, messages, read_receipt, self.timeout_s)
         if results and isinstance(results[0], Mq9Error) and await find_agent(self, mail_address, results[0], used):
-            return await self.send_burst(mail_address, messages)
+            return await self.send_run(mail_address, messages)
         failed = [index for index, result in enumerate(results) if isinstance(result, UnavailableError)]
         again = [
             self._connection.call(self._attempts(None), target, messages[index][0], read_receipt, messages[index][1])

@@ -38,7 +38,7 @@ WITHOUT_VECTOR = {
     "close",
     "post",
     "next_id",
-    "send_burst",
+    "send_run",
 }
 # `stream` selects the form of a reply, which only the Python client needs to know (python_driver.py).
 # With `seal_for`, the request is random: see test_sealed.py.
@@ -59,9 +59,9 @@ async def client(sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker) -
 
 
 def plain(value: Any) -> Any:
-    """A result of a call as JSON."""
+    """A result of a call as JSON. Only the clients with adapters for frameworks have `usage`, and their tests check it."""
     if isinstance(value, Record):
-        return {name: plain(item) for name, item in value.fields.items() if item is not None}
+        return {name: plain(item) for name, item in value.fields.items() if item is not None and name != "usage"}
     if isinstance(value, list):
         return [plain(item) for item in value]
     return to_json(value) if isinstance(value, bytes) else value

@@ -64,8 +64,8 @@ def test_bursts_of_messages(broker: InProcessBroker) -> None:
     alice.send("box", b"first")  # the broker remembers that the client may send
     run = [(header_block(msg_id=f"order-100{number}"), b"x") for number in range(4)]
     eve.send("box", b"x", msg_id="order-1002")
-    assert [reply.get("duplicate", False) for reply in alice.send_burst("box", run)] == [False] * 4
-    assert [reply.get("duplicate", False) for reply in _client(broker, "alice").send_burst("box", run)] == [True] * 4
+    assert [reply.get("duplicate", False) for reply in alice.send_run("box", run)] == [False] * 4
+    assert [reply.get("duplicate", False) for reply in _client(broker, "alice").send_run("box", run)] == [True] * 4
     alice.command("MAILBOX.CREATE", {"name": "other"})
     alice.send("other", b"first")
     mixed = [(box, header_block(msg_id="order-2001"), b"x") for box in ("box", "other", "box")]
@@ -102,9 +102,7 @@ def test_ids_that_are_already_stored_stay_valid(tmp_path: Path) -> None:
     for _ in range(2):
         for name, msg_id in stored.items():
             assert _client(broker, "alice").send("box", b"x", msg_id=name) == {"error": "", "msg_id": msg_id, "duplicate": True}
-        replies = _client(broker, "alice").send_burst(
-            "box", [(header_block(msg_id=f"order-{number}"), b"x") for number in (2, 3)]
-        )
+        replies = _client(broker, "alice").send_run("box", [(header_block(msg_id=f"order-{number}"), b"x") for number in (2, 3)])
         assert [reply.get("duplicate", False) for reply in replies] == [True, _ > 0]
         broker.restart()
     broker.advance(121)
@@ -161,9 +159,9 @@ def test_run_of_messages_for_another_broker(cluster: InProcessCluster) -> None:
     alice = _client(cluster["b"], "alice")
     alice.command("MAILBOX.CREATE", {"name": address})
     run = [(header_block(msg_id=f"order-100{number}"), b"x") for number in range(4)]
-    _client(cluster["a"], "eve").send_burst(address, run)
+    _client(cluster["a"], "eve").send_run(address, run)
     for is_duplicate in (False, True):
-        assert [reply.get("duplicate", False) for reply in alice.send_burst(address, run)] == [is_duplicate] * 4
+        assert [reply.get("duplicate", False) for reply in alice.send_run(address, run)] == [is_duplicate] * 4
     cluster.close()
 
 

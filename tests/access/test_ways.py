@@ -143,7 +143,7 @@ def _send(site: Site, payload: bytes, priority: str) -> None:
 
 
 def _run(site: Site, payload: bytes, priority: str) -> None:
-    site.eve.send_burst("target", [(site.header(priority), payload)])
+    site.eve.send_run("target", [(site.header(priority), payload)])
 
 
 def _mixed(site: Site, payload: bytes, priority: str) -> None:

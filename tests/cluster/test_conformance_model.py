@@ -63,7 +63,7 @@ class LiveClient:
     def _address(self, name: str) -> str:
         return self._box if name == "box" else f"{self._box}.{name}"
 
-    def send_burst(self, name: str, messages: list[tuple[bytes, bytes]], command: str = "SEND") -> list[dict[str, Any]]:
+    def send_run(self, name: str, messages: list[tuple[bytes, bytes]], command: str = "SEND") -> list[dict[str, Any]]:
         return self.send_mixed([(name, *message) for message in messages], command)
 
     def send_mixed(self, messages: list[tuple[str, bytes, bytes]], command: str = "SEND") -> list[dict[str, Any]]:

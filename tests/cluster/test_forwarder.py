@@ -322,7 +322,7 @@ def test_bursts_have_the_replies_of_a_single_broker(cluster: InProcessCluster, r
     single = InProcessBroker()
     clients = single.client(), cluster["a"].client()
     expected, found = [
-        (client.send_burst(box, run), client.command("MAILBOX.CREATE", {"name": box})["error"], client.send_burst(box, run))
+        (client.send_run(box, run), client.command("MAILBOX.CREATE", {"name": box})["error"], client.send_run(box, run))
         for client in clients
     ]
     for reply in (*found[2], *expected[2]):
@@ -339,7 +339,7 @@ def test_run_follows_its_mailbox(cluster: InProcessCluster) -> None:
     alice.command("MAILBOX.CREATE", {"name": box})
     slot = cluster.slot(box)
     cluster.remove_leader(slot)
-    assert alice.send_burst(box, RUNS["plain"]) == []
+    assert alice.send_run(box, RUNS["plain"]) == []
     cluster.elect(slot, "a")
     cluster.advance(1)
     found = alice.command(f"MSG.QUERY.{box}", {"encoding": "text"})["messages"]

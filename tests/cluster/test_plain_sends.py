@@ -137,7 +137,7 @@ def test_run_to_one_mailbox_with_ids_has_grants_too(cluster: InProcessCluster) -
     box, closed = open_boxes(cluster, alice)[1], open_boxes(cluster, alice, "closed.")[1]
     eve.send(box, b"first")
     run = [(header_block(msg_id="1"), b"x"), (header_block(msg_id="2"), b"x"), (header_block(session=closed), b"x")]
-    found = [[reply.get("code") or reply["msg_id"] for reply in each.send_burst(box, run)] for each in (eve, alice, eve)]
+    found = [[reply.get("code") or reply["msg_id"] for reply in each.send_run(box, run)] for each in (eve, alice, eve)]
     assert found == [[3, 4, "FORBIDDEN"], [5, 6, "FORBIDDEN"], [3, 4, "FORBIDDEN"]]
 
 

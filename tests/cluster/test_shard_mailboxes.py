@@ -156,7 +156,7 @@ def test_memory_mailboxes_stay_while_their_broker_does(cluster: InProcessCluster
 def test_ordinary_leases_do_not_keep_a_shard(cluster: InProcessCluster) -> None:
     worker, other = create(cluster), cluster["a"].client()
     for box in BOXES[:3]:
-        worker.send_burst(box, [(b"", b"job")] * 3)
+        worker.send_run(box, [(b"", b"job")] * 3)
         assert len(fetch(worker, box, ack_wait_ms=5000)) == 3
     assert not first(cluster).prepare_hand_over()
     lose_patience(cluster)

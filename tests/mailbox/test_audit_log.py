@@ -131,7 +131,7 @@ def test_event_is_in_the_commit_of_its_change() -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     client.send("box", b"one")
-    client.send_burst("box", [(b"", b"two"), (b"", b"three")])
+    client.send_run("box", [(b"", b"two"), (b"", b"three")])
     client.command("MSG.FETCH.box", FETCH)
     client.command("MSG.ACK.box", {"group_name": "g", "msg_id": 2, "mode": "single"})
     client.command("MSG.DELETE.box.1")
@@ -150,7 +150,7 @@ def test_run_of_sends_is_one_event() -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     client.send("box", b"x")
-    replies = client.send_burst("box", [(b"", b"a"), (header_block(msg_id="x1"), b"bb"), (b"", b"ccc")])
+    replies = client.send_run("box", [(b"", b"a"), (header_block(msg_id="x1"), b"bb"), (b"", b"ccc")])
     assert [reply["msg_id"] for reply in replies] == [2, 3, 4]
     sent = events(broker)[2]
     assert (sent["msg_ids"], sent["count"], sent["bytes"]) == ([[2, 4]], 3, 6)
@@ -164,10 +164,10 @@ def test_run_of_acks_is_one_event() -> None:
     broker = audited()
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
-    client.send_burst("box", [(b"", b"x")] * 3)
+    client.send_run("box", [(b"", b"x")] * 3)
     client.command("MSG.FETCH.box", FETCH)
     body = b'{"group_name":"g","mode":"single","msg_id":%d}'
-    assert client.send_burst("box", [(b"", body % msg_id) for msg_id in (1, 2, 3)], "ACK") == [{"error": ""}] * 3
+    assert client.send_run("box", [(b"", body % msg_id) for msg_id in (1, 2, 3)], "ACK") == [{"error": ""}] * 3
     event = events(broker)[3]
     assert (event["command"], event["msg_ids"], event["group"], event["detail"]) == ("MSG.ACK", [[1, 3]], "g", "single")
     broker.close()
@@ -343,7 +343,7 @@ def test_mailbox_in_memory_has_events() -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box", "storage": "memory"})
     client.send("box", b"x")
-    client.send_burst("box", [(b"", b"x"), (b"", b"x")])
+    client.send_run("box", [(b"", b"x"), (b"", b"x")])
     assert [ids for command, _, ids, _ in brief(broker) if command == "MSG.SEND"] == [[[1, 1]], [[2, 3]]]
     broker.close()
 

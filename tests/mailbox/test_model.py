@@ -88,7 +88,7 @@ class MailboxMachine(RuleBasedStateMachine):
         messages=st.lists(st.tuples(PAYLOADS, st.sampled_from((2, 2, 2, 0)), SENT_IDS), min_size=2, max_size=6),
         mixed=st.booleans(),
     )
-    def send_burst(self, messages: list[tuple[bytes, int, str]], *, mixed: bool) -> None:
+    def send_run(self, messages: list[tuple[bytes, int, str]], *, mixed: bool) -> None:
         """Several messages in one write: the broker stores plain ones together. `mixed`: also messages for another mailbox."""
         run = []
         for payload, tier, sent_id in messages:
@@ -98,7 +98,7 @@ class MailboxMachine(RuleBasedStateMachine):
             all_messages = [(address, *each) for each in run for address in ("box", "other")]
             replies = self.clients[1].send_mixed(all_messages)[::2]
         else:
-            replies = self.clients[1].send_burst("box", run)
+            replies = self.clients[1].send_run("box", run)
         expected = [
             self.oracle.send(
                 self.now_ms, Message(0, tier, payload, "", (), 0, 0),
@@ -165,7 +165,7 @@ class MailboxMachine(RuleBasedStateMachine):
     def ack_run(self, owner: int, group: str, acks: list[tuple[int, str]]) -> None:
         """Several requests in one write."""
         bodies = [msgspec.json.encode({"group_name": group, "msg_id": msg_id, "mode": mode}) for msg_id, mode in acks]
-        replies = self.clients[owner].send_burst("box", [(b"", body) for body in bodies], "ACK")
+        replies = self.clients[owner].send_run("box", [(b"", body) for body in bodies], "ACK")
         for reply, (msg_id, mode) in zip(replies, acks, strict=True):
             self.check_ack(reply, group, [msg_id])
             self.oracle.ack(group, [msg_id], mode)

@@ -140,7 +140,7 @@ def fill(broker: InProcessBroker) -> None:
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     for _ in range(MESSAGES // 100):
-        client.send_burst("box", [(b"", b"x")] * 100)
+        client.send_run("box", [(b"", b"x")] * 100)
 
 
 @pytest.mark.parametrize("body", [{"deliver": "earliest"}, {"deliver": "earliest", "group_name": "g"}])

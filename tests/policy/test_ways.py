@@ -115,7 +115,7 @@ def test_run_keeps_its_order_around_findings(site: Site) -> None:
     site.grant(SEND, "check > card=reject iban=tag secret=quarantine into=review")
     site.eve.send("target", b"0")
     texts = ["1", "2", CARD, "3", "4", IBAN, "5", AWS_KEY, CARD, CARD, "6", "7"]
-    replies = site.eve.send_burst("target", [(b"", each.encode()) for each in texts])
+    replies = site.eve.send_run("target", [(b"", each.encode()) for each in texts])
     assert [each.get("msg_id") for each in replies] == [2, 3, None, 4, 5, 6, 7, -1, None, None, 8, 9]
     assert replies[2] == {
         "error": "content policy: card (1) in the payload", "code": "POLICY_VIOLATION", "findings": {"card": 1},

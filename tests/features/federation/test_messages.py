@@ -203,7 +203,7 @@ def test_failed_commits_lose_and_double_nothing(sender_fails: tuple[int, ...], r
     eu.create("box")
     wire, accepted = Wire(us, eu), []
     for start in (0, 300):
-        replies = us.operator.send_burst("box@eu", [(b"", b"%d" % number) for number in range(start, start + 300)])
+        replies = us.operator.send_run("box@eu", [(b"", b"%d" % number) for number in range(start, start + 300)])
         accepted += [str(number) for number, reply in enumerate(replies, start) if not reply["error"]]
         us.loop.advance(1)
     wire.run(20)

@@ -65,7 +65,7 @@ def site(tmp_path: Path, receiver: Receiver) -> Iterator[Site]:
 
 def test_many_messages_cause_one_call(site: Site) -> None:
     assert not site.calls_in(10)
-    site.client.send_burst("box", [(b"", b"secret text")] * 1000)
+    site.client.send_run("box", [(b"", b"secret text")] * 1000)
     [seen] = site.calls_in(0.2)
     assert seen.data == {"mail_address": "box", "groups": []}
     for _ in range(40):
@@ -93,7 +93,7 @@ def test_pauses_grow(site: Site, outcome: Outcome) -> None:
 @pytest.mark.parametrize("restarts", [False, True])
 def test_calls_follow_the_rate_limit(site: Site, restarts: bool) -> None:
     site.client.command("MAILBOX.UPDATE.box", {"rate_limit": 1 / 20})
-    site.client.send_burst("box", [(b"", b"work")] * 4)
+    site.client.send_run("box", [(b"", b"work")] * 4)
     for msg_id in range(1, 4):
         assert len(site.calls_in(0.3)) == 1
         assert fetch(site.client)[0]["msg_id"] == msg_id
@@ -157,7 +157,7 @@ def test_a_frozen_worker_does_not_prevent_the_call(site: Site) -> None:
 
 
 def test_function_takes_one_message_for_each_call(site: Site) -> None:
-    site.client.send_burst("box", [(b"", b"work")] * 5)
+    site.client.send_run("box", [(b"", b"work")] * 5)
     for msg_id in range(1, 6):
         assert len(site.calls_in(1.11)) == 1
         assert fetch(site.client)[0]["msg_id"] == msg_id
@@ -215,7 +215,7 @@ def test_due_messages_after_a_restart(site: Site, way: str) -> None:
 
 
 def test_acknowledged_ranges_are_no_work(site: Site) -> None:
-    site.client.send_burst("box", [(b"", b"work")] * 3)
+    site.client.send_run("box", [(b"", b"work")] * 3)
     fetch(site.client, num_msgs=3)
     ack(site.client, 2)
     ack(site.client, 3)

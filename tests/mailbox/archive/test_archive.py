@@ -134,7 +134,7 @@ def test_archive_has_no_limit_of_messages() -> None:
         client.send("disk", b"")
     assert client.send("disk", b"")["code"] == "MAILBOX_FULL"
     assert [client.send("box", b"")["msg_id"] for _ in range(6)] == [1, 2, 3, 4, 5, 6]
-    assert [reply["msg_id"] for reply in client.send_burst("box", [(b"", b"")] * 3)] == [7, 8, 9]
+    assert [reply["msg_id"] for reply in client.send_run("box", [(b"", b"")] * 3)] == [7, 8, 9]
     broker.close()
 
 

@@ -52,7 +52,7 @@ def texts(context: dict[str, Any]) -> list[str]:
 
 
 def fill(client: InProcessClient, count: int, session: str = "talk") -> None:
-    client.send_burst(session, [(b"", b"Status report number %d: all is quiet." % number) for number in range(count)])
+    client.send_run(session, [(b"", b"Status report number %d: all is quiet." % number) for number in range(count)])
 
 
 def finish(client: InProcessClient, question: bytes, **update: Any) -> None:
@@ -147,7 +147,7 @@ def test_old_messages_are_found_behind_many_replaced_ones(broker: InProcessBroke
 def test_messages_keep_their_order_also_with_a_duplicate(broker: InProcessBroker) -> None:
     client = broker.client()
     headers = [header_block(session="talk", msg_id=n % 4, **({"context": 1024} if n % 2 == 0 else {})) for n in range(5)]
-    replies = client.send_burst("out", [(header, b"m%d" % number) for number, header in enumerate(headers)])
+    replies = client.send_run("out", [(header, b"m%d" % number) for number, header in enumerate(headers)])
     assert [(each["msg_id"], "duplicate" in each) for each in replies] == [
         (1, False),
         (2, False),
@@ -209,7 +209,7 @@ def test_client_cannot_forge_a_context(broker: InProcessBroker, lines: str) -> N
     header = f"NATS/1.0\r\n{lines % FORGED}\r\n\r\n".encode()
     assert client.command("MSG.SEND.out", b"x", header)["error"] == ""
     broker.client().command("MAILBOX.MSG.out", b"x", header)
-    client.send_burst("out", [(b"", b"x"), (header, b"x"), (header, b"x")])
+    client.send_run("out", [(b"", b"x"), (header, b"x"), (header, b"x")])
     client.send_mixed([("in", b"", b"x"), ("in", header, b"x"), ("out", header, b"x")])
     ack(client, fetch(client), sends=[{"to": "out", "headers": {"mq9-context": FORGED}}])
     broker.advance(2)

@@ -148,7 +148,7 @@ def test_context_contains_archived_messages(tmp_path: Path) -> None:
     broker = open_broker(tmp_path, archive_after_s=0, archive_block=151)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "old", "storage": "archive"})
-    client.send_burst("old", [(b"", b"my passport"), (b"", b"your passport")])
+    client.send_run("old", [(b"", b"my passport"), (b"", b"your passport")])
     fill(client, 300, "old")
     broker.advance(60)
     assert broker.broker.archive.last_id(broker.broker.partition.mailboxes.find(b"old", None).id, 302) == 302
@@ -162,7 +162,7 @@ def test_audit_log_names_the_messages_that_a_context_has_read() -> None:
     broker = open_broker(audit_retention_s=3600)
     fill(broker.client(), 2)
     alice = broker.client("alice")
-    alice.send_burst("out", [(header_block(session="talk", context=1024), b"x")] * 2)
+    alice.send_run("out", [(header_block(session="talk", context=1024), b"x")] * 2)
     own = [each for each in events(broker) if each.get("user") == "alice" and each["command"] != "TRANSFER"]
     found = [(each["command"], each["mailbox"], each["msg_ids"]) for each in own]
     assert found == [

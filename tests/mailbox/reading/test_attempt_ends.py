@@ -335,7 +335,7 @@ def test_only_its_client_ends_a_lease_with_places(at: str, event: str) -> None:
 def crowd(box: Box) -> None:
     """Lease half as many messages as a group can have."""
     for _ in range(UNACKED_PER_GROUP_MAX // 2000):
-        box.client.send_burst("box", [(b"", b"x")] * 1000)
+        box.client.send_run("box", [(b"", b"x")] * 1000)
         assert len(box.fetch(1000, ack_wait_ms=3_600_000)) == 1000
 
 

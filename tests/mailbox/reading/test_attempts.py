@@ -89,7 +89,7 @@ def test_late_ack_without_a_fence(broker: InProcessBroker) -> None:
     broker.advance(1.1)
     assert ack(client, messages[2]) == "DELIVERY_LOST"
     run = [(b"", json.dumps({"group_name": "g", "msg_id": msg_id, "mode": "single"}).encode()) for msg_id in (4, 5, 6)]
-    assert [reply.get("code") for reply in client.send_burst("box", run, "ACK")] == [None, "DELIVERY_LOST", None]
+    assert [reply.get("code") for reply in client.send_run("box", run, "ACK")] == [None, "DELIVERY_LOST", None]
     broker.advance(60)
     assert ids(client) == [2, 5]
 

@@ -277,7 +277,7 @@ class RandomSteps:
     """Clients that do anything, in any order. Each message is delivered until it is acknowledged, and never afterwards."""
 
     weights: ClassVar = {
-        "send": 9, "send_burst": 2, "ack": 12, "nack": 2, "open": 1, "close": 1, "unsubscribe": 0.5, "wait": 1, "fetch": 1,
+        "send": 9, "send_run": 2, "ack": 12, "nack": 2, "open": 1, "close": 1, "unsubscribe": 0.5, "wait": 1, "fetch": 1,
         "restart": 0.4,
     }  # fmt: skip
 
@@ -323,8 +323,8 @@ class RandomSteps:
         headers: dict[str, str] = self.random.choice([{}, {}, {"priority": "urgent"}, {"msg_id": str(self.sent)}])
         self.sender.send("box", self.next_payload(), **headers)
 
-    def send_burst(self) -> None:
-        self.sender.send_burst("box", [(b"", self.next_payload()) for _ in range(3)])
+    def send_run(self) -> None:
+        self.sender.send_run("box", [(b"", self.next_payload()) for _ in range(3)])
 
     def ack(self, payload: bytes = b"") -> None:
         if self.held:

@@ -19,11 +19,11 @@ def test_no_message_of_a_failed_commit_is_stored() -> None:
     client.command("MAILBOX.CREATE", {"name": "box"})
     run = [(header_block(msg_id=f"id{number}"), b"x") for number in range(5)]
     store.full = True
-    assert {reply["code"] for reply in client.send_burst("box", run)} == {"STORAGE_FULL"}
+    assert {reply["code"] for reply in client.send_run("box", run)} == {"STORAGE_FULL"}
     store.full = False
     broker.advance(1)
     assert client.command("MAILBOX.INFO.box")["messages"] == 0
-    replies = client.send_burst("box", run)
+    replies = client.send_run("box", run)
     assert not any("duplicate" in reply for reply in replies)
     assert client.command("MAILBOX.INFO.box")["messages"] == 5
     broker.close()
@@ -33,16 +33,16 @@ def test_messages_without_room_are_rejected() -> None:
     broker = InProcessBroker(max_mailbox_messages=3, max_mailbox_bytes=1000)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "count"})
-    assert [reply.get("code") for reply in client.send_burst("count", [(b"", b"x")] * 5)] == [None] * 3 + ["MAILBOX_FULL"] * 2
+    assert [reply.get("code") for reply in client.send_run("count", [(b"", b"x")] * 5)] == [None] * 3 + ["MAILBOX_FULL"] * 2
     client.command("MAILBOX.CREATE", {"name": "bytes"})
-    sizes = [reply.get("code") for reply in client.send_burst("bytes", [(b"", b"x" * 600)] * 2 + [(b"", b"x")])]
+    sizes = [reply.get("code") for reply in client.send_run("bytes", [(b"", b"x" * 600)] * 2 + [(b"", b"x")])]
     assert sizes == [None, "MAILBOX_FULL", None]
     broker.close()
 
 
 def test_run_to_an_unknown_mailbox_is_rejected() -> None:
     broker = InProcessBroker()
-    replies = broker.client().send_burst("box", [(b"", b"x")] * 3)
+    replies = broker.client().send_run("box", [(b"", b"x")] * 3)
     assert [reply["code"] for reply in replies] == ["MAILBOX_NOT_FOUND"] * 3
     broker.close()
 

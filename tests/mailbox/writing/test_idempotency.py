@@ -130,7 +130,7 @@ def test_rows_of_earlier_releases_are_valid(broker: InProcessBroker) -> None:
     for number in (1, 2, 3):
         assert client.send("box", b"", msg_id=f"id{number}") == {"error": "", "msg_id": 6 + number, "duplicate": True}
     run = [(header_block(msg_id=f"id{number}"), b"x") for number in (4, 3, 5)]
-    assert ["duplicate" in reply for reply in client.send_burst("box", run)] == [False, True, False]
+    assert ["duplicate" in reply for reply in client.send_run("box", run)] == [False, True, False]
     broker.advance(WINDOW_S)
     assert _is_new(client, "id1")
     broker.close()

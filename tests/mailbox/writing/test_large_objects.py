@@ -236,7 +236,7 @@ def test_no_other_way_stores_the_header(broker: OneBroker) -> None:
     assert client.command("SCHEDULE.SET.box", schedule)["code"] == "INVALID_REQUEST"
     assert client.command("AGENT.SEND", payload, header_block(object=file.header, capability="x"))["code"] == "INVALID_REQUEST"
     assert "mq9-object" in broker.client().command("MAILBOX.MSG.box.normal", payload, header)["error"]
-    assert [each.get("code") for each in client.send_burst("other", [(header, payload)] * 3)] == ["OBJECT_NOT_FOUND"] * 3
+    assert [each.get("code") for each in client.send_run("other", [(header, payload)] * 3)] == ["OBJECT_NOT_FOUND"] * 3
     for line in (b" MQ9-Object : %b", b"a: b\nmq9-object: %b", b"mq9-object:\r\nmq9-object: %b"):
         client.command("MSG.SEND.other", payload, b"NATS/1.0\r\n%b\r\n\r\n" % (line % file.header.encode()))
     assert [each["headers"] for each in fetch(client, box="other")] == [{"a": "b"}]

@@ -64,9 +64,9 @@ def _client(path: Path, access: str) -> tuple[InProcessBroker, InProcessClient]:
 )
 def test_replies_are_those_of_single_messages(tmp_path: Path, mailbox: str, codes: set[str | None], access: str) -> None:
     together, client = _client(tmp_path / "together", access)
-    replies = client.send_burst(mailbox, MESSAGES)
+    replies = client.send_run(mailbox, MESSAGES)
     one_by_one, client = _client(tmp_path / "one", access)
-    expected: list[dict[str, Any]] = [reply for message in MESSAGES for reply in client.send_burst(mailbox, [message])]
+    expected: list[dict[str, Any]] = [reply for message in MESSAGES for reply in client.send_run(mailbox, [message])]
     for reply in (*replies, *expected):
         reply["error"] = bool(reply["error"])  # the text names one of the limits, and a large message can exceed both
     assert replies == expected

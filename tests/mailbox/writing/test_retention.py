@@ -59,7 +59,7 @@ def test_queue_continues_after_more_messages_than_its_limit(client: InProcessCli
 def test_run_of_sends_makes_room(client: InProcessClient) -> None:
     assert not send(client, "box", 100)
     ack(client, "box", fetch(client, "box"))
-    replies = client.send_burst("box", [(b"", b"x")] * 60)
+    replies = client.send_run("box", [(b"", b"x")] * 60)
     assert [reply["msg_id"] for reply in replies] == list(range(101, 161))
 
 

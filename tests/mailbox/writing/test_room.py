@@ -29,7 +29,7 @@ def _mixed(client: InProcessClient, header: bytes) -> Replies:
 WAYS: Final[dict[str, Callable[[InProcessClient], Replies]]] = {
     "single": lambda client: [client.send("box", b"x") for _ in range(COUNT)],
     "task": lambda client: [client.command("MSG.SEND.box", b"x", header_block(task="new")) for _ in range(COUNT)],
-    "run": lambda client: client.send_burst("box", [(b"", b"x")] * COUNT),
+    "run": lambda client: client.send_run("box", [(b"", b"x")] * COUNT),
     "mixed in Python": lambda client: _mixed(client, OTHER_HEADER),
     "mixed in C": lambda client: _mixed(client, b""),
 }

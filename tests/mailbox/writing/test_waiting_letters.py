@@ -58,7 +58,7 @@ def test_many_letters_take_turns(cause: str) -> None:
                 "MAILBOX.UPDATE.box", {"dead_letter": "dead", "max_deliver": 1, "attempt_timeout": int(cause == "time limit")}
             )
         )
-        eve.send_burst("box", [(b"", b"x")] * 1000)
+        eve.send_run("box", [(b"", b"x")] * 1000)
         ids = [each["msg_id"] for each in eve.command("MSG.FETCH.box", fetch)["messages"]]
         with office.short_turns():
             if cause == "disconnect":

@@ -253,7 +253,7 @@ def test_mailbox_commands_cannot_change_a_stream(js: JsClient) -> None:
     js.command("MAILBOX.CREATE", {"name": "box"})
     replies = [
         *(js.send("$js.S", b"x", **headers) for headers in ({}, {"key": "k"}, {"delay": 1}, {"task": "new"})),
-        *js.send_burst("$js.S", [(b"", b"x")] * 3),
+        *js.send_run("$js.S", [(b"", b"x")] * 3),
         *js.send_mixed([("$js.S", b"", b"x"), ("box", b"", b"x"), ("$js.S", b"", b"x")])[::2],
         js.send("box", b"x", session="$js.S"),
         js.command("MSG.DELETE.$js.S.1"),

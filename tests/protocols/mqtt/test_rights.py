@@ -99,7 +99,7 @@ def test_header_of_a_nats_client_is_no_response_topic(scene: Scene) -> None:
     service, line = SimulatedDevice(scene.host, user="boss"), b"mqtt-response-topic: $mq9/hr.in\r\n"
     service.subscribe("time", "$share/live/time", "$mq9/time")
     _publish(scene, b"time", lines=line)
-    scene.client().send_burst("time", [(b"NATS/1.0\r\n%b\r\n" % line, b"x")])
+    scene.client().send_run("time", [(b"NATS/1.0\r\n%b\r\n" % line, b"x")])
     assert [each.properties.response_topic for each in service.take()] == [None] * 3
 
 

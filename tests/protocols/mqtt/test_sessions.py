@@ -318,7 +318,7 @@ def test_no_command_reaches_a_queue(broker: InProcessBroker, guarded: InProcessB
         ("MSG.ACK.box", {"group_name": "g", "msg_id": 1, "sends": [{"to": address, "payload": "forged"}]}),
     ]
     replies = [client.command(name, body) for name, body in commands]
-    replies += client.send_burst(address, [(b"", b"forged")] * 3)
+    replies += client.send_run(address, [(b"", b"forged")] * 3)
     replies += client.send_mixed([("box", b"", b"x"), (address, b"", b"forged")])[1:]
     replies.append(client.send("box", b"forged", session=address))
     assert [reply for reply in replies if not reply.get("error")] == []
