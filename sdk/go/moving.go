@@ -75,8 +75,8 @@ func (c *connection) dialOnce(link *nats.Conn, address string) (*nats.Conn, erro
 	return nats.Connect(server.String(), append(slices.Clone(c.login), nats.NoReconnect(), useGivenName)...)
 }
 
-// permitOnly lets all other addresses fail until nats.go has tried this one, because it cannot be told which server is next.
-// It returns the address that it replaces.
+// permitOnly makes the dialer refuse all other addresses until nats.go has tried this one. The client needs this because it
+// does not select the next server of nats.go. permitOnly returns the previous permitted address.
 func (d *dialer) permitOnly(address string) string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
