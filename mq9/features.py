@@ -78,13 +78,14 @@ Add the level to the list below, and compare the level of the cluster with it wh
    TASK_TOKENS: a mailbox has a key for the tokens of its tasks. Brokers of level 6 know neither the row nor the requests.
    DROPPED_OFFSETS: a loss of data deletes the offsets of its shard. Meta nodes of level 6 would keep them.
    CONNECTION_MOVES: brokers ask each other for room for a connection, and end its waits. Brokers of level 6 would not reply.
+8. EVICTED_TASKS: a finished task can lose its steps and its result. Brokers of level 7 would repeat the steps in a retry.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 7  # of this release
+FEATURE_LEVEL: Final = 8  # of this release
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
@@ -154,3 +155,4 @@ STEPS: Final = 7
 TASK_TOKENS: Final = 7
 DROPPED_OFFSETS: Final = 7
 CONNECTION_MOVES: Final = 7
+EVICTED_TASKS: Final = 8
