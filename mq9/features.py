@@ -79,6 +79,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    DROPPED_OFFSETS: a loss of data deletes the offsets of its shard. Meta nodes of level 6 would keep them.
    CONNECTION_MOVES: brokers ask each other for room for a connection, and end its waits. Brokers of level 6 would not reply.
 8. EVICTED_TASKS: a finished task can lose its steps and its result. Brokers of level 7 would repeat the steps in a retry.
+   RESUMED_TASKS: a task of a task group can end twice, and a subtask has its round. Brokers of level 7 would miscount the group.
 """
 
 from __future__ import annotations
@@ -156,3 +157,4 @@ TASK_TOKENS: Final = 7
 DROPPED_OFFSETS: Final = 7
 CONNECTION_MOVES: Final = 7
 EVICTED_TASKS: Final = 8
+RESUMED_TASKS: Final = 8

@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+import msgspec
+
 from broker_node.base.callbacks import Done
 from broker_node.commands.quarantine import admit_then
 from broker_node.commands.references import find_input_files, find_object
@@ -21,11 +23,20 @@ from mq9.limits import HEADERS_BYTES_MAX, SENDS_MAX, TASK_FILES_MAX
 from mq9.protocol.address import new_secret, split_token
 from mq9.protocol.headers import with_task
 from mq9.protocol.replies import BASE64, TEXT
-from mq9.protocol.requests import SendItem
+from mq9.protocol.requests import SendItem, decode
 
 _is_name: Final = re.compile(r"[!-9;-~]+").fullmatch
 _KEPT_HEADERS: Final = (b"mq9-context", b"mq9-schedule", b"mq9-cleanup")  # in the JSON of a dead letter that returns
 _has_line_end: Final = re.compile(r"[\r\n]").search
+
+
+class RedriveRequest(msgspec.Struct):
+    """The field of a request that returns a dead letter in `sends`."""
+
+    allow_new: bool | None = None
+
+
+_redrive_decoder: Final = msgspec.json.Decoder(RedriveRequest)
 
 
 def commit_with_sends(
@@ -54,7 +65,7 @@ def commit_with_sends(
         transfers = tuple([transfer for each in sends for transfer in with_copy(request, mailbox, each)])
         opens_task = any(each.opening is not None for each in transfers)
         if acknowledged and (opens_task or any(name in request.payload for name in _KEPT_HEADERS)):
-            transfers = request.partition.sends.keep_headers(mailbox, acknowledged, transfers)
+            transfers = request.partition.sends.keep_headers(mailbox, acknowledged, transfers, allows_new=_allows_new(request))
         tasks: list[str] = []
 
         def apply(finish: Done) -> None:
@@ -65,6 +76,10 @@ def commit_with_sends(
         request.partition.sends.commit_with(mailbox, transfers, request_id, apply, partial(done, tasks))
 
     admit_with_objects(request, [offer_of(SENDS, request, mailbox, item) for item in items], acknowledged, commit)
+
+
+def _allows_new(request: Request) -> bool:
+    return bool(decode(_redrive_decoder, request.payload).allow_new)
 
 
 def admit_with_objects(

@@ -121,7 +121,10 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     if body.fence:
         request.partition.tasks.check_fence(mailbox, task, parse_fence(body.fence))
         fields |= _snapshot(request.partition, mailbox, task, reads_objects=bool(body.objects))
-        fields |= _counts(store.get_durable(mailbox, task))
+        head = store.get_durable(mailbox, task)
+        fields |= _counts(head)
+        if head.log is not None and head.log.round:  # a worker reads the round, which its keys contain, only if there are steps
+            fields.setdefault("steps", 1)
     _respond(request, mailbox, task, fields)
 
 

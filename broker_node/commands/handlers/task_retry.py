@@ -18,7 +18,7 @@ from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.storage.object_rows import ObjectRow, message_link_key
 from mq9.errors import error
-from mq9.features import STEPS, SUBTASKS
+from mq9.features import RESUMED_TASKS, STEPS, SUBTASKS
 from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 from mq9.protocol.headers import object_in
 from mq9.protocol.options import SendOptions
@@ -88,8 +88,6 @@ def _check(task: Task, if_generation: int | None) -> None:
         raise error("TASK_CHANGED", task=task.id.decode(), generation=head.generation)
     if head.state is TaskState.COMPLETED or head.moved_to:
         raise error("TASK_ENDED", task=task.id.decode(), state=head.state)
-    if head.task_group:
-        raise error("INVALID_REQUEST", reason="a task of a task group cannot run again; submit its input again")
     if head.cancel_after is not None:
         raise error("UNAVAILABLE", reason="the subtasks are being canceled; retry")
 
@@ -111,7 +109,10 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
     writer.check_room(mailbox, 0)  # first, because it can delete the task or its input
     task = tasks.get(mailbox, task_id)
     _check(task, body.if_generation)
-    tasks.cleanups.check_ended(mailbox, task)
+    if task.head.task_group:
+        request.partition.check_level(RESUMED_TASKS, "retries in task groups")
+        tasks.groups.check_rerun(mailbox, task)
+    tasks.cleanups.check_retry(mailbox, task, has_chosen_step=body.from_step is not None)
     dropped = _first_dropped(task, body.from_step, start)
     first = tasks.inputs.find(mailbox, task)
     link = None if first is None else tasks.inputs.link_of(mailbox, task, first)
@@ -126,8 +127,8 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
     writer.accept(mailbox, admit(writer.mailboxes, offer))
     if link is not None:
         objects.attach(mailbox, message_link_key(mailbox.id, mailbox.last_id), objects.hold(mailbox, link))
-    if dropped and task.head.log is not None:
-        drop_steps(mailbox, task.head.log, dropped, request.partition.clock.wall_ms())
+    if dropped and request.partition.feature_level >= STEPS:  # without steps, it still needs new keys and subtasks
+        drop_steps(mailbox, task.head.ensure_log(), dropped, request.partition.clock.wall_ms())
     task.head.cleanup = b""
     tasks.reruns.begin(mailbox, task, first.tier, mailbox.last_id, options.ttl_ms)
     mailbox.backend.commit.then(done)

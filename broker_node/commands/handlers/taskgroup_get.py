@@ -22,7 +22,7 @@ from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 
 _PAGE_DEFAULT: Final = 100
-_QUESTIONS_MAX: Final = 1 << 62
+_POSITION_MAX: Final = 1 << 62
 
 
 class TaskGroupGetRequest(msgspec.Struct):
@@ -43,6 +43,11 @@ class _Page(NamedTuple):
     questions_after: int | None  # None: the reply has the first questions, if there are any
     has_subtasks: bool  # it has the questions of descendants too
 
+    def ends_behind(self, head: GroupHead) -> int:
+        """How many ends follow `after`. A reader that wants only questions has none, however often tasks run again."""
+        wants_only_questions = self.questions_after is not None and self.after == TASK_GROUP_TASKS_MAX
+        return 0 if wants_only_questions else max(head.end_rows - self.after, 0)
+
 
 _requests: Final = msgspec.json.Decoder(TaskGroupGetRequest)
 
@@ -54,8 +59,8 @@ def handle(request: Request) -> None:
     group, mailbox = id_in(request.argument), request.mailbox()
     partition.check_level(TASK_GROUPS, "task groups")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
-    after = bounded("after", body.after, 0, 0, TASK_GROUP_TASKS_MAX)
-    asked = None if body.questions_after is None else bounded("questions_after", body.questions_after, 0, 0, _QUESTIONS_MAX)
+    after = bounded("after", body.after, 0, 0, _POSITION_MAX)
+    asked = None if body.questions_after is None else bounded("questions_after", body.questions_after, 0, 0, _POSITION_MAX)
     page = _Page(after, bounded("limit", body.limit, _PAGE_DEFAULT, 0, TASK_GROUP_PAGE_MAX), asked, bool(body.subtasks))
     if asked is not None:
         partition.check_level(GROUP_QUESTIONS, "questions of task groups")
@@ -63,7 +68,7 @@ def handle(request: Request) -> None:
 
     def has_news() -> bool:
         head = groups.find(mailbox, group)
-        if head is None or head.has_ended or head.ends > after:
+        if head is None or head.has_ended or page.ends_behind(head):
             return True
         latest = head.questions if page.has_subtasks else head.questions - head.of_subtasks
         return asked is not None and latest > asked
@@ -99,15 +104,22 @@ def _on_news(request: Request, mailbox: Mailbox, group: bytes, page: _Page, fail
 
 def _reply(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page) -> Scan:
     request.partition.check_open()
-    groups, until = request.partition.tasks.groups, min(page.after + page.limit, head.ends)
+    groups, until = request.partition.tasks.groups, page.after + min(page.limit, page.ends_behind(head))
     ends = groups.read_ends(mailbox, group, page.after, until)
     if len(ends) < until - page.after:  # it has expired, or its mailbox was removed, while the request waited
         raise error("TASK_NOT_FOUND", task="group " + group.decode())
+    has_ended = head.has_ended
+    if head.reruns and ends:
+        ends = [end for position, end in enumerate(ends, page.after) if not groups.is_void(mailbox, group, end, position)]
+        looks_like_last_page = not ends or until >= head.sent
+        has_newer_rerun = groups.get(mailbox, group).reruns > head.reruns
+        if has_newer_rerun or (looks_like_last_page and until < head.end_rows):
+            has_ended = False  # the reader must continue
     tasks = [{"index": end.index, "task": end.task.decode(), "state": end.state} for end in ends]
     questions = _questions(request, mailbox, group, head, page)
-    yield page.limit if questions else len(tasks)
-    status = {"count": head.count, "sent": head.sent, "states": head.states, "ended": head.has_ended}
-    request.respond(success(**status, canceled=head.is_canceled, tasks=tasks, next=page.after + len(tasks), **questions))
+    yield page.limit if questions else until - page.after
+    status = {"count": head.count, "sent": head.sent, "states": head.states, "ended": has_ended}
+    request.respond(success(**status, canceled=head.is_canceled, tasks=tasks, next=until, **questions))
 
 
 def _questions(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page) -> dict[str, object]:

@@ -82,6 +82,27 @@ class Cleanups:
         if self._store.has_open_cleanup(mailbox, task):
             raise error("UNAVAILABLE", reason=f"the clean-up task {task.head.cleanup.decode()} has not ended; wait, or cancel it")
 
+    def check_retry(self, mailbox: Mailbox, task: Task, *, has_chosen_step: bool) -> None:
+        """Raise an error if a retry would repeat work that is not undone, or undo the work of a later run."""
+        self.check_ended(mailbox, task)
+        if not has_chosen_step and (reason := self._failure(mailbox, task)):
+            raise error("INVALID_REQUEST", reason=reason)
+        if task.head.cleanup_of:
+            ended = self._store.find(mailbox, task.head.cleanup_of)
+            if ended is not None and ended.head.cleanup != task.id:
+                raise error("INVALID_REQUEST", reason="the task that this clean-up should undo has run again")
+
+    def stop_if_failed(self, mailbox: Mailbox, task: Task) -> None:
+        """A worker is about to get a subtask that its parent has started again. It fails if its clean-up has."""
+        if not task.head.has_ended and (reason := self._failure(mailbox, task)):
+            self._store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason=reason))
+
+    def _failure(self, mailbox: Mailbox, task: Task) -> str:
+        cleanup = self._store.find(mailbox, task.head.cleanup) if task.head.cleanup else None
+        if cleanup is None or cleanup.head.state not in (TaskState.FAILED, TaskState.REJECTED):
+            return ""
+        return "its clean-up task has failed, so its steps are not undone; retry the clean-up first, or retry from a step"
+
     def pause_ms(self, mailbox: Mailbox, task: Task) -> int:
         """A worker is about to get the task. Returns how long its message must wait for a clean-up, or for the worker before it.
 

@@ -35,7 +35,7 @@ class StepLog(msgspec.Struct, array_like=True):
     id: int = msgspec.field(default_factory=lambda: secrets.randbits(63))
     last: int = 0  # the highest number that a step has had
     ranges: list[tuple[int, int]] = []  # the first and the last number of the steps that no retry has dropped
-    round: int = 0  # retries that have dropped steps
+    round: int = 0  # retries that have discarded work
     retried_at: int = 0  # `last` at the latest retry
     cleanup: int = 0  # the number of its first step of the kind `cleanup`; 0: it has none
     overdraft_bytes: int = 0  # of the steps that it has stored since its mailbox is full
@@ -59,8 +59,6 @@ class StepLog(msgspec.Struct, array_like=True):
 
 def drop_steps(mailbox: Mailbox, log: StepLog, number: int, now_ms: int) -> None:
     """Drop the step with this number and all later ones, in an atomic block that then stages the task."""
-    if not log.ranges or log.ranges[-1][1] < number:
-        return
     for first, last in log.ranges:  # the rows between them may wait for their deletion too, and must not count twice
         if last >= number:
             _plan(mailbox, step_key(mailbox.id, StepRow.STEP, log.id, max(first, number)), last, now_ms)

@@ -21,6 +21,7 @@ from broker_node.storage.object_rows import Link, step_link_key
 from broker_node.storage.records import seal, unseal
 from mq9.clock import Clock, shown_ms, stored_ms
 from mq9.errors import Mq9Error, error
+from mq9.features import RESUMED_TASKS
 from mq9.limits import STEP_KEY_BYTES_MAX, STEP_OVERDRAFT_BYTES, STEP_PAGE_BYTES, TASK_STEPS_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import StepItem, check_utf8
@@ -46,6 +47,7 @@ class Step(msgspec.Struct, omit_defaults=True, gc=False):
     error: str = ""
     model: str = ""
     usage: Usage | None = None
+    round: int | None = None  # of a subtask: a retry that keeps this row keeps the child
     key: str = ""  # only receivers get this field and the following ones
     place: int | None = None
     ref: int | None = None
@@ -130,6 +132,8 @@ class Steps:
         steps[-1].object = link is not None
         for step in steps:
             step.number, step.time_ms, step.attempt = log.add(), now_ms, head.attempt
+            if step.kind == "subtask" and self._mailboxes.owner.feature_level >= RESUMED_TASKS:
+                step.round = log.round
             key = step_key(mailbox.id, StepRow.STEP, log.id, step.number)
             row = seal(key, _encode(step))
             batch.put(Table.STEP, key, row)

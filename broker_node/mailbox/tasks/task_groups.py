@@ -2,7 +2,7 @@
 
     TASK_GROUP  mailbox, group, HEAD            GroupHead
                 mailbox, group, MEMBER, index   Member
-                mailbox, group, END, n          End: the task that has ended after n others
+                mailbox, group, END, n          End: the one after n others. A task that runs again has several
                 mailbox, group, QUESTION, n     Question: the n-th one of the group, while its task waits for the answer
                 mailbox, group, SUBTASK_QUESTION, n   the same for a descendant of one of its tasks
                 mailbox, digest, NAME           the group that a CREATE with this idempotency id has made
@@ -37,6 +37,7 @@ from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 _HEAD_BYTES: Final = 512  # the rows of an empty group, about
 _MEMBER_BYTES: Final = 160  # the two rows of a task, about
+_END_BYTES: Final = 80  # a further END row, about
 _ROWS_PER_TASK: Final = 4  # that a step changes, as the reclaimer counts them
 _STEP_TASKS: Final = 100  # so many changes delay other requests for some milliseconds
 
@@ -58,6 +59,12 @@ class GroupHead(msgspec.Struct, array_like=True):
     listed: int = 0  # tasks from this index on can have a question without a row, from an earlier release
     account: str | None = None  # that has created it; while it has no task, it counts in unused.py
     of_subtasks: int = 0  # how many of the latest questions are those of descendants
+    reruns: int = 0  # ends that are void, because their tasks have run again
+
+    @property
+    def end_rows(self) -> int:
+        """The position of the next end."""
+        return self.ends + self.reruns
 
     @property
     def has_ended(self) -> bool:
@@ -70,6 +77,7 @@ class Member(msgspec.Struct, array_like=True, frozen=True):
 
     task: bytes
     msg_id: int  # as in the row of an idempotency id
+    void_before: int = 0  # its ends before this position are void
 
 
 class End(msgspec.Struct, array_like=True, frozen=True):
@@ -136,6 +144,13 @@ class TaskGroups:
         start, stop = (task_key(mailbox.id, group, TaskGroupRow.END, number) for number in (after, until))
         rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, until - after) if until > after else []
         return [_ends.decode(unseal(key, row)) for key, row in rows]
+
+    @staticmethod
+    def is_void(mailbox: Mailbox, group: bytes, end: End, position: int) -> bool:
+        """Whether a durable retry has followed this end."""
+        key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, end.index)
+        row = mailbox.backend.store.get(Table.TASK_GROUP, key)
+        return row is not None and position < _members.decode(unseal(key, row)).void_before
 
     @staticmethod
     def read_questions(
@@ -291,13 +306,34 @@ class TaskGroups:
             del head.states[previous]
         head.states[state] = head.states.get(state, 0) + 1
         rows = self._question_rows(mailbox, head, task)
+        if previous in ENDED:
+            rows |= self._void_end(mailbox, head, task)
         if state in ENDED:
-            key = task_key(mailbox.id, group, TaskGroupRow.END, head.ends)
+            key = task_key(mailbox.id, group, TaskGroupRow.END, head.end_rows)
             rows[Table.TASK_GROUP, key] = seal(key, _encode(End(task.head.index, task.id, state)))
             head.ends += 1
         self._stage(mailbox, group, head, rows)
         if state in ENDED or task.head.question:
             mailbox.backend.commit.then(self._on_news, mailbox, group)
+
+    def check_rerun(self, mailbox: Mailbox, task: Task) -> Member:
+        """The row of a task that is about to run again. Errors do not name its group, whose id is a secret."""
+        head = self.find(mailbox, task.head.task_group)
+        if head is None or head.is_canceled:
+            raise error("INVALID_REQUEST", reason=f"its task group {'has expired' if head is None else 'is canceled'}")
+        member = self.find_member(mailbox, task.head.task_group, task.head.index)
+        if member is None:
+            raise error("DATA_DAMAGED", reason="the task is missing in its task group")
+        return member
+
+    def _void_end(self, mailbox: Mailbox, head: GroupHead, task: Task) -> Rows:
+        """The END row stays, because readers count the positions."""
+        member = msgspec.structs.replace(self.check_rerun(mailbox, task), void_before=head.end_rows)
+        head.ends -= 1
+        head.reruns += 1
+        mailbox.resize(_END_BYTES)
+        key = task_key(mailbox.id, task.head.task_group, TaskGroupRow.MEMBER, task.head.index)
+        return {(Table.TASK_GROUP, key): seal(key, _encode(member))}
 
     def stop_if_canceled(self, mailbox: Mailbox, task: Task) -> None:
         """A worker is about to get a task of a group. Cancel the task now, if the steps have not reached it."""
@@ -348,7 +384,14 @@ class TaskGroups:
             head.is_expired, head.position = True, 0
             if head.name:
                 rows[Table.TASK_GROUP, task_key(mailbox.id, head.name, TaskGroupRow.NAME)] = None
-        used = 0
+        used = min(head.reruns, _STEP_TASKS * _ROWS_PER_TASK)
+        for _ in range(used):
+            head.reruns -= 1
+            rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.END, head.end_rows)] = None
+            mailbox.resize(-_END_BYTES)
+        if head.reruns:
+            self._put(mailbox, group, head, rows, now_ms + 1)
+            return RECLAIM_PER_TICK
         for index, member in self._next_members(mailbox, group, head.position, _STEP_TASKS):
             task = self._task_of(mailbox, member)
             used += _ROWS_PER_TASK + (self._tasks.delete(mailbox, task, ignore_result) if task is not None else 0)

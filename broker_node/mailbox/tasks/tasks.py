@@ -274,6 +274,14 @@ class Tasks:
         receipt = Receipt(mailbox.address, task.id, item.msg_id) if task.head.group == group.name else None
         return receipt, self.store.files(mailbox, task, ObjectRow.FILE)
 
+    def has_stored_work(self, mailbox: Mailbox, task_id: bytes) -> bool:
+        """Whether the task has steps or subtasks, which a new task with its input would repeat."""
+        task = self.store.find(mailbox, task_id) if task_id else None
+        if task is None:
+            return False
+        log, family = task.head.log, task.head.family
+        return bool((log and log.count) or (family and family.descendants))
+
     # --- Deliveries -----------------------------------------------------------------------------------------------
 
     def lease(
@@ -287,6 +295,8 @@ class Tasks:
         head = task.head
         if head.task_group:
             self.groups.stop_if_canceled(mailbox, task)
+        if head.cleanup:
+            self.cleanups.stop_if_failed(mailbox, task)
         if head.dismissal and not head.has_ended:
             self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
         if head.group not in mailbox.groups:

@@ -104,9 +104,10 @@ class DeadLetters:
             self._wait(mailbox, group, delivery, reason, ends_task=original is item)  # only its task keeps an earlier message
             self.enqueue(mailbox, group, delivery)
             return
-        header = dead_letter_header(
-            message.header, mailbox.address, reason, item.deliveries, msg_id, _history(group, item, self.mailboxes.clock)
-        )
+        lines = _history(group, item, self.mailboxes.clock)
+        if self.tasks.has_stored_work(mailbox, task_in(item.message.header)):
+            lines += b"mq9-dead-letter-resume: true\r\n"
+        header = dead_letter_header(message.header, mailbox.address, reason, item.deliveries, msg_id, lines)
         receipt, files = self.tasks.for_letter(mailbox, group, original)
         letter = Offer(
             DEAD_LETTER,

@@ -323,10 +323,13 @@ class Sends:
 
     # --- ACK and TASK.UPDATE --------------------------------------------------------------------------------------
 
-    def keep_headers(self, mailbox: Mailbox, msg_id: int, sends: tuple[Transfer, ...]) -> tuple[Transfer, ...]:
+    def keep_headers(
+        self, mailbox: Mailbox, msg_id: int, sends: tuple[Transfer, ...], *, allows_new: bool
+    ) -> tuple[Transfer, ...]:
         """If an ACK returns this dead letter unchanged to its origin, it keeps its context, and the headers of a run.
 
         Raises INVALID_REQUEST for that of a clean-up task: as an ordinary task, it would repeat the work that it should undo.
+        Without `allows_new`, the same for a task with steps or subtasks.
         """
         now_ms = self._mailboxes.clock.wall_ms()
         tiers = range(TIERS if 0 < msg_id <= mailbox.visible_id else 0)
@@ -336,9 +339,12 @@ class Sends:
         headers = header_dict(letter.header)
         origin = headers.get("mq9-dead-letter-from", "").encode()
         is_returned = any((each.address, each.payload) == (origin, letter.payload) for each in sends)
+        task = headers.get("mq9-dead-letter-task", "")
         if is_returned and "mq9-cleanup" in headers:
-            task = headers.get("mq9-dead-letter-task", "")
             raise error("INVALID_REQUEST", reason=f"the dead letter is that of the clean-up task {task}; retry this task instead")
+        if is_returned and "mq9-dead-letter-resume" in headers and not allows_new:
+            reason = f"a new task would repeat the finished steps of {task}; retry this task instead, or set allow_new"
+            raise error("INVALID_REQUEST", reason=reason)
         context, lines = (
             context_in(letter.header),
             b"".join([line[2:] + b"\r\n" for line in SCHEDULE_LINES.findall(letter.header)]),

@@ -66,8 +66,9 @@ def test_rerun_reuses_only_completed_children(desk: Desk) -> None:
 
 def test_tasks_that_cannot_run_again(desk: Desk) -> None:
     group = good(desk.eve.command("TASKGROUP.CREATE.box", {"count": 1}))["group"]
-    for headers, cause in (({"task_group": f"{group}.0"}, "task group"), ({"delay": 60}, "input")):
+    for headers, cause in (({"task_group": f"{group}.0"}, "task group is canceled"), ({"delay": 60}, "input")):
         task = send(desk.eve, **headers) | {"mail_address": "box"}
+        good(desk.eve.command(f"TASKGROUP.CANCEL.box.{group}"))
         good(desk.call("CANCEL", task))
         assert cause in desk.call("RETRY", task)["error"]
 
