@@ -44,6 +44,23 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left, and will soon reject messages"
+      - alert: Mq9MailboxAlmostFull
+        expr: mq9_mailboxes_almost_full > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} mailboxes on {{ $labels.instance }} will soon refuse new work: mq9 check server names them"
+      - alert: Mq9QuotaAlmostFull
+        expr: max without (instance, pod) (mq9_quotas_almost_full) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} quotas of bytes will soon refuse new work: mq9 check server names them"
+      - alert: Mq9UnreadTasksEvicted
+        expr: increase(mq9_unread_tasks_evicted_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "To free space, {{ $labels.instance }} has evicted failed tasks or results that nobody had read"
       - alert: Mq9ArchiveFails
         expr: mq9_archive_works == 0
         for: 10m

@@ -5,10 +5,10 @@ accounts.py adds what this broker has, and cluster/routing/quota_reports.py what
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -40,6 +40,14 @@ class Report(msgspec.Struct, array_like=True):
     name: str
     groups: frozenset[str]
     use: Use
+
+
+class ByteQuota(NamedTuple):
+    """A quota of bytes, and the accounts that share it."""
+
+    owner: str  # "tenant NAME" or "user NAME"
+    limit_bytes: int
+    accounts: list[str]
 
 
 _NOTHING: Final = Use()
@@ -97,6 +105,16 @@ class QuotaUse:
 
     def has_byte_quota(self, name: str) -> bool:
         return name in self._accounts and self._accounts[name].quota.bytes < inf
+
+    def used_above(self, part: float) -> Iterator[ByteQuota]:
+        """The quotas of bytes of which the cluster stores at least this part."""
+        for name, tenant in self._tenants.items():
+            if tenant.use.bytes >= part * tenant.quota.bytes:
+                yield ByteQuota(f"tenant {name}", int(tenant.quota.bytes), [each.user.name for each in tenant.accounts])
+        for name, account in self._accounts.items():
+            is_own = account.tenant is None or account.quota.bytes != account.tenant.quota.bytes
+            if is_own and account.use.bytes >= part * account.quota.bytes:
+                yield ByteQuota(f"user {name}", int(account.quota.bytes), [name])
 
     def add(self, user: Principal, more: Use) -> None:
         """The account has so much more on this broker. `user` needs no groups if an earlier call had them."""

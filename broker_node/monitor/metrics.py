@@ -21,7 +21,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from broker_node.base.counters import BUCKETS_S, Durations
-from broker_node.monitor.pages import count_stops
+from broker_node.monitor.pages import cluster_backlog, count_stops
 from broker_node.server_extension import Measure
 from broker_node.storage.commit import CHANGES_BUCKETS, SYNC_BUCKETS_S
 from mq9 import __version__
@@ -96,6 +96,7 @@ COUNTERS: Final = {
     "nacks": "Requests that returned messages for another attempt.",
     "output_parts": "Parts of live output that workers have sent.",
     "outputs_dropped": "Live outputs whose content was dropped to free memory.",
+    "overdraft_bytes": "Bytes that accepted work has stored beyond the limit of a mailbox, a quota or the disk.",
     "queries": "QUERY requests.",
     "rate_limit_waits": "Times that a rate limit held messages back from a reader.",
     "reclaimed": "Expired, removed or acknowledged items that were cleaned up in the background.",
@@ -108,9 +109,12 @@ COUNTERS: Final = {
     "task_waits": "Times that a task began to wait without a worker, for a time, a signal or subtasks.",
     "tasks_canceled": "Tasks that have ended because they were canceled.",
     "tasks_completed": "Tasks that have ended with success.",
+    "tasks_evicted": "Finished tasks that were removed early, to free space.",
     "tasks_failed": "Tasks that have ended with a failure.",
     "tasks_rejected": "Tasks that have ended because they were rejected.",
+    "tasks_trimmed": "Completed tasks whose steps, signals and live output were removed, to free space.",
     "transfers_dropped": "Messages lost on their way to another mailbox, for example because it was removed.",
+    "unread_tasks_evicted": "Evicted tasks that had failed, or whose result nobody had read.",
     "waits": "FETCH requests that had to wait for messages.",
     "send_seconds": "Time from a SEND to its reply, when the message is durable.",
     "fetch_seconds": "Time from a FETCH to its reply, with the time that it waited for messages.",
@@ -196,6 +200,16 @@ class BrokerCollector(Collector):
             "mq9_mailboxes_unread",
             "Mailboxes without a group in which a message waits for more than an hour.",
             len(backlog.unread),
+        )
+        yield GaugeMetricFamily(
+            "mq9_mailboxes_almost_full",
+            "Mailboxes that are almost full of data that the broker cannot reclaim.",
+            len(backlog.almost_full),
+        )
+        yield GaugeMetricFamily(
+            "mq9_quotas_almost_full",
+            "Quotas of bytes that are almost full of data that the brokers cannot reclaim; of the whole cluster.",
+            len(cluster_backlog(self._server).almost_full_quotas),
         )
         yield GaugeMetricFamily("mq9_tasks", "Tasks that have not ended.", backlog.tasks)
         yield GaugeMetricFamily("mq9_tasks_asking", "Tasks that wait for an answer of their caller.", backlog.questions)

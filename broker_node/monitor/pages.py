@@ -24,7 +24,7 @@ from broker_node.base.subjects import visible_subject
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reports.deadlocks import find_deadlocks
 from broker_node.mailbox.reports.description import describe, describing_rows
-from broker_node.mailbox.reports.lag_reporter import largest_counts, total_backlog
+from broker_node.mailbox.reports.lag_reporter import Backlog, largest_counts, total_backlog
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import shard_range
 from broker_node.storage.records import MailboxState, unpack_state
@@ -407,13 +407,17 @@ def _held(server: Server) -> dict[str, int]:
     return held
 
 
+def cluster_backlog(server: Server) -> Backlog:
+    """The sum of the latest reports of all brokers."""
+    return total_backlog([server.broker.report(), *(server.node.backlogs() if server.node is not None else ())])
+
+
 def backlogz(server: Server, held: Mapping[int, int]) -> Page:
     """Whether anything is stuck, and where: in a cluster, on any broker. The brokers collect these numbers all the time, so the
     page costs little. What is not about the backlog, for example the memory, is that of this broker.
 
     `held`: by mailbox id, the messages in each quarantine."""
-    broker, now_ms = server.broker, server.broker.clock.wall_ms()
-    backlog = total_backlog([broker.report(), *(server.node.backlogs() if server.node is not None else ())])
+    backlog, now_ms = cluster_backlog(server), server.broker.clock.wall_ms()
     held = {**backlog.held, **held}
     letters = {key: count for key, count in backlog.dead_letters.items() if key not in held}
 
@@ -433,7 +437,7 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
         "server_name": server.clients.info["server_name"],
         "mq9_version": __version__,
         "problem": _problem(server),
-        "now_ms": broker.clock.real_ms(),
+        "now_ms": server.broker.clock.real_ms(),
         "uptime_s": round(server.uptime_s(), 1),
         "ready": backlog.ready,
         "leased": backlog.leased,
@@ -445,6 +449,10 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
         "stuck": listed(backlog.stuck, lambda key: {"code": backlog.causes[key]}),
         "deadlocks": [{"mailboxes": list(map(reference, each))} for each in find_deadlocks(backlog.holdings)],
         "failed": listed(backlog.failed),
+        "almost_full": {
+            "mailboxes": [{**reference(number), "percent": percent} for number, percent in largest_counts(backlog.almost_full)],
+            "quotas": [{"owner": owner, "percent": need.percent} for owner, need in sorted(backlog.almost_full_quotas.items())],
+        },
         "tasks": backlog.tasks,
         "questions": listed(backlog.asking),
         "totals": {

@@ -17,6 +17,7 @@ from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error, RequestError, UnavailableError
+from mq9.protocol.address import HIDDEN
 
 app = Verbs(help="Probes for monitoring, with the exit codes of Nagios plugins: 0 ok, 1 warning, 2 critical, 3 unknown.")
 
@@ -118,19 +119,35 @@ async def connection(
 
 @command(app, "server")
 def server(session: MonitorSession) -> None:
-    """Read the monitoring pages: critical if a broker does not reply, cannot serve its clients, or has a full disk."""
+    """Read the monitoring pages: critical if a broker does not reply, cannot serve its clients, or has a full disk;
+    warning if a mailbox or a quota is almost full."""
     with _probe(session, "server") as result:
         urls = session.brokers
+        almost_full: dict[str, int] = {}  # the brokers of a cluster report the same ones
         for url in urls:
             try:
                 health = session.page(url, "/healthz")
+                if not health.get("error"):  # a broker that starts has no other page
+                    almost_full |= _almost_full(session.page(url, "/backlogz"))
             except UnavailableError as failure:  # the other brokers can have problems too
                 result.worsen(CRITICAL, failure.text)
                 continue
             problem = health.get("error") or health.get("warning")
             if problem:
                 result.worsen(CRITICAL, f"{url}: {problem}")
+        for name, percent in almost_full.items():
+            result.worsen(WARNING, f"{name} is {percent} % full")
         result.measure("brokers", len(urls), "")
+
+
+def _almost_full(backlog: dict[str, Any]) -> dict[str, int]:
+    """The percentages by name. A broker of an earlier release reports none."""
+    found = backlog.get("almost_full", {})
+    percents = {f"the quota of the {each['owner']}": each["percent"] for each in found.get("quotas", ())}
+    for each in found.get("mailboxes", ()):
+        address = f"$mailboxes.{each['id']}" if each["mail_address"] == HIDDEN else each["mail_address"]
+        percents[f"mailbox {address}"] = each["percent"]
+    return percents
 
 
 @command(app, "mailbox")

@@ -17,6 +17,11 @@ tests:
       - { series: 'mq9_cluster_lease{instance="b1"}', values: "1x3 0x20" }
       - { series: 'mq9_tasks_failed_total{instance="b1"}', values: "7x10 8x10" }
       - { series: 'mq9_mailboxes_unread{instance="b1"}', values: "0x3 2x90" }
+      - { series: 'mq9_mailboxes_almost_full{instance="b1"}', values: "0x3 1x20" }
+      - { series: 'mq9_mailboxes_almost_full{instance="b2"}', values: "0x20" }
+      - { series: 'mq9_quotas_almost_full{instance="b1"}', values: "0x3 1x20" }
+      - { series: 'mq9_quotas_almost_full{instance="b2"}', values: "0x3 1x20" }
+      - { series: 'mq9_unread_tasks_evicted_total{instance="b1"}', values: "7x10 8x10" }
       - { series: 'mq9_store_writable{instance="b1"}', values: "1x3 0x20" }
       - { series: 'mq9_meta_slots_not_writable{instance="m1"}', values: "0x20" }
       - { series: 'mq9_meta_slots_not_writable{instance="m2"}', values: "0x3 5x17" }
@@ -46,6 +51,9 @@ tests:
           - { labels: '{alertname="Mq9SlotsUnavailable"}', value: 1 }
           - { labels: '{alertname="Mq9DamagedRecords"}', value: 1 }
           - { labels: '{alertname="Mq9DiskAlmostFull"}', value: 1 }
+          - { labels: '{alertname="Mq9MailboxAlmostFull"}', value: 1 }
+          - { labels: '{alertname="Mq9QuotaAlmostFull"}', value: 1 }
+          - { labels: '{alertname="Mq9UnreadTasksEvicted"}', value: 1 }
           - { labels: '{alertname="Mq9MaintenanceStalled"}', value: 1 }
           - { labels: '{alertname="Mq9ClockWrong"}', value: 1 }
           - { labels: '{alertname="Mq9MessagesNotProcessed"}', value: 1 }

@@ -25,6 +25,7 @@ import msgspec
 from broker_node.mailbox.model import HIDDEN_PREFIX, STREAM_PREFIX, Definition, GroupRow
 from broker_node.mailbox.reading.delivery import StoredDelivery
 from broker_node.mailbox.reports.deadlocks import Holding
+from broker_node.mailbox.reports.fullness import BYTES_PERCENT, Fullness, QuotaNeed
 from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
 from broker_node.mailbox.tasks.task_store import TaskHead
@@ -66,7 +67,18 @@ LISTED_MAILBOXES_MAX: Final = 100  # in each list of /backlogz
 ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")  # fields that the broker sets
 # How the fields of several brokers combine.
 _SUMS: Final = ("lag", "leased", "tasks", "questions", *ACTIVITY)
-_BY_MAILBOX: Final = ("asking", "dead_letters", "held", "unread", "failed", "stuck", "causes", "holdings", "public")
+_BY_MAILBOX: Final = (
+    "asking",
+    "dead_letters",
+    "held",
+    "unread",
+    "failed",
+    "stuck",
+    "causes",
+    "holdings",
+    "almost_full",
+    "public",
+)
 ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
 REREAD_S: Final = 60.0  # without commits, the rows are read only so often, to find damage
 REST: Final = 50  # after a round, the reporter rests so many times as long as it has worked
@@ -114,6 +126,8 @@ class Backlog(msgspec.Struct):
     stuck: dict[int, int] = {}  # by mailbox id: tasks that need a person, see stuck.py
     causes: dict[int, str] = {}  # by mailbox id: the code of their reason
     holdings: dict[int, Holding] = {}  # by mailbox id: what its workers wait for, see deadlocks.py
+    almost_full: dict[int, int] = {}  # by mailbox id: the percentage of its limit, see fullness.py
+    quotas: dict[str, QuotaNeed] = {}  # by owner; each broker knows only its part
     public: dict[int, str] = {}  # by mailbox id: the addresses of the public mailboxes that /backlogz can list
     sent: int = 0  # messages since the start of the broker, as the next two
     delivered: int = 0
@@ -126,6 +140,11 @@ class Backlog(msgspec.Struct):
     def ready(self) -> int:
         """Messages that wait for a client."""
         return max(0, self.lag - self.leased)
+
+    @property
+    def almost_full_quotas(self) -> dict[str, QuotaNeed]:
+        """Meaningful only in the result of `total_backlog`."""
+        return {owner: need for owner, need in self.quotas.items() if need.percent >= BYTES_PERCENT}
 
     def add(self, lag: int, oldest_ms: int) -> None:
         """Add one group."""
@@ -147,6 +166,9 @@ def total_backlog(reports: Sequence[Backlog]) -> Backlog:
             getattr(total, name).update(getattr(report, name))
         task_letters += Counter(report.task_letters)  # each broker knows the letters of its own tasks
         total.groups += report.groups
+        for owner, need in report.quotas.items():
+            of_others = total.quotas[owner].needed_bytes if owner in total.quotas else 0
+            total.quotas[owner] = need._replace(needed_bytes=need.needed_bytes + of_others)
     total.lag_max = max(report.lag_max for report in reports)
     total.oldest_ms = min((report.oldest_ms for report in reports if report.oldest_ms), default=0)
     total.task_letters = dict(task_letters)
@@ -192,6 +214,7 @@ class LagReporter:
         self._messages = ArchiveReader(store)
         self._clock = clock
         self._unread = UnreadMailboxes(store, clock, self._has_archive)
+        self._fullness = Fullness(partitions, clock)
         self._served: Collection[int] = ()  # slots
         self._new_damage: list[tuple[int, StorageError]] = []
         self._lags: list[_Lag] = []  # the largest of this round, as a heap
@@ -261,6 +284,7 @@ class LagReporter:
         yield from self._count_found_letters()
         yield from self._find_stuck()
         self._sums.unread = self._unread.found
+        self._sums.almost_full, self._sums.quotas = self._fullness.mailboxes, self._fullness.quotas
         yield from self._find_public()
         self.backlog = self._sums
         shown = [(each, self._address_to_show(each)) for each in sorted(self._lags, reverse=True)]
@@ -363,7 +387,7 @@ class LagReporter:
     def _find_public(self) -> Iterator[int]:
         """Read the addresses for the lists. The broker that shows them may not store these mailboxes."""
         sums = self._sums
-        lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed, sums.stuck)
+        lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed, sums.stuck, sums.almost_full)
         listed = {mailbox for counts in lists for mailbox, _ in largest_counts(counts)}
         for mailbox in sorted(listed.union(sums.holdings, (each.mailbox for each in self._lags))):
             yield 2 * _SEEK_ROWS

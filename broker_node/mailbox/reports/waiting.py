@@ -19,6 +19,7 @@ from broker_node.mailbox.tasks.task_store import Task, TaskHead
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.tasks.wait_terms import CHILDREN, SIGNAL, SLEEP, Wait
 from broker_node.mailbox.writing.dead_letters import MOVES
+from broker_node.mailbox.writing.retention import Retention
 from mq9.clock import shown_ms
 from mq9.protocol.task_states import ASKING, TaskState
 
@@ -36,11 +37,12 @@ class Obstacle(NamedTuple):
 
 
 class Partition(Protocol):
-    """What this module uses of a partition (broker_node/partition.py)."""
+    """What the reports use of a partition (broker_node/partition.py)."""
 
     mailboxes: Mailboxes
     fetcher: Fetcher
     tasks: Tasks
+    retention: Retention
 
     def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None: ...
 

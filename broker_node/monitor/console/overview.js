@@ -68,6 +68,15 @@ function deadlockItem({ mailboxes }) {
   return [text, mailboxLink(mailboxes[0], "open", "See the tasks")];
 }
 
+/** The mailboxes and quotas that will soon refuse work. */
+function almostFullItems({ mailboxes, quotas }) {
+  const text = ({ percent }) => ` is ${percent} % full of data that the broker cannot remove. At 100 %, it refuses new work`;
+  return [
+    ...mailboxes.map(each => [[mailboxLink(each), text(each)], mailboxLink(each, "mailbox", "Inspect")]),
+    ...quotas.map(each => [["The quota of the ", h("b", each.owner), text(each)], link("See the mailboxes", ["mailboxes"], "button")]),
+  ];
+}
+
 export async function overview({ state: newest, parts: [span], refresh }) {
   // The first reply can be missing, if the broker does not answer.
   const {
@@ -77,6 +86,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     failed = NONE,
     stuck = NONE,
     review = NONE,
+    almost_full: full = { mailboxes: [], quotas: [] },
     deadlocks = [],
     groups = [],
     ...state
@@ -86,6 +96,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
   const problems = [...brokerProblems(state), ...peerProblems(state)];
   const kinds = [
     stops(state),
+    almostFullItems(full),
     deadlocks.map(deadlockItem),
     stuck.mailboxes.map(each => {
       const text = [waiting(each.count, "task"), " in ", mailboxLink(each), ": ", STUCK[each.code] ?? each.code];
@@ -135,7 +146,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
       !items.length && h("p", "No message waits too long, no message has failed, and no task waits for a person."),
       h("ul.todo", todo),
       more,
-      namesHint([...groups, ...[review, questions, letters, unread, failed, stuck, ...deadlocks].flatMap(kind => kind.mailboxes)]),
+      namesHint([...groups, ...[review, questions, letters, unread, failed, stuck, full, ...deadlocks].flatMap(kind => kind.mailboxes)]),
     ),
     h(
       "section.tiles",

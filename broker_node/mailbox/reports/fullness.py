@@ -1,0 +1,127 @@
+"""Finds the mailboxes and the quotas of bytes that will soon refuse work.
+
+A busy mailbox is always nearly full, of acknowledged messages and finished tasks. So only *needed* bytes count: those that the
+broker cannot reclaim. The mailboxes of a quota are on many brokers. Each reports its part, and `total_backlog` adds them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from broker_node.mailbox.model import Definition, Mailbox
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import SEQUENCE_BITS, shard_range
+from broker_node.storage.records import unseal
+from mq9.errors import StorageError
+
+if TYPE_CHECKING:
+    from broker_node.mailbox.reports.waiting import Partition
+    from mq9.clock import Clock
+
+BYTES_PERCENT: Final = 85  # of a limit
+MESSAGES_PERCENT: Final = 95  # the reclaimer keeps a mailbox below this while it has acknowledged messages
+MAILBOXES_MAX: Final = 1000  # that are reported
+ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
+REST: Final = 100  # after a round, the walk rests so many times as long as it has worked
+_ROWS_PER_TICK: Final = 500
+_MAILBOX_ROWS: Final = 20  # the needed bytes of a mailbox take as long as this many rows
+_CHUNK: Final = 100
+_definition: Final = msgspec.msgpack.Decoder(Definition).decode
+
+
+class QuotaNeed(NamedTuple):
+    """How much of a quota cannot be reclaimed."""
+
+    needed_bytes: int
+    limit_bytes: int
+
+    @property
+    def percent(self) -> int:
+        return 100 * self.needed_bytes // max(self.limit_bytes, 1)
+
+
+class Fullness:
+    """Examines some mailboxes in each `step`. `mailboxes` and `quotas` are the result of the last complete round."""
+
+    def __init__(self, partitions: Callable[[], Iterable[Partition]], clock: Clock) -> None:
+        self.mailboxes: dict[int, int] = {}  # by id, those that are almost full: the percentage of their limit
+        self.quotas: dict[str, QuotaNeed] = {}  # by owner, those that are almost used up: the part of this broker
+        self._partitions = partitions
+        self._now_s = clock.monotonic_s
+        self._walk: Iterator[int] | None = None
+        self._walked: list[Partition] = []
+        self._next_round_s = 0.0
+        self._worked_s = 0.0  # in this round
+
+    def step(self) -> None:
+        """Continue the round, or begin one if it is due."""
+        now_s = self._now_s()
+        if self._walk is None and now_s < self._next_round_s:
+            return
+        partitions = list(self._partitions())
+        if self._walk is None or partitions != self._walked:  # a closed partition must load no mailbox
+            self._next_round_s, self._worked_s = now_s + ROUND_S, 0.0
+            self._walk, self._walked = self._round(partitions), partitions
+        try:
+            rows = 0
+            while rows < _ROWS_PER_TICK:
+                rows += next(self._walk)
+        except (StopIteration, StorageError):  # the next request for a damaged mailbox reports the damage
+            self._walk, self._walked = None, []
+        end_s = self._now_s()
+        self._worked_s += end_s - now_s
+        self._next_round_s = max(self._next_round_s, end_s + REST * self._worked_s)
+
+    def _round(self, partitions: list[Partition]) -> Iterator[int]:
+        """Yields how many rows each step has read."""
+        found: dict[int, int] = {}
+        for partition in partitions:
+            yield from self._find_mailboxes(partition, found)
+        self.mailboxes = found
+        quotas = list(partitions[0].mailboxes.quotas.used_above(BYTES_PERCENT / 100)) if partitions else []
+        needed = Counter({account: 0 for quota in quotas for account in quota.accounts})
+        for partition in partitions if needed else ():
+            yield from _count_needed(partition, needed)
+        self.quotas = {each.owner: QuotaNeed(sum(needed[name] for name in each.accounts), each.limit_bytes) for each in quotas}
+
+    def _find_mailboxes(self, partition: Partition, found: dict[int, int]) -> Iterator[int]:
+        """Only a mailbox in memory can grow. One that was found stays in the report when it becomes idle."""
+        mailboxes, shard = partition.mailboxes, partition.mailboxes.durable.shard
+        known = {number for number in self.mailboxes if shard is None or number >> SEQUENCE_BITS in shard}
+        for number in (*known, *mailboxes.by_id):
+            mailbox = mailboxes.by_mailbox_id(mailboxes.durable, number) if number in known else mailboxes.by_id.get(number)
+            if mailbox is not None and len(found) < MAILBOXES_MAX and (percent := _alarming_percent(partition, mailbox)):
+                found[number] = percent
+            yield 1
+
+
+def _alarming_percent(partition: Partition, mailbox: Mailbox) -> int:
+    """0 if the mailbox has enough room. Streams and the queues of MQTT have their own rules for old messages."""
+    if mailbox.definition.stream or mailbox.definition.is_hidden:
+        return 0
+    room = partition.mailboxes.room
+    of_bytes = 100 * mailbox.size_bytes // room.bytes_max
+    if of_bytes >= BYTES_PERCENT:
+        of_bytes = 100 * partition.retention.needed_bytes(mailbox) // room.bytes_max
+    of_messages = 100 * mailbox.limited_messages // room.messages_max
+    return max(of_bytes if of_bytes >= BYTES_PERCENT else 0, of_messages if of_messages >= MESSAGES_PERCENT else 0)
+
+
+def _count_needed(partition: Partition, needed: Counter[str]) -> Iterator[int]:
+    """Add the needed bytes of all mailboxes whose accounts are in `needed`."""
+    backend = partition.mailboxes.durable
+    start, stop = shard_range(backend.shard)
+    while rows := backend.store.scan(Table.MAILBOX, start, stop, _CHUNK):
+        start = rows[-1][0] + b"\0"
+        yield len(rows)
+        for key, row in rows:
+            with suppress(StorageError):  # one damaged mailbox must not hide the others
+                definition = _definition(unseal(key, row))
+                if definition.account in needed and (mailbox := partition.mailboxes.by_mailbox_id(backend, definition.mailbox)):
+                    needed[definition.account] += partition.retention.needed_bytes(mailbox)
+                    yield _MAILBOX_ROWS
