@@ -25,7 +25,7 @@ app = click.Group()
 
 FIRST_LINES: Final = 20  # of a timeline with many steps
 LAST_LINES: Final = 60
-_DETAILS: Final = ("agent", "key", "parent", "dead_letter", "attempts", "cleanup", "cleanup_of")
+_DETAILS: Final = ("agent", "key", "parent", "dead_letter", "attempts", "cleanup", "cleanup_of", "trimmed")
 
 
 @command(app, "show")

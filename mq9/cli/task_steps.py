@@ -34,6 +34,7 @@ class StepReader:
         self._client, self._task = client, task
         self._is_sealed = any(name.lower() == "mq9-sealed" for name in details.get("input", {}).get("headers") or ())
         self._last_step = self._last_signal = 0
+        self._is_evicted = False
 
     async def read(self) -> list[Step]:
         """In the order of their times. A broker of an earlier release has none."""
@@ -42,7 +43,10 @@ class StepReader:
         try:
             steps, signals = await self._task.steps(after=self._last_step), await self._signals()
         except Mq9Error as failure:
-            if failure.code in ("UNKNOWN_COMMAND", "UNAVAILABLE"):
+            if failure.code == "TASK_EVICTED" and not self._is_evicted:
+                self._is_evicted = True
+                output.note("the broker has evicted the steps and signals of this task")
+            if failure.code in ("UNKNOWN_COMMAND", "UNAVAILABLE", "TASK_EVICTED"):
                 return []
             raise
         self._last_step = steps[-1].number if steps else self._last_step

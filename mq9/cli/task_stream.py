@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 import click
@@ -10,9 +11,11 @@ import click
 from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.task_values import TaskId, printable
+from mq9.errors import NotFound
 
 if TYPE_CHECKING:
     from mq9.client.live_output import Part
+    from mq9.client.task import Task
 
 app = click.Group()
 
@@ -23,7 +26,7 @@ async def stream(session: Session, task_id: TaskId) -> None:
     printer = _Printer()
     async with session.client() as client:
         try:
-            async for item in client.task(task_id).stream():
+            async for item in _parts(client.task(task_id)):
                 part = type(item)(item.kind, printable(item.value), item.omitted)
                 if session.json:
                     output.json_line({"kind": part.kind, "value": part.value, "omitted": part.omitted})
@@ -31,6 +34,21 @@ async def stream(session: Session, task_id: TaskId) -> None:
                     printer.add(part)
         finally:
             printer.end_line()
+
+
+async def _parts(task: Task) -> AsyncIterator[Part]:
+    """The result outlives the live output."""
+    from mq9.client.live_output import Part  # noqa: PLC0415  # --help does not need it
+
+    try:
+        async for part in task.stream():
+            yield part
+    except NotFound as failure:
+        if failure.code != "TASK_EVICTED":
+            raise
+        result = await task.result()
+        output.note("the broker has evicted the live output of this task")
+        yield Part("result", result)
 
 
 class _Printer:

@@ -55,6 +55,7 @@ from mq9.client.wire import (
     streamed_message,
     subject,
     take_context,
+    update_fields,
     usual_message,
 )
 from mq9.errors import (
@@ -293,7 +294,7 @@ class CommandClient:
     ) -> MailboxInfo:
         """Change these settings of a mailbox, and keep the others. Returns what `mailbox_info` returns. Raises NotFound."""
         check_options(settings, MailboxSettings)
-        reply = await self.command("MAILBOX.UPDATE", mail_address, fields=mailbox_fields(settings), timeout_s=timeout_s)
+        reply = await self.command("MAILBOX.UPDATE", mail_address, fields=update_fields(settings), timeout_s=timeout_s)
         return msgspec.convert(reply, MailboxInfo)
 
     async def mailbox_remove(self, mail_address: str, *, timeout_s: float | None = None) -> None:

@@ -366,6 +366,7 @@ class MailboxInfo(msgspec.Struct, frozen=True):
     attempt_timeout_s: float = msgspec.field(name="attempt_timeout", default=0)
     ack_wait_s: float = msgspec.field(name="ack_wait", default=0)
     retry_delay_s: tuple[float, ...] = msgspec.field(name="retry_delay", default=())
+    task_keep_s: int = msgspec.field(name="task_keep", default=0)
     ttl = RenamedAttribute("ttl_s")
 
 

@@ -26,7 +26,7 @@ from mq9.client.background import running_loop
 from mq9.client.content import Download
 from mq9.client.files import File, is_stored
 from mq9.client.message import Capability
-from mq9.client.reference import FILES, KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
+from mq9.client.reference import FILES, FOR_TASK, KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
 from mq9.client.values import encode_with_files, is_file
 from mq9.client.wire import SendOptions, check_mailbox, json_body, reply_fields, send_headers, subject
 from mq9.errors import Mq9Error, error
@@ -114,7 +114,7 @@ class ObjectStore:
         return running_loop() is not None and running_loop() is self._connection.loop
 
     async def file_message(
-        self, mail_address: str, source: Any, options: SendOptions, timeout_s: float | None
+        self, mail_address: str, source: Any, options: SendOptions, timeout_s: float | None, for_task: str = ""
     ) -> tuple[bytes, SendOptions]:
         """The payload and the options of the message for a file: its bytes if they are few, else a reference to its upload."""
         headers = self._checked_headers(options)
@@ -125,7 +125,7 @@ class ObjectStore:
             if isinstance(mail_address, Capability):
                 reason = f"a file above {inline_max} bytes needs an address, not a Capability: find one with `agent_discover`"
                 raise error("INVALID_REQUEST", reason=reason)
-            put = partial(self.put_part, mail_address, timeout_s=timeout_s)
+            put = partial(self.put_part, mail_address, timeout_s=timeout_s, for_task=for_task)
             reference = await self.upload(mail_address, reader, put, is_sealed=options.get("seal_for") is not None)
         return reference.encoded(), {**options, "headers": {**headers, OBJECT: reference.header}}
 
@@ -137,15 +137,16 @@ class ObjectStore:
         return {key: value for key, value in (options.get("headers") or {}).items() if key.lower() not in (OBJECT, FILES)}
 
     async def task_message(
-        self, mail_address: str, value: Any, options: SendOptions, timeout_s: float | None
+        self, mail_address: str, value: Any, options: SendOptions, timeout_s: float | None, for_task: str = ""
     ) -> tuple[bytes, SendOptions]:
-        """As `file_message`, for the input of a task: a file, or a value with files."""
+        """As `file_message`, for the input of a task: a file, or a value with files. `for_task` is its parent."""
         if is_file(value) and (not is_stored(value) or "@" in mail_address):
-            return await self.file_message(mail_address, value, options, timeout_s)
+            return await self.file_message(mail_address, value, options, timeout_s, for_task=for_task)
         check_mailbox(mail_address, "File")
         if "@" in mail_address:
             raise error("INVALID_REQUEST", reason="for another cluster, a file must be the whole payload")
-        headers, put = self._checked_headers(options), partial(self.put_part, mail_address, timeout_s=timeout_s)
+        headers = self._checked_headers(options)
+        put = partial(self.put_part, mail_address, timeout_s=timeout_s, for_task=for_task)
         encoded, files = encode_with_files(value, "payload")
         payload, listed = await self.attach(mail_address, encoded, files, put, is_sealed=options.get("seal_for") is not None)
         return payload, {**options, "headers": {**headers, FILES: listed}}
@@ -191,8 +192,12 @@ class ObjectStore:
             id=object_id, mailbox=str(mailbox), size=size, parts=count, sha256=digest.hexdigest(), type=kind, key=key
         )
 
-    async def put_part(self, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float | None = None) -> None:
-        """Returns once the part is durable."""
+    async def put_part(
+        self, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float | None = None, for_task: str = ""
+    ) -> None:
+        """Returns once the part is durable. `for_task` is the running task that needs it."""
+        if for_task:
+            headers = {**headers, FOR_TASK: for_task}
         try:
             await _put(self._client, mail_address, part, headers, self._timeout_s if timeout_s is None else timeout_s)
         except Mq9Error as failure:

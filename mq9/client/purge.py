@@ -42,7 +42,7 @@ async def mailbox_purge(client: CommandClient, mail_address: str, *what: str, us
     """Remove what fills a mailbox, of all users or of one. Returns the number for each kind. Raises NotFound.
 
     The kinds are "uploads" that no message uses and "empty_task_groups" (the default is both), "idle_task_groups" with the
-    results of their tasks, and "delayed" messages.
+    results of their tasks, finished "tasks", and "delayed" messages.
     """
     removed = dict.fromkeys(what or ("uploads", "empty_task_groups"), 0)
     for kind in removed:

@@ -139,7 +139,7 @@ class TaskLink:
         return msgspec.json.decode(content)
 
     def put_part(self, part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
-        return self.repeat(lambda lease: self.client.objects.put_part(lease.mail_address, part, headers))
+        return self.repeat(lambda lease: self.client.objects.put_part(lease.mail_address, part, headers, for_task=self.name))
 
     # --- Requests ---------------------------------------------------------------------------------------------
 

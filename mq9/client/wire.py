@@ -101,6 +101,7 @@ class MailboxSettings(TypedDict, total=False):
 
     `key_limit` is the number of messages with one fair key that a group processes at the same time. `rate_limit` is in
     deliveries per second to each group. After `overtake_limit` more urgent messages, a less urgent one is delivered.
+    A finished task stays for `task_keep_s`. Without it, it stays for 7 days, or until the broker needs its space.
     """
 
     max_deliver: int | None
@@ -111,6 +112,8 @@ class MailboxSettings(TypedDict, total=False):
     key_limit: int | None
     rate_limit: float | None
     overtake_limit: int | None
+    task_keep_s: Duration | None
+    retention: str | None
 
 
 class MailboxOptions(MailboxSettings, total=False):
@@ -122,8 +125,6 @@ class MailboxOptions(MailboxSettings, total=False):
     private: bool | None
     exist_ok: bool | None
     storage: str | None
-    task_keep_s: int | None
-    retention: str | None
     group_keep_s: int | None
     agent: str | None
 
@@ -211,6 +212,14 @@ def mailbox_fields(options: Mapping[str, object]) -> dict[str, object]:
             fields[name.removesuffix("_s")] = seconds_list(name, value) if name == "retry_delay_s" else seconds(name, value)
     if isinstance(rate := fields.get("rate_limit"), float) and not math.isfinite(rate):  # JSON would contain `null`
         raise error("INVALID_REQUEST", reason=f"rate_limit must be a number, or 0 for no limit; it is {rate}")
+    return fields
+
+
+def update_fields(settings: MailboxSettings) -> dict[str, object]:
+    """The fields of an UPDATE. There, a `task_keep` of 0 changes nothing, and -1 restores the default."""
+    fields = mailbox_fields(settings)
+    if (task_keep := settings.get("task_keep_s")) is not None:
+        fields["task_keep"] = math.ceil(seconds("task_keep_s", task_keep)) or -1
     return fields
 
 

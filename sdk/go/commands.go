@@ -179,7 +179,7 @@ type MailboxOptions struct {
 	AckWait    time.Duration
 	// RetryDelay contains the pause before the second delivery of a message, the third, and so on.
 	RetryDelay []time.Duration
-	// TaskKeep says how long an ended task stays readable.
+	// TaskKeep says how long a finished task stays. By default 7 days, or until the broker needs its space.
 	TaskKeep time.Duration
 	// Retention says how long messages stay that all groups have acknowledged: until_full, until_acked or forever.
 	Retention string
@@ -264,6 +264,7 @@ type wireMailbox struct {
 	AttemptTimeout float64   `json:"attempt_timeout"`
 	AckWait        float64   `json:"ack_wait"`
 	RetryDelay     []float64 `json:"retry_delay"`
+	TaskKeep       float64   `json:"task_keep"`
 }
 
 type wireGroup struct {
@@ -285,7 +286,7 @@ func (w wireMailbox) info() MailboxInfo {
 		w.MailAddress, time.Duration(w.TTL) * time.Second, moment(w.ExpiresAt), moment(w.CreatedAt), w.Desc, w.Public, w.Storage,
 		w.MaxDeliver, w.DeadLetter, w.Messages, w.Delayed, w.Bytes, w.LastMsgID, groups, w.RemovedMsgID, w.Retention,
 		time.Duration(w.GroupKeep) * time.Second, w.Agent, w.KeyLimit, w.RateLimit, w.OvertakeLimit, fromSeconds(w.AttemptTimeout),
-		fromSeconds(w.AckWait), pauses,
+		fromSeconds(w.AckWait), pauses, fromSeconds(w.TaskKeep),
 	}
 }
 

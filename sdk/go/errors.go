@@ -142,7 +142,7 @@ var kinds = map[string]*Kind{
 	"DELIVERY_LOST": ErrDeliveryLost, "TASK_ENDED": ErrTaskEnded, "TASK_CHANGED": ErrTaskChanged, "MAILBOX_FULL": ErrCapacity,
 	"LIMIT_EXCEEDED": ErrCapacity, "STORAGE_FULL": ErrCapacity, "UNAVAILABLE": ErrUnavailable, "TIMEOUT": ErrTimeout,
 	"STORAGE_FAILED": ErrStorage, "DATA_DAMAGED": ErrStorage, "INTERNAL": ErrInternal, "POLICY_VIOLATION": ErrForbidden,
-	"SCHEDULE_NOT_FOUND": ErrNotFound, "WEBHOOK_NOT_FOUND": ErrNotFound, "OBJECT_NOT_FOUND": ErrNotFound,
+	"SCHEDULE_NOT_FOUND": ErrNotFound, "WEBHOOK_NOT_FOUND": ErrNotFound, "OBJECT_NOT_FOUND": ErrNotFound, "TASK_EVICTED": ErrNotFound,
 }
 
 // The v1 dialect has numbers instead of codes; a CREATE with Public gets such a reply.

@@ -220,6 +220,7 @@ func (t *RunningTask) storeObject(ctx context.Context, content io.Reader, kind s
 func (t *RunningTask) uploader(ctx context.Context, address string, isSealed bool) uploadFunc {
 	client := t.client
 	put := func(ctx context.Context, data []byte, headers map[string]string) error {
+		headers["mq9-for-task"] = t.name() // the part may use the overdraft of a limit
 		return t.repeat(ctx, func(*lease) error { return client.putPart(ctx, address, data, headers) })
 	}
 	return func(content io.Reader) (*reference, error) {

@@ -17,6 +17,8 @@ type MailboxSettings struct {
 	KeyLimit       *int
 	RateLimit      *float64
 	OvertakeLimit  *int
+	TaskKeep       *time.Duration
+	Retention      *string
 }
 
 // Ptr returns a pointer to a value: mq9.MailboxSettings{KeyLimit: mq9.Ptr(1), RateLimit: mq9.Ptr(5.0)}
@@ -28,7 +30,10 @@ func (c *commands) MailboxUpdate(ctx context.Context, mailAddress string, settin
 		"max_deliver": setting(settings.MaxDeliver), "dead_letter": setting(settings.DeadLetter),
 		"ack_wait": durationSetting(settings.AckWait), "attempt_timeout": durationSetting(settings.AttemptTimeout),
 		"key_limit": setting(settings.KeyLimit), "rate_limit": setting(settings.RateLimit),
-		"overtake_limit": setting(settings.OvertakeLimit),
+		"overtake_limit": setting(settings.OvertakeLimit), "retention": setting(settings.Retention),
+	}
+	if settings.TaskKeep != nil { // in an UPDATE, 0 changes nothing, and -1 restores the default
+		body["task_keep"] = orDefault(wholeSeconds(*settings.TaskKeep), -1)
 	}
 	if settings.RetryDelay != nil {
 		body["retry_delay"] = secondsList(settings.RetryDelay)

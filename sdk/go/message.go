@@ -266,6 +266,7 @@ type MailboxInfo struct {
 	AttemptTimeout time.Duration
 	AckWait        time.Duration
 	RetryDelay     []time.Duration
+	TaskKeep       time.Duration
 }
 
 // MailboxPage contains mailboxes in order of their addresses. Pass Next as After to get the next page.

@@ -16,6 +16,7 @@ const LIMITS = {
   attempt_timeout: ["Time for an attempt", seconds],
   retry_delay: ["Pauses between attempts", values => values.map(seconds).join(", ")],
   ack_wait: ["Lease", seconds],
+  task_keep: ["Finished tasks stay for", seconds],
   dead_letter: ["Dead letters", value => (value === "(hidden)" ? value : link(value, ["search", value]))], // it may not exist yet
 };
 const WEBHOOK_COLUMNS = ["URL", "Outcome", "#Last call", "#Calls", "#Failed"];

@@ -37,12 +37,12 @@ export class Steps {
     this.#path = `${address}.${id}`;
   }
 
-  /** Read the new rows. A broker of an earlier release has none. */
+  /** Read the new rows. A broker of an earlier release has none, and neither has a trimmed task. */
   async read() {
     await this.#readRows()
       .then(() => this.#readValues())
       .then(() => this.#readSignals())
-      .catch(unless("UNAVAILABLE", "UNKNOWN_COMMAND"));
+      .catch(unless("UNAVAILABLE", "UNKNOWN_COMMAND", "TASK_EVICTED"));
   }
 
   async #readRows() {

@@ -30,6 +30,7 @@ export async function task({ parts: [address, id], refresh, isShown }) {
     causeView(address, found),
     questionViews(address, found, refresh),
     found.tree.length > 0 && section("Timeline", treeView(withWaits(found), Date.now())),
+    found.trimmed && h("p.hint", "To free space, the broker has evicted the steps, signals and live output of this task."),
     steps.view(isSealedTask(found), redraw),
     found.attempts?.length > 0 && section("Attempts", found.attempts.toReversed().map(attemptView)),
     found.input && section("Input", messageValueView(found.input)),
@@ -227,7 +228,8 @@ async function showOutput(address, id, place, isShown) {
   for (let reply = {}; !reply.ended && isShown(); await pause(PAUSE_MS)) {
     try {
       reply = await client.request(`TASK.STREAM.${address}.${id}`, { after: reply.next, max_wait_ms: POLL_MS });
-    } catch {
+    } catch (failure) {
+      if (failure.code === "TASK_EVICTED") return;
       await pause(POLL_MS); // the cursor stays valid while a broker restarts
       continue;
     }

@@ -276,7 +276,7 @@ class Waiting(Reply):
 
 
 class PageTask(Reply, kw_only=True):
-    """`questions` and `usage` also have those of its subtasks."""
+    """`questions` and `usage` also have those of its subtasks. `trimmed`: its steps, signals and live output were evicted."""
 
     state: str
     generation: int
@@ -285,6 +285,7 @@ class PageTask(Reply, kw_only=True):
     reason: str = ""
     usage: Usage | None = None
     result: Any = UNSET
+    trimmed: bool = False
 
 
 class Task(PageTask, kw_only=True):

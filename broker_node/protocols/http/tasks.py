@@ -145,7 +145,12 @@ class _Stream:
     async def _send_output(self) -> None:
         while True:
             body = {"after": self._cursor, "max_wait_ms": FETCH_WAIT_MS_MAX, "questions": True}
-            output = decode(await self._caller.on_mailbox("TASK.STREAM", encode(body)), type=_Output)
+            try:
+                output = decode(await self._caller.on_mailbox("TASK.STREAM", encode(body)), type=_Output)
+            except Mq9Error as failure:
+                if failure.code != "TASK_EVICTED":
+                    raise
+                return  # the last event has the result, and `trimmed`
             events = [self._next(each) for each in output.parts]
             self._cursor = output.next
             if events:

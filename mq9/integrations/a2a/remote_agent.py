@@ -235,8 +235,8 @@ class RemoteAgent:
             try:
                 fields = {"limit": limit, "questions_mark": ""}
                 reply = await self._client.command("TASK.GET", self._mail_address, task_id, fields=fields)
-            except NotFound:
-                raise TaskNotFoundError from None
+            except NotFound as failure:
+                raise TaskNotFoundError(failure.text if failure.code == "TASK_EVICTED" else None) from None
             if caller is not None and not reply.get("session", "").startswith(session_prefix(caller)):
                 raise TaskNotFoundError
             if isinstance(decode(reply.get("result"), task_id), Task):

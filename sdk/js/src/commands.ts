@@ -38,7 +38,7 @@ import {
   type Receipt,
 } from "./message.js";
 import { Names } from "./names.js";
-import { Objects, referenceFields } from "./objects.js";
+import { Objects, referenceFields, type Uploader } from "./objects.js";
 import { shortReason } from "./reason.js";
 import { Attempts, type CallOptions } from "./retry.js";
 import { checkSealOptions, type Head, newHead, newId, Sealer } from "./sealing.js";
@@ -311,7 +311,6 @@ export class CommandClient {
       storage: options.storage,
       ...settingsFields(options),
       task_keep: toSeconds(options.taskKeepMs),
-      retention: options.retention,
       group_keep: toSeconds(options.groupKeepMs),
       agent: options.agent,
     });
@@ -404,13 +403,8 @@ export class CommandClient {
     return call.finally(() => this.fileCalls.delete(call));
   }
 
-  /** Upload the files of a payload. `repeat` is that of `Objects.store`. @internal */
-  async storeFiles(
-    mailAddress: Address | Capability,
-    parcel: Parcel,
-    options: SendOptions,
-    repeat?: (request: () => Promise<unknown>) => Promise<unknown>,
-  ): Promise<Stored> {
+  /** Upload the files of a payload. @internal */
+  async storeFiles(mailAddress: Address | Capability, parcel: Parcel, options: SendOptions, parent?: Uploader): Promise<Stored> {
     // Wrong options must not cost an upload.
     checkSealOptions(options, "sealFor");
     sendHeaders(options);
@@ -420,7 +414,7 @@ export class CommandClient {
     const store = (content: FileSource) => {
       if (mailAddress instanceof Capability)
         throw invalidRequest("an attachment or a large file needs an address, not a Capability: find one with `agentDiscover`");
-      return this.objects.store(String(mailAddress), content, { isSealed, timeoutMs, signal }, repeat);
+      return this.objects.store(String(mailAddress), content, { isSealed, timeoutMs, signal }, parent);
     };
     if (!parcel.hasFiles) return { value: parcel.value, headers: {} };
     if (!isLocalFile(parcel.value)) return parcel.store(isSealed, store);

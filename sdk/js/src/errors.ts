@@ -136,6 +136,7 @@ const CLASSES: Record<string, typeof Mq9Error> = {
   AGENT_NOT_FOUND: NotFound,
   GROUP_NOT_FOUND: NotFound,
   TASK_NOT_FOUND: NotFound,
+  TASK_EVICTED: NotFound,
   SCHEDULE_NOT_FOUND: NotFound,
   WEBHOOK_NOT_FOUND: NotFound,
   OBJECT_NOT_FOUND: NotFound,

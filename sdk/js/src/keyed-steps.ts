@@ -5,7 +5,6 @@
  * Here, the caller names each call with a key.
  */
 
-import { NotFound } from "./errors.js";
 import { newRow, storedName } from "./history.js";
 import type { Run } from "./run.js";
 import type { RunningTask } from "./running-task.js";
@@ -31,6 +30,10 @@ export class KeyedSteps {
   /** If the function ends with this error, its task gets no further attempt. */
   makeFinal(failure: Error): void {
     this.#run.link.makeFinal(failure);
+  }
+
+  warn(text: string): void {
+    this.#run.link.client.logger.warn(text);
   }
 
   /** Whether the caller runs inside a step. */
@@ -61,16 +64,11 @@ export class KeyedSteps {
     return run.forFunction(add());
   }
 
-  /** What another task of this mailbox has added. Empty if it has expired. Throws NOT_SEALED if it had another caller. */
+  /** What another task of this mailbox has added. Throws NotFound if it is gone, and NOT_SEALED if it had another caller. */
   async historiesOf(earlierTask: string): Promise<Fields[]> {
     const store = new StepStore(this.#run.link, earlierTask, true);
-    try {
-      const rows = (await store.load()).filter((row) => row.kind === "checkpoint" && row.ref === HISTORY);
-      return await Promise.all(rows.map(async (row) => (await store.value(row)).result));
-    } catch (failure) {
-      if (failure instanceof NotFound) return [];
-      throw failure;
-    }
+    const rows = (await store.load()).filter((row) => row.kind === "checkpoint" && row.ref === HISTORY);
+    return Promise.all(rows.map(async (row) => (await store.value(row)).result));
   }
 
   /** The reply to TASK.GET, with the input. */

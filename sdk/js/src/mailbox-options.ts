@@ -22,6 +22,10 @@ export interface MailboxSettings extends CallOptions {
   rateLimit?: number;
   /** After this many more urgent messages, the broker delivers a less urgent one that waits. */
   overtakeLimit?: number;
+  /** How long a finished task stays. By default 7 days, or until the broker needs its space. */
+  taskKeepMs?: number;
+  /** How long messages stay that all groups have acknowledged. */
+  retention?: "until_full" | "until_acked" | "forever";
 }
 
 /** The options of a CREATE, as in docs/reference/protocol.md. */
@@ -36,17 +40,13 @@ export interface MailboxOptions extends MailboxSettings {
   existOk?: boolean;
   /** "memory": the mailbox disappears when the broker stops. */
   storage?: "memory" | "disk" | "archive";
-  /** How long an ended task stays readable. */
-  taskKeepMs?: number;
-  /** How long messages stay that all groups have acknowledged. */
-  retention?: "until_full" | "until_acked" | "forever";
   /** The broker removes a group that no client uses for this time. */
   groupKeepMs?: number;
   /** The name of the agent that the mailbox belongs to. */
   agent?: string;
 }
 
-/** The settings as the fields of a request. */
+/** The settings as the fields of an UPDATE. There, a `task_keep` of 0 changes nothing, and -1 restores the default. */
 export function settingsFields(settings: MailboxSettings): object {
   return {
     max_deliver: settings.maxDeliver,
@@ -57,6 +57,8 @@ export function settingsFields(settings: MailboxSettings): object {
     key_limit: settings.keyLimit,
     rate_limit: settings.rateLimit,
     overtake_limit: settings.overtakeLimit,
+    task_keep: settings.taskKeepMs === 0 ? -1 : settings.taskKeepMs && Math.ceil(settings.taskKeepMs / 1000),
+    retention: settings.retention,
   };
 }
 
@@ -91,5 +93,6 @@ export function mailboxInfo(fields: Fields): MailboxInfo {
     attemptTimeoutMs: fromSeconds(fields.attempt_timeout),
     ackWaitMs: fromSeconds(fields.ack_wait),
     retryDelayMs: (fields.retry_delay ?? []).map(fromSeconds),
+    taskKeepMs: fromSeconds(fields.task_keep),
   };
 }

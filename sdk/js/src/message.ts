@@ -303,6 +303,8 @@ export interface MailboxInfo {
   keyLimit: number;
   rateLimit: number;
   overtakeLimit: number;
+  /** 0 is the default. */
+  taskKeepMs: number;
   attemptTimeoutMs: number;
   ackWaitMs: number;
   retryDelayMs: number[];

@@ -45,6 +45,13 @@ export interface Reference {
 /** Stores one part, with these headers. */
 type PutPart = (data: Uint8Array, headers: Record<string, string>) => Promise<unknown>;
 
+/** The running task that needs an upload. Its parts may use the overdraft of a limit. @internal */
+export interface Uploader {
+  readonly name: string;
+  /** Makes the request for a part, once or several times. */
+  repeat(request: () => Promise<unknown>): Promise<unknown>;
+}
+
 /** Returns one part as the broker has it. */
 type GetPart = (part: number) => Promise<Uint8Array<ArrayBuffer>>;
 
@@ -123,12 +130,12 @@ export class Objects {
     }
   }
 
-  /** Store a new object in the mailbox. `repeat` can make the request for a part more than once. */
+  /** Store a new object in the mailbox. */
   async store(
     mailAddress: string,
     source: FileSource,
     { isSealed, ...options }: CallOptions & { isSealed: boolean },
-    repeat = (request: () => Promise<unknown>) => request(),
+    task?: Uploader,
   ): Promise<Reference> {
     let mailbox = mailAddress;
     const put: PutPart = (data, headers) =>
@@ -137,7 +144,9 @@ export class Objects {
         mailbox = publicAddress(address);
       });
     const parts = partsOf(source, Math.min(PART_BYTES_MAX, this.#inlineBytesMax), options.signal);
-    const { id, ...fields } = await upload(parts, isSealed, (data, headers) => repeat(() => put(data, headers)));
+    const { id, ...fields } = await upload(parts, isSealed, (data, headers) =>
+      task ? task.repeat(() => put(data, { ...headers, "mq9-for-task": task.name })) : put(data, headers),
+    );
     return { id, mailbox, ...fields };
   }
 

@@ -146,7 +146,7 @@ export class TaskLink {
   /** Store a file as an object of the mailbox. */
   async upload(source: FileSource, isSealed = Boolean(this.seal)): Promise<Reference> {
     const address = await this.repeat(async (lease) => lease.mailAddress);
-    return this.client.objects.store(address, source, { isSealed, signal: this.signal }, (put) => this.repeat(put));
+    return this.client.objects.store(address, source, { isSealed, signal: this.signal }, this);
   }
 
   /** Store a snapshot or the value of a step. In a sealed task, it is sealed already. */

@@ -86,6 +86,8 @@ impl Agent {
                 key_limit: options.key_limit,
                 rate_limit: options.rate_limit,
                 overtake_limit: options.overtake_limit,
+                task_keep: options.task_keep,
+                retention: options.retention,
             },
             address: Mutex::default(),
             instance,

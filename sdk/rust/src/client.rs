@@ -152,7 +152,7 @@ impl Client {
     pub fn submit(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<Task>> {
         let (client, to, mut payload) = (self.clone(), mail_address.to_owned(), payload.into());
         SendMessage::call(move |mut options| async move {
-            client.attach_files(&to, &mut payload, &mut options).await?;
+            client.attach_files(&to, &mut payload, &mut options, None).await?;
             let (client, payload, options) = (&client, &payload, &options);
             let submit = |address: String| async move {
                 let seal = MessageSeal::of(&address, options);

@@ -267,11 +267,14 @@ impl Client {
 
     pub(crate) async fn update_mailbox(&self, address: &str, mut settings: MailboxSettings) -> Result<MailboxInfo, Error> {
         self.resolve_option(&mut settings.dead_letter).await?;
+        // In an UPDATE, 0 changes nothing, and -1 restores the default.
+        let task_keep = settings.task_keep.map(|time| if time.is_zero() { -1 } else { seconds(time).ceil() as i64 });
         let fields = json!({
             "max_deliver": settings.max_deliver, "dead_letter": settings.dead_letter,
             "ack_wait": settings.ack_wait.map(seconds), "retry_delay": settings.retry_delay.map(seconds_list),
             "attempt_timeout": settings.attempt_timeout.map(seconds), "key_limit": settings.key_limit,
             "rate_limit": rate(settings.rate_limit)?, "overtake_limit": settings.overtake_limit,
+            "task_keep": task_keep, "retention": settings.retention,
         });
         self.call("MAILBOX.UPDATE", &[address], fields).await.map(|reply| mailbox_info(&reply))
     }
@@ -640,5 +643,6 @@ fn mailbox_info(fields: &Value) -> MailboxInfo {
         attempt_timeout: duration_s(&fields["attempt_timeout"]),
         ack_wait: duration_s(&fields["ack_wait"]),
         retry_delay: list(&fields["retry_delay"]).iter().map(duration_s).collect(),
+        task_keep: duration_s(&fields["task_keep"]),
     }
 }

@@ -569,7 +569,7 @@ fn info_record(info: MailboxInfo) -> Value {
     record!(info: mail_address desc public storage max_deliver dead_letter messages delayed bytes last_msg_id removed_msg_id
         retention agent key_limit rate_limit overtake_limit;
         "attempt_timeout_s": times::seconds(info.attempt_timeout), "ack_wait_s": times::seconds(info.ack_wait),
-        "retry_delay_s": times::seconds_list(info.retry_delay.clone()),
+        "retry_delay_s": times::seconds_list(info.retry_delay.clone()), "task_keep_s": info.task_keep.as_secs(),
         "ttl_s": info.ttl.as_secs(), "group_keep_s": info.group_keep.as_secs(), "expires_at": unix_s(info.expires_at), "created_at": unix_s(info.created_at),
         "groups": groups)
 }

@@ -157,7 +157,7 @@ impl Error {
     pub(crate) fn new(code: &str, text: impl Into<String>) -> Self {
         let kind = match code {
             "MAILBOX_NOT_FOUND" | "MESSAGE_NOT_FOUND" | "AGENT_NOT_FOUND" | "GROUP_NOT_FOUND" | "TASK_NOT_FOUND"
-            | "OBJECT_NOT_FOUND" | "NO_AGENT" | "SCHEDULE_NOT_FOUND" | "WEBHOOK_NOT_FOUND" => Self::NotFound,
+            | "TASK_EVICTED" | "OBJECT_NOT_FOUND" | "NO_AGENT" | "SCHEDULE_NOT_FOUND" | "WEBHOOK_NOT_FOUND" => Self::NotFound,
             "MAILBOX_EXISTS" => Self::AlreadyExists,
             "FORBIDDEN" | "POLICY_VIOLATION" => Self::Forbidden,
             "DELIVERY_LOST" => Self::DeliveryLost,

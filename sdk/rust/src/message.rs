@@ -492,6 +492,7 @@ pub struct MailboxInfo {
     pub attempt_timeout: Duration,
     pub ack_wait: Duration,
     pub retry_delay: Vec<Duration>,
+    pub task_keep: Duration,
 }
 
 pub(crate) const CAPABILITY: &str = "capability: "; // no address can begin with it

@@ -116,7 +116,7 @@ impl Client {
         let (client, address, file) = (self.clone(), mail_address.to_owned(), file.into());
         SendMessage::call(move |mut options| async move {
             client.check_options(&options)?;
-            let mut call = client.send(&address, client.file_payload(&address, &file, &mut options).await?);
+            let mut call = client.send(&address, client.file_payload(&address, &file, &mut options, None).await?);
             call.options = options;
             call.await
         })
@@ -133,9 +133,9 @@ impl Client {
         options.seal_for.as_ref().map(|name| self.core.sealer.recipient(name)).transpose().map(drop)
     }
 
-    /// Store the files in the payload of a task, and add their header to the options.
+    /// Store the files in the payload of a task, and add their header to the options. A subtask has a `parent`.
     pub(crate) async fn attach_files(
-        &self, address: &str, payload: &mut Payload, options: &mut SendOptions,
+        &self, address: &str, payload: &mut Payload, options: &mut SendOptions, parent: Option<&str>,
     ) -> Result<(), Error> {
         if payload.files.is_empty() {
             return Ok(());
@@ -144,19 +144,22 @@ impl Client {
         let input =
             WithFiles { files: take(&mut payload.files), value: serde_json::from_slice(payload.bytes()?).map_err(not_json)? };
         if let Some(file) = input.whole_file() {
-            *payload = Box::pin(self.file_payload(address, file, options)).await?.into();
+            *payload = Box::pin(self.file_payload(address, file, options, parent)).await?.into();
             return Ok(());
         }
         check_mailbox(address, "submit")?;
         let is_sealed = options.seal_for.is_some();
-        let (value, header) = Box::pin(input.store(is_sealed, |reader| self.upload_to(address, reader, is_sealed))).await?;
+        let upload = |reader| self.upload_to(address, reader, is_sealed, parent);
+        let (value, header) = Box::pin(input.store(is_sealed, upload)).await?;
         options.headers.get_or_insert_default().extend(header);
         *payload = json(&value);
         Ok(())
     }
 
     /// The bytes of a file if they are few, else the reference to its upload, whose header is added to the options.
-    async fn file_payload(&self, address: &str, file: &File, options: &mut SendOptions) -> Result<Vec<u8>, Error> {
+    async fn file_payload(
+        &self, address: &str, file: &File, options: &mut SendOptions, parent: Option<&str>,
+    ) -> Result<Vec<u8>, Error> {
         let headers = options.headers.get_or_insert_default();
         headers.retain(|name, _| !name.eq_ignore_ascii_case(OBJECT));
         let (mut reader, inline_max) = (Reader::open(file).await?, self.core.connection.payload_max() / 2);
@@ -166,16 +169,16 @@ impl Client {
         }
         check_mailbox(address, "send_file")?;
         reader.stream = Box::pin(Cursor::new(beginning).chain(reader.stream));
-        let reference = self.upload_to(address, reader, options.seal_for.is_some()).await?;
+        let reference = self.upload_to(address, reader, options.seal_for.is_some(), parent).await?;
         headers.insert(OBJECT.into(), reference.header());
         Ok(reference.to_value().to_string().into())
     }
 
     /// Upload to an address or a name.
-    async fn upload_to(&self, to: &str, reader: Reader, is_sealed: bool) -> Result<Reference, Error> {
+    async fn upload_to(&self, to: &str, reader: Reader, is_sealed: bool, parent: Option<&str>) -> Result<Reference, Error> {
         let put = |part: Arc<[u8]>, headers: Headers| async move {
             let (part, headers) = (&part, &headers);
-            self.at_address(to, |address| async move { self.put_part(&address, part, headers.clone()).await }).await
+            self.at_address(to, |address| async move { self.put_part(&address, part, headers.clone(), parent).await }).await
         };
         self.upload(to, reader, is_sealed, put).await
     }
@@ -208,8 +211,11 @@ impl Client {
         Ok(Reference { sha256: hex(&hash), mailbox: public_address(&self.known_address(address)).into(), ..reference })
     }
 
-    /// Returns once the part is durable.
-    pub(crate) async fn put_part(&self, address: &str, part: &[u8], headers: Headers) -> Result<(), Error> {
+    /// Returns once the part is durable. A part that a running `task` needs may use the overdraft of a limit.
+    pub(crate) async fn put_part(
+        &self, address: &str, part: &[u8], mut headers: Headers, task: Option<&str>,
+    ) -> Result<(), Error> {
+        headers.extend(task.map(|task| ("mq9-for-task".into(), task.into())));
         let request = Request { headers, ..Request::new(subject("OBJECT.PUT", &[address])?) };
         match self.for_parts().exchange(&request, |_| part.to_vec(), reply_fields).await.0 {
             Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Err(too_large("this broker stores no files; upgrade it")),

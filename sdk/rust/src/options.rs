@@ -166,7 +166,7 @@ calls! {
         ack_wait: Duration,
         /// The pause before the second delivery of a message, the third, and so on.
         retry_delay: Durations,
-        /// How long an ended task stays readable.
+        /// How long a finished task stays. By default 7 days, or until the broker needs its space.
         task_keep: Duration,
         /// How long messages stay that all groups have acknowledged: until_full, until_acked or forever.
         retention: String,
@@ -203,6 +203,10 @@ calls! {
         rate_limit: f64,
         /// See [`CreateMailbox::overtake_limit`].
         overtake_limit: usize,
+        /// See [`CreateMailbox::task_keep`].
+        task_keep: Duration,
+        /// See [`CreateMailbox::retention`].
+        retention: String,
     }
     /// Lists mailboxes: [`Client::mailbox_list`](crate::Client::mailbox_list).
     ListMailboxes, ListOptions {
@@ -500,6 +504,10 @@ calls! {
         rate_limit: f64,
         /// See [`CreateMailbox::overtake_limit`].
         overtake_limit: usize,
+        /// See [`CreateMailbox::task_keep`].
+        task_keep: Duration,
+        /// See [`CreateMailbox::retention`].
+        retention: String,
     }
 }
 

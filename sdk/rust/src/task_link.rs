@@ -413,7 +413,7 @@ impl Link {
                     client.send_command(request("TASK.UPDATE", fields, Duration::ZERO, objects.clone())?, fields).await
                 }
                 Update::Part(part, headers) => {
-                    client.put_part(&lease.mail_address, part, headers.clone()).await.map(|()| Value::Null)
+                    client.put_part(&lease.mail_address, part, headers.clone(), Some(&self.task)).await.map(|()| Value::Null)
                 }
                 Update::Message(options) => {
                     let options = AckOptions { fence: Some(lease.fence.clone()), ..options.clone() };

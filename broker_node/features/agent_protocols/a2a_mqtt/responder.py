@@ -25,7 +25,12 @@ from mq9.protocol.task_states import ASKING
 
 _is_uuid: Final = re.compile(r"(?i)[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}").fullmatch
 _NAMES: Final = {wire.UNAVAILABLE: "responder_unavailable", wire.TRANSPORT: "transport_protocol_error"}
-_CODES: Final = {"TASK_NOT_FOUND": wire.TASK_NOT_FOUND, "TASK_ENDED": wire.NOT_CANCELABLE, "FORBIDDEN": wire.INVALID_REQUEST}
+_CODES: Final = {
+    "TASK_NOT_FOUND": wire.TASK_NOT_FOUND,
+    "TASK_EVICTED": wire.TASK_NOT_FOUND,
+    "TASK_ENDED": wire.NOT_CANCELABLE,
+    "FORBIDDEN": wire.INVALID_REQUEST,
+}
 _EXECUTOR: Final = "urn:mq9:a2a:v1"  # in the card of an executor of the A2A SDK, whose input and output are A2A already
 _NO_TASK: Final = b"mq9-task: %b\r\n" % (b"0" * GENERATED_ADDRESS_CHARS)
 

@@ -134,7 +134,7 @@ internal static class Errors
     public static Mq9Exception Create(string code, string text) => code switch
     {
         "MAILBOX_NOT_FOUND" or "MESSAGE_NOT_FOUND" or "AGENT_NOT_FOUND" or "GROUP_NOT_FOUND" or "TASK_NOT_FOUND" or "NO_AGENT"
-            or "SCHEDULE_NOT_FOUND" or "WEBHOOK_NOT_FOUND" or "OBJECT_NOT_FOUND" => new NotFoundException(code, text),
+            or "SCHEDULE_NOT_FOUND" or "WEBHOOK_NOT_FOUND" or "OBJECT_NOT_FOUND" or "TASK_EVICTED" => new NotFoundException(code, text),
         "MAILBOX_EXISTS" => new AlreadyExistsException(code, text),
         "FORBIDDEN" or "POLICY_VIOLATION" => new ForbiddenException(code, text),
         "DELIVERY_LOST" => new DeliveryLostException(code, text),

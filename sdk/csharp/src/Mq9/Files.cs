@@ -125,7 +125,7 @@ public sealed partial class Mq9Client
         message.Encode(Values, Sealer, msgId: null); // wrong options must fail before the upload
         return message.IsCapability
             ? throw Errors.InvalidRequest("a file needs an address, not a Capability: find one with AgentDiscoverAsync")
-            : new(this, message.Address, isSealed: message.Head is not null);
+            : new(this, message.Address, isSealed: message.Head is not null) { ForTask = message.Parent };
     }
 
     /// <summary>A message with the content if that fits into it; otherwise with the reference, after the upload.</summary>

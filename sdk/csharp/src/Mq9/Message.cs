@@ -285,6 +285,9 @@ public sealed record MailboxInfo(
 
     /// <inheritdoc cref="MailboxSettings.RetryDelay"/>
     public IReadOnlyList<TimeSpan> RetryDelay { get; init; } = [];
+
+    /// <inheritdoc cref="MailboxSettings.TaskKeep"/>
+    public TimeSpan? TaskKeep { get; init; }
 }
 
 /// <summary>One page of mailboxes.</summary>

@@ -59,7 +59,6 @@ public sealed partial class Mq9Client
         body["exist_ok"] = Wire.Optional(options.ExistOk);
         body["storage"] = options.Storage;
         body["task_keep"] = Wire.Seconds(options.TaskKeep);
-        body["retention"] = options.Retention;
         body["group_keep"] = Wire.Seconds(options.GroupKeep);
         body["agent"] = options.Agent;
         var reply = await CallAsync(new("MAILBOX.CREATE", body), WireJson.Default.MailboxReply, cancellationToken)

@@ -110,6 +110,12 @@ public record MailboxSettings
 
     /// <summary>After this many more urgent messages, the broker delivers a less urgent one that waits.</summary>
     public int? OvertakeLimit { get; init; }
+
+    /// <summary>How long a finished task stays. By default 7 days, or until the broker needs its space.</summary>
+    public TimeSpan? TaskKeep { get; init; }
+
+    /// <summary>How long acknowledged messages stay: <c>until_full</c>, <c>until_acked</c> or <c>forever</c>.</summary>
+    public string? Retention { get; init; }
 }
 
 /// <summary>The settings of a new mailbox, as in docs/reference/protocol.md.</summary>
@@ -134,12 +140,6 @@ public sealed record MailboxOptions : MailboxSettings
     /// With <c>memory</c>, the mailbox disappears when the broker stops; <c>archive</c> compresses old messages.
     /// </summary>
     public string? Storage { get; init; }
-
-    /// <summary>How long an ended task stays readable.</summary>
-    public TimeSpan? TaskKeep { get; init; }
-
-    /// <summary>How long acknowledged messages stay: <c>until_full</c>, <c>until_acked</c> or <c>forever</c>.</summary>
-    public string? Retention { get; init; }
 
     /// <summary>The time after which the broker removes a group that no client uses.</summary>
     public TimeSpan? GroupKeep { get; init; }

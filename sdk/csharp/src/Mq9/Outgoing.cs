@@ -11,6 +11,9 @@ namespace Mq9;
 /// <param name="Protocol">Headers that the client adds.</param>
 internal sealed record Outgoing(string Address, object? Value, SendOptions Options, Head? Head, (string, string?)[] Protocol)
 {
+    /// <summary>The running task that submits this message as a subtask.</summary>
+    public string? Parent { get; init; }
+
     public bool IsCapability => Protocol is [("mq9-capability", _), ..];
 
     public string Subject => IsCapability ? Wire.Subject("AGENT.SEND") : Wire.Subject("MSG.SEND", Address);

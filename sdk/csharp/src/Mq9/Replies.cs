@@ -117,7 +117,7 @@ internal sealed record MailboxReply(
     string? MailAddress, bool? IsNew, double? Ttl, double? ExpiresAt, double? CreatedAt, string? Desc, bool Public,
     string? Storage, int MaxDeliver, string? DeadLetter, long Messages, long Delayed, long Bytes, long LastMsgId,
     WireGroup[]? Groups, long RemovedMsgId, string? Retention, double? GroupKeep, string? Agent, int KeyLimit, double RateLimit,
-    int OvertakeLimit, double? AttemptTimeout, double? AckWait, double[]? RetryDelay, bool IsAgentName) : Reply
+    int OvertakeLimit, double? AttemptTimeout, double? AckWait, double[]? RetryDelay, double? TaskKeep, bool IsAgentName) : Reply
 {
     public Mailbox ToMailbox() => new(MailAddress ?? "", IsNew ?? true, Duration(Ttl), OptionalTime(ExpiresAt * 1000));
 
@@ -133,6 +133,7 @@ internal sealed record MailboxReply(
         OvertakeLimit = OvertakeLimit,
         AttemptTimeout = Duration(AttemptTimeout),
         AckWait = Duration(AckWait),
+        TaskKeep = Duration(TaskKeep),
         RetryDelay = [.. (RetryDelay ?? []).Select(seconds => Duration(seconds) ?? TimeSpan.Zero)],
     };
 }

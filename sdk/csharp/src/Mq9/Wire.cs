@@ -139,6 +139,13 @@ internal static class Wire
             ? settings.RateLimit
             : throw Errors.InvalidRequest("RateLimit must be a finite number, or 0 for no limit"),
         ["overtake_limit"] = settings.OvertakeLimit,
+        ["retention"] = settings.Retention,
+        ["task_keep"] = Seconds(settings.TaskKeep) switch
+        {
+            null => null,
+            0 => -1, // in an UPDATE, 0 changes nothing
+            double seconds => (long)Math.Ceiling(seconds),
+        },
     };
 
     /// <summary>A message for the field <c>sends</c> of an ACK or a TASK.UPDATE. That of a schedule has no address.</summary>

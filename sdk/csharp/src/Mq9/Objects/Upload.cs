@@ -14,6 +14,9 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
         RandomNumberGenerator.GetHexString(32, lowercase: true), Mailbox: "",
         Key: isSealed ? RandomNumberGenerator.GetBytes(Reference.KeyBytes) : null);
 
+    /// <summary>The running task that needs the upload. Its parts may use the overdraft of a limit.</summary>
+    public string? ForTask { get; init; }
+
     /// <summary>Makes the request for a part, once or several times.</summary>
     public Func<Func<Task<Reply>>, CancellationToken, Task<Reply>> Send { get; init; } = (put, _) => put();
 
@@ -87,13 +90,19 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
         }
     }
 
-    private Request RequestFor(string to, long number, ReadOnlyMemory<byte> part) => new(
-        Wire.Subject("OBJECT.PUT", to), _object.Encrypt(number, part),
-        new Dictionary<string, string>
+    private Request RequestFor(string to, long number, ReadOnlyMemory<byte> part)
+    {
+        var headers = new Dictionary<string, string>
         {
             [Reference.Header] = _object.Id,
             ["mq9-part"] = number.ToString(CultureInfo.InvariantCulture),
-        });
+        };
+        if (ForTask is not null)
+        {
+            headers["mq9-for-task"] = ForTask;
+        }
+        return new(Wire.Subject("OBJECT.PUT", to), _object.Encrypt(number, part), headers);
+    }
 
     private async Task<Reply> PutAsync(Request request, CancellationToken cancellation)
     {

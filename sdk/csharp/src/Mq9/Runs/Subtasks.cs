@@ -43,7 +43,7 @@ internal sealed class Subtasks(Run run)
         using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
         using var ending = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
         var stop = ending.Token;
-        var input = await Client.InputOfAsync(given, stop).ConfigureAwait(false);
+        var input = await Client.InputOfAsync(given with { Parent = Link.Name }, stop).ConfigureAwait(false);
         input = input.At(await Link.RepeatAsync(_ => Client.VerifyAsync(mailAddress, stop), stop).ConfigureAwait(false));
         var finding = named is not null ? ChildAsync(input, $"{named.Name}.{named.Key}", named, stop)
             : Wire.Optional(options.MsgId) is { } msgId ? ChildAsync(input, msgId, ResultCall(input, msgId), stop)

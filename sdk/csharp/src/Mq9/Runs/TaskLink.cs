@@ -184,7 +184,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     public Upload NewUpload(bool isSealed)
     {
         var address = Client.OwnAgents.Complete(Client.KnownAddress(place.MailAddress));
-        return new(Client, address, isSealed) { Send = (put, ending) => RepeatAsync(_ => put(), ending) };
+        return new(Client, address, isSealed) { ForTask = Name, Send = (put, ending) => RepeatAsync(_ => put(), ending) };
     }
 
     /// <summary>Stores a snapshot or the value of a row. In a sealed task, it is sealed already.</summary>

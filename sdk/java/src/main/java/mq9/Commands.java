@@ -287,12 +287,11 @@ public class Commands {
 
     /** The same with options. */
     public Receipt sendFile(String mailAddress, InputStream content, SendOptions options) throws IOException {
-        return send(mailAddress, payloadOf(mailAddress, content, options), options);
+        return send(mailAddress, payloadOf(uploadFor(mailAddress, options, null), content), options);
     }
 
     /** The content if it fits into a message; otherwise the reference, after the upload. */
-    private Values.Encoded payloadOf(String mailAddress, InputStream content, SendOptions options) throws IOException {
-        Upload upload = uploadFor(mailAddress, options);
+    private Values.Encoded payloadOf(Upload upload, InputStream content) throws IOException {
         int inlineBytesMax = Upload.inlineBytesMax(this);
         byte[] start = content.readNBytes(inlineBytesMax + 1);
         if (start.length <= inlineBytesMax) {
@@ -303,20 +302,21 @@ public class Commands {
     }
 
     /** Wrong options must fail before the upload. */
-    private Upload uploadFor(String mailAddress, SendOptions options) {
+    private Upload uploadFor(String mailAddress, SendOptions options, TaskLink parent) {
         Map<String, String> headers = Wire.sendHeaders(options, null);
         if (options.recipient != null) {
             sealer.recipientOf(options.recipient, Head.ofMessage(mailAddress, options), headers);
         }
-        return new Upload(this, mailAddress, options.recipient != null, Supplier::get);
+        return new Upload(this, mailAddress, options.recipient != null, parent);
     }
 
-    /** The input of a task, after the upload of its files. */
-    final Values.Encoded inputOf(String mailAddress, Object payload, SendOptions options) {
+    /** The input of a task, after the upload of its files. {@code parent} is null unless it is a subtask. */
+    final Values.Encoded inputOf(String mailAddress, Object payload, SendOptions options, TaskLink parent) {
+        Supplier<Upload> uploads = () -> uploadFor(mailAddress, options, parent);
         try {
             if (payload instanceof Mq9File file && file.reference == null) {
                 try (InputStream content = file.open()) {
-                    return payloadOf(mailAddress, content, options);
+                    return payloadOf(uploads.get(), content);
                 }
             }
             FileFields files = new FileFields();
@@ -325,7 +325,7 @@ public class Commands {
                 return input;
             }
             Map<String, String> headers = new HashMap<>();
-            String json = files.store(Json.decode(input.data()), () -> uploadFor(mailAddress, options), headers);
+            String json = files.store(Json.decode(input.data()), uploads, headers);
             return new Values.Encoded(Bytes.utf8(json), headers);
         } catch (IOException unreadable) {
             throw new UncheckedIOException(unreadable);
@@ -536,7 +536,7 @@ public class Commands {
      * that was restarted gets its task again, for one day. The payload can contain an {@link Mq9File} at any place.
      */
     public Task submit(String mailAddress, Object payload, SendOptions options) {
-        Values.Encoded input = inputOf(mailAddress, payload, options);
+        Values.Encoded input = inputOf(mailAddress, payload, options, null);
         return names.with(mailAddress, address -> {
             Head head = options.recipient == null ? null : Head.ofMessage(address, options);
             return submitted(address, post(address, input, options, Map.of("mq9-task", "new"), head), options, head);
@@ -572,7 +572,7 @@ public class Commands {
 
     /** The same with options. */
     public Task submitFile(String mailAddress, InputStream content, SendOptions options) throws IOException {
-        return submit(mailAddress, payloadOf(mailAddress, content, options), options);
+        return submit(mailAddress, payloadOf(uploadFor(mailAddress, options, null), content), options);
     }
 
     /** The task with this id, for example one that another process has submitted. */

@@ -66,7 +66,8 @@ public record MailboxInfo(
             int overtakeLimit,
             Duration attemptTimeout,
             Duration ackWait,
-            List<Duration> retryDelay) {
+            List<Duration> retryDelay,
+            Duration taskKeep) {
         static Settings from(Fields reply) {
             return new Settings(
                     (int) reply.number("key_limit"),
@@ -74,7 +75,8 @@ public record MailboxInfo(
                     (int) reply.number("overtake_limit"),
                     reply.duration("attempt_timeout"),
                     reply.duration("ack_wait"),
-                    reply.durations("retry_delay"));
+                    reply.durations("retry_delay"),
+                    reply.duration("task_keep"));
         }
     }
 
@@ -109,6 +111,11 @@ public record MailboxInfo(
     /** See {@link MailboxOptions#retryDelay}; empty without this setting. */
     public List<Duration> retryDelay() {
         return SETTINGS.of(this).retryDelay;
+    }
+
+    /** See {@link MailboxOptions#taskKeep}; zero without this setting. */
+    public Duration taskKeep() {
+        return SETTINGS.of(this).taskKeep;
     }
 
     static MailboxInfo from(Fields reply) {

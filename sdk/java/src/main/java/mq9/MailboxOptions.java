@@ -75,7 +75,7 @@ public final class MailboxOptions extends Options<MailboxOptions> {
         return set("overtake_limit", count);
     }
 
-    /** How long an ended task stays readable. */
+    /** How long a finished task stays. By default 7 days, or until the broker needs its space. */
     public MailboxOptions taskKeep(Duration time) {
         return set("task_keep", Wire.seconds(time));
     }

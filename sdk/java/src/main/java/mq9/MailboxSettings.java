@@ -44,4 +44,14 @@ public final class MailboxSettings extends Options<MailboxSettings> {
     public MailboxSettings overtakeLimit(int count) {
         return set("overtake_limit", count);
     }
+
+    /** See {@link MailboxOptions#taskKeep}. */
+    public MailboxSettings taskKeep(Duration time) {
+        return set("task_keep", time.isZero() ? -1 : Wire.wholeSeconds(time)); // in an UPDATE, 0 changes nothing
+    }
+
+    /** See {@link MailboxOptions#retention}. */
+    public MailboxSettings retention(String retention) {
+        return set("retention", retention);
+    }
 }

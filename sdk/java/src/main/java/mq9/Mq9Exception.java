@@ -60,6 +60,7 @@ public abstract class Mq9Exception extends RuntimeException {
                     "AGENT_NOT_FOUND",
                     "GROUP_NOT_FOUND",
                     "TASK_NOT_FOUND",
+                    "TASK_EVICTED",
                     "SCHEDULE_NOT_FOUND",
                     "WEBHOOK_NOT_FOUND",
                     "OBJECT_NOT_FOUND",

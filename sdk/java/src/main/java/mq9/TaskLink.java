@@ -181,7 +181,7 @@ final class TaskLink {
 
     Upload upload(boolean isSealed) {
         String address = client.ownAgents.complete(client.names.known(place.mailAddress()));
-        return new Upload(client, address, isSealed, put -> repeat(lease -> put.get()));
+        return new Upload(client, address, isSealed, this);
     }
 
     /** Stores a snapshot or the value of a row. In a sealed task, it is sealed already. */

@@ -8,9 +8,9 @@ import java.io.SequenceInputStream;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.MessageDigest;
+import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.Map;
-import java.util.function.Function;
 import java.util.function.Supplier;
 import javax.crypto.Cipher;
 
@@ -23,11 +23,11 @@ final class Upload {
     private final String mailAddress;
     private final String id = Wire.randomHex(16);
     private final byte[] key; // null for plain content
-    private final Function<Supplier<Fields>, Fields> send;
+    private final TaskLink task;
 
-    /** {@code send} makes the request for a part, once or several times. */
-    Upload(Commands client, String mailAddress, boolean isSealed, Function<Supplier<Fields>, Fields> send) {
-        this.send = send;
+    /** {@code task} is the running task that needs the upload, or null. Its parts may use the overdraft of a limit. */
+    Upload(Commands client, String mailAddress, boolean isSealed, TaskLink task) {
+        this.task = task;
         this.client = client;
         this.mailAddress = mailAddress;
         this.key = isSealed ? HexFormat.of().parseHex(Wire.randomHex(ObjectReference.KEY_BYTES)) : null;
@@ -84,7 +84,7 @@ final class Upload {
                     transfers.take();
                 }
                 transfers.start(
-                        () -> send.apply(() -> client.names.with(mailAddress, address -> put(address, number, part))));
+                        () -> send(() -> client.names.with(mailAddress, address -> put(address, number, part))));
                 next = part.length < partBytes ? new byte[0] : content.readNBytes(partBytes);
             } while (next.length > 0);
             while (!transfers.isEmpty()) {
@@ -108,10 +108,18 @@ final class Upload {
         }
     }
 
+    private Fields send(Supplier<Fields> put) {
+        return task == null ? put.get() : task.repeat(lease -> put.get());
+    }
+
     private Fields put(String address, long number, byte[] part) {
         String subject = Wire.subject("OBJECT.PUT", address);
         byte[] data = key == null ? part : ObjectReference.crypt(Cipher.ENCRYPT_MODE, key, number, part);
-        Map<String, String> headers = Map.of(ObjectReference.HEADER, id, "mq9-part", Long.toString(number));
+        Map<String, String> headers = new HashMap<>(Map.of(ObjectReference.HEADER, id));
+        headers.put("mq9-part", Long.toString(number));
+        if (task != null) {
+            headers.put("mq9-for-task", task.name());
+        }
         try {
             return Transfers.inTurn(client, () -> client.request(subject, data, headers));
         } catch (Mq9Exception.RequestError failure) {

@@ -66,7 +66,7 @@ final class Driver {
             TaskStatus.class,
             List.of("due", "waiting", "waitingCode"),
             MailboxInfo.class,
-            List.of("keyLimit", "rateLimit", "overtakeLimit", "attemptTimeout", "ackWait", "retryDelay"));
+            List.of("keyLimit", "rateLimit", "overtakeLimit", "attemptTimeout", "ackWait", "retryDelay", "taskKeep"));
 
     private Driver() {}
 
