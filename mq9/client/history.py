@@ -47,6 +47,7 @@ class Row(msgspec.Struct, eq=False, gc=False):
     is_saved: bool = False  # a run has used it before it saved the snapshot
     is_used: bool = False  # by this run
     is_own: bool = False  # this run has made it, so its value is plain
+    round: int | None = None  # in which a subtask was submitted
 
 
 class Call(NamedTuple):

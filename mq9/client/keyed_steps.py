@@ -19,12 +19,12 @@ from mq9.client.running_task import RunningTask
 from mq9.client.sealing import stored_name
 from mq9.client.step_store import StepStore
 from mq9.client.steps import Step, StepPlan
-from mq9.errors import NotFound
 from mq9.protocol.usage import Usage
 
 GRAPH: Final = 0  # `ref` of a checkpoint with the state of a graph
 HISTORY: Final = 1  # of one with a whole conversation
 FAILED_NODE: Final = 2  # of one with a node of a graph whose model calls are void
+QUESTION_NOTE: Final = 3  # of one with what a graph knows of a question
 
 
 class KeyedSteps:
@@ -49,7 +49,8 @@ class KeyedSteps:
             self._run.become_durable()
             call = self._run.history.keyed_call(name, key, position)
             await self._run.wait_for_turn(STEP, call)
-        plan = StepPlan(name, function, input=b"", is_async=True, convert=None, repeats_output=self._repeats_output)
+        identity = (position or key).encode(errors="replace")  # for its key inside another step
+        plan = StepPlan(name, function, input=identity, is_async=True, convert=None, repeats_output=self._repeats_output)
         return await Step(self._run, plan, call, self._task._live_output, self._task._in_thread).result()
 
     async def repeat_output(self) -> None:
@@ -66,6 +67,11 @@ class KeyedSteps:
         """Whether the caller has answered the question with this name, and this run has not used the answer."""
         history = self._run.history
         return history.at_place(ANSWER, Call(stored_name(history.secret, name), "", place=1)) is not None
+
+    def skip_answers(self) -> None:
+        """The framework has continued behind the questions of earlier runs, so their unused answers are no sign of a change."""
+        for row in self._run.history.unused(ANSWER):
+            row.is_used = True
 
     # --- Checkpoints: rows that are read as a list ------------------------------------------------------------
 
@@ -84,12 +90,9 @@ class KeyedSteps:
         return [(await self._run.value(row))["result"] for row in history.unused(CHECKPOINT) if row.ref == ref]
 
     async def checkpoints_of(self, earlier_task: str, ref: int) -> list[Any]:
-        """Those of another task of this mailbox. Empty if it has expired. Raises NOT_SEALED if it had another caller."""
+        """Those of another task of this mailbox. Raises NotFound if they are gone, and NOT_SEALED if it had another caller."""
         store = StepStore(self._link, earlier_task, is_earlier_task=True)
-        try:
-            return [(await store.value(row))["result"] for row in await store.load() if (row.kind, row.ref) == (CHECKPOINT, ref)]
-        except NotFound:
-            return []
+        return [(await store.value(row))["result"] for row in await store.load() if (row.kind, row.ref) == (CHECKPOINT, ref)]
 
     # --- Requests ---------------------------------------------------------------------------------------------
 

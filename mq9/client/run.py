@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 from mq9.client.history import Call, History, Row
+from mq9.client.nested_keys import NestedKeys
 from mq9.client.step_store import StepStore
 from mq9.client.task import TaskFailed
 from mq9.client.task_link import TaskLink
@@ -29,6 +30,8 @@ class StepScope(NamedTuple):
     sends: list[Any]  # see sends.py
     subtasks: set[tuple[str, str]]  # the addresses and keys that it has used
     model_calls: list[tuple[str, Usage]]  # with the names of their models
+    stored_key: str = ""  # that of the outermost step, which has the row
+    nested: NestedKeys | None = None  # None: steps inside it share its key
 
     def usage_fields(self) -> dict[str, Any]:
         """For the row of this try. The broker gets no name of a sealed task."""

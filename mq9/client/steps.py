@@ -14,6 +14,7 @@ import asyncio
 import contextvars
 import inspect
 import logging
+import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from typing import Any, Final, TypedDict
 import msgspec
 
 from mq9.client.history import FAILURE, STEP, Call, Row, check_name, input_json
+from mq9.client.nested_keys import NestedKeys
 from mq9.client.run import Run, StepScope, current_step
 from mq9.client.run_output import RunOutput, Source
 from mq9.client.sends import send_items
@@ -39,6 +41,7 @@ log = logging.getLogger("mq9.client")
 
 RETRY_DELAYS_S: Final = (1, 2, 5, 10, 30, 60)  # those of the attempts of an agent
 _LAST_TRY: Final = 1  # `ref` of a failure
+_NESTED_KEYS: Final = "nested_keys"  # in the value of a failure; without it, the try has given its own key to nested steps
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]  # calls a function without `async`
 
@@ -110,6 +113,9 @@ class Step:
         self._call = call
         self._output = output
         self._in_thread = in_thread
+        self._shares_key = False
+        self._outer = outer = run.step
+        self._nested_key = outer.nested.next_key(plan.name, plan.input) if outer and outer.nested else ""
 
     async def result(self) -> Any:
         """See `RunningTask.step`."""
@@ -120,6 +126,7 @@ class Step:
         row = run.history.take(STEP, call)
         failures = run.history.take_all(FAILURE, call, row)
         if row is None:
+            self._shares_key = bool(failures) and _NESTED_KEYS not in await run.value(failures[0])
             since_retry = [each for each in failures if each.number > run.store.retried_at]
             return self._converted(await self._try_until_stored(call, since_retry))
         value = await run.value(row)
@@ -146,7 +153,9 @@ class Step:
     async def _try(self, call: Call, number: int) -> Row:
         """Call the function once, and store its row. Raises the failure unless there is a further try."""
         run, source, started_s = self._run, Source(), time.monotonic()
-        scope = StepScope(run.link, run.stable_key(call), sends=[], subtasks=set(), model_calls=[])
+        key = run.stable_key(call)
+        nested = None if self._shares_key else NestedKeys(key)
+        scope = StepScope(run.link, key, sends=[], subtasks=set(), model_calls=[], stored_key=key, nested=nested)
         token = current_step.set(scope)
         try:
             with source.collecting():
@@ -166,7 +175,7 @@ class Step:
 
     async def _on_failure(self, call: Call, number: int, failure: Exception, measured: dict[str, Any]) -> Row:
         run, plan = self._run, self._plan
-        row = call.row(FAILURE)
+        row = call.row(FAILURE, {_NESTED_KEYS: True})
         row.error = type(failure).__name__ if run.link.head is not None else short_reason(describe(failure))
         final = self._final_failure(failure, number)
         if final is None and plan.attempts is not None:
@@ -174,7 +183,8 @@ class Step:
             await run.record(row, delay_ms=milliseconds(plan.delay_s(number)), **measured)
             return row
         if final is not None:
-            row.ref, row.value = _LAST_TRY, {"reason": short_reason(final.reason), "state": final.state}
+            row.ref = _LAST_TRY
+            row.value |= {"reason": short_reason(final.reason), "state": final.state}
         await run.record(row, **measured)
         raise final or failure
 
@@ -193,13 +203,22 @@ class Step:
         while True:
             number += 1
             try:
-                return await self._call_function()
+                return await self._call_with_own_key()
             except Exception as failure:  # the next try may succeed
                 if isinstance(failure, RetryLater) or self._plan.attempts is None:
                     raise
                 if (final := self._final_failure(failure, number)) is not None:
                     raise final from final.__cause__
             await asyncio.sleep(self._plan.delay_s(number))
+
+    async def _call_with_own_key(self) -> Any:
+        if self._outer is None or not self._nested_key:
+            return await self._call_function()
+        token = current_step.set(self._outer._replace(key=self._nested_key, nested=NestedKeys(self._nested_key)))
+        try:
+            return await self._call_function()
+        finally:
+            current_step.reset(token)
 
     async def _call_function(self) -> Any:
         plan = self._plan
@@ -246,6 +265,8 @@ def _measured(scope: StepScope, started_s: float) -> dict[str, Any]:
 
 def _outcome_of(function: Callable[[], Any]) -> tuple[Any, BaseException | None]:
     """A future could not contain every exception, for example StopIteration."""
+    if (scope := current_step.get()) is not None and scope.nested is not None:
+        scope.nested.thread = threading.get_ident()
     try:
         return function(), None
     except BaseException as failure:  # noqa: BLE001  # the step raises it on the event loop

@@ -79,7 +79,7 @@ class Subtasks:
         with run.waits.work():
             address = await address_of(run.link, mail_address)
             if has_files := _has_files(payload):
-                payload, options = await self._client.objects.task_message(mail_address, payload, options, None)
+                payload, options = await self._client.objects.task_message(mail_address, payload, options, None, run.link.name)
         stem = options.get("msg_id") or name or _digest(payload, has_files=has_files)
         call: Call | None
         if named is not None:
@@ -108,7 +108,7 @@ class Subtasks:
         """A step that is skipped must not change the counts of other calls. Neither must a snapshot."""
         step, floor = self._run.step, self._run.history.floor
         if step is not None:
-            stem = f"{step.key}.{stem}"
+            stem = f"{step.stored_key}.{stem}"
         elif floor:
             stem = f"{stem}.{floor}"
         return next(key for number in count(1) if (address, key := f"{stem}.{number}") not in self._used_keys)
@@ -135,13 +135,21 @@ class Subtasks:
                 return _Child(outcome["id"], call, outcome=outcome)
         return None
 
+    def _round_of(self, key: str) -> int:
+        """After a retry from a step, a child is new unless the task has kept the row of its submission."""
+        store = self._run.store
+        for row in self._run.history.rows if store.round else ():
+            if row.round is not None and key == f"{row.name}.{row.ref}":
+                return row.round
+        return store.round
+
     async def _start(self, mail_address: str, key: str, payload: Payload, options: SendOptions, call: Call | None) -> _Child:
         run, client = self._run, self._client
         used, address = client.own_mailboxes.get(mail_address), client._destination(mail_address)  # noqa: SLF001  # for this package
         if run.is_collecting:  # the function may need nothing but the object
             return _Child(f"{public_address(address)}/unknown", call)
-        if run.store.round:  # the task has forgotten the steps from which the earlier children have come
-            key = f"{key}.r{run.store.round}"
+        if child_round := self._round_of(key):
+            key = f"{key}.r{child_round}"
         if len(key.encode()) > KEY_BYTES_MAX and key != options.get("msg_id"):
             key = hashlib.sha256(key.encode()).hexdigest()
         is_own = public_address(address) == run.link.address

@@ -48,6 +48,7 @@ type row struct {
 	Number   int64           `json:"number,omitempty"` // 0 while the broker does not have the row
 	DueMs    int64           `json:"due_ms,omitempty"`
 	IsObject bool            `json:"object,omitempty"` // Value is a reference
+	Round    *int64          `json:"round,omitempty"`  // in which a subtask was submitted
 
 	own     *rowValue // the value, if this run has made the row
 	isSaved bool      // a run has used the row before it saved the snapshot
@@ -65,6 +66,8 @@ type rowValue struct {
 	State     string            `json:"state,omitempty"`
 	EndMs     int64             `json:"end_ms,omitempty"`
 	Row       json.RawMessage   `json:"row,omitempty"` // of a sealed task: the fields of the row
+
+	HasNestedKeys bool `json:"nested_keys,omitempty"` // of a failure: see storedTry.sharesKey
 }
 
 // newRow returns a row for this call.

@@ -68,7 +68,7 @@ func StepWith[T any](ctx context.Context, name string, function StepFunc[T], opt
 // outside a step.
 func StepKey(ctx context.Context) string {
 	if task := CurrentTask(ctx); task != nil && task.step != nil {
-		return task.step.key
+		return task.step.ownKey
 	}
 	return ""
 }
@@ -119,6 +119,19 @@ func (p *stepPlan) finalFailure(err error, number int) *TaskFailed {
 
 // stepScope is the try of a step in which code runs.
 type stepScope struct {
+	*storedTry
+	ownKey string
+	nested map[string]int // counts the steps that it has called. The lock of the task protects it
+}
+
+// withKey returns the scope for a try of this step, or of one inside it.
+func (t *storedTry) withKey(key string) *stepScope {
+	return &stepScope{storedTry: t, ownKey: key, nested: map[string]int{}}
+}
+
+// storedTry is the try of the outermost step, which has the row.
+type storedTry struct {
+	sharesKey   bool // an earlier release has begun the step, and has given its key to nested steps
 	key         string
 	subtaskKeys sync.Map // see freeKey
 	source      partSource
@@ -133,6 +146,8 @@ type runningStep struct {
 	task *RunningTask
 	run  *taskRun
 	call callID
+
+	sharesKey bool // see storedTry
 }
 
 func (t *RunningTask) runStep(ctx context.Context, plan *stepPlan) (rowValue, error) {
@@ -155,6 +170,13 @@ func (t *RunningTask) runStep(ctx context.Context, plan *stepPlan) (rowValue, er
 		return rowValue{}, err
 	}
 	failures := run.history.takeAll(kindFailure, step.call, stored)
+	if stored == nil && len(failures) > 0 {
+		first, err := run.value(ctx, failures[0])
+		if err != nil {
+			return rowValue{}, err
+		}
+		step.sharesKey = !first.HasNestedKeys
+	}
 	if stored == nil {
 		return step.tryUntilStored(ctx, slices.DeleteFunc(failures, func(each *row) bool { return each.Number <= run.store.retriedAt }))
 	}
@@ -194,8 +216,8 @@ func (s *runningStep) tryUntilStored(ctx context.Context, failures []*row) (rowV
 
 // try calls the function once, and stores its row. It returns the error of the function unless there is a further try.
 func (s *runningStep) try(ctx context.Context, number int) (*row, error) {
-	scope, started := &stepScope{key: s.run.stableKey(s.call)}, time.Now()
-	value, err := s.callFunction(ctx, scope)
+	scope, started := &storedTry{key: s.run.stableKey(s.call), sharesKey: s.sharesKey}, time.Now()
+	value, err := s.callFunction(ctx, scope.withKey(scope.key))
 	s.task.mu.Lock()
 	scope.hasEnded = true
 	s.task.mu.Unlock()
@@ -213,7 +235,7 @@ func (s *runningStep) try(ctx context.Context, number int) (*row, error) {
 }
 
 func (s *runningStep) onFailure(failure error, number int, extras rowExtras) (*row, error) {
-	added := s.call.newRow(kindFailure, rowValue{})
+	added := s.call.newRow(kindFailure, rowValue{HasNestedKeys: true})
 	added.Error = shortReason(publicText(s.task, failure))
 	final := s.finalFailure(failure, number)
 	if final == nil && s.Attempts > 0 {
@@ -223,14 +245,19 @@ func (s *runningStep) onFailure(failure error, number int, extras rowExtras) (*r
 	}
 	if final != nil { // later runs know only this error, so the first one gets no more
 		added.Ref, *added.own, failure = lastTry, failureValue(final), final
+		added.own.HasNestedKeys = true
 	}
 	return nil, orDefault(s.run.record(added, extras), failure)
 }
 
 // tryWithoutRows is for a step inside another step, and for a message that belongs to no task.
 func (s *runningStep) tryWithoutRows(ctx context.Context, outer *stepScope) (rowValue, error) {
+	scope, key := outer, s.nestedKey(outer)
 	for number := 1; ; number++ {
-		value, err := s.callFunction(ctx, outer)
+		if key != "" {
+			scope = outer.withKey(key)
+		}
+		value, err := s.callFunction(ctx, scope)
 		if err == nil || isRetryLater(err) || s.Attempts == 0 || ctx.Err() != nil {
 			return value, err
 		}
@@ -241,6 +268,18 @@ func (s *runningStep) tryWithoutRows(ctx context.Context, outer *stepScope) (row
 			return value, err
 		}
 	}
+}
+
+// nestedKey counts the call of this step inside another one. It is empty if the step has no key of its own.
+func (s *runningStep) nestedKey(outer *stepScope) string {
+	if outer == nil || outer.sharesKey {
+		return ""
+	}
+	call := fmt.Sprintf("%s\n%s\n%s", outer.ownKey, s.name, hashOf("", s.input))
+	s.task.mu.Lock()
+	defer s.task.mu.Unlock()
+	outer.nested[call]++
+	return hashOf(fmt.Sprintf("%s\n%d", call, outer.nested[call]), nil)[:32]
 }
 
 // callFunction: scope is nil for a message that belongs to no task.

@@ -36,13 +36,29 @@ func (s *subtask) stored(ctx context.Context) (*Task, error) {
 	return nil, nil
 }
 
+// roundOf: after a retry from a step, a child is new unless the task has kept the row of its submission.
+func (s *subtask) roundOf(key string) int64 {
+	round := s.run.store.round
+	if round == 0 {
+		return 0
+	}
+	s.run.history.locked(func() {
+		for _, each := range s.run.history.rows {
+			if each.Round != nil && key == fmt.Sprintf("%s.%d", each.Name, each.Ref) {
+				round = *each.Round
+			}
+		}
+	})
+	return round
+}
+
 func (s *subtask) start(ctx context.Context, address, key string, payload any, options SendOptions) (*Task, error) {
 	run, parent := s.run, s.run.task
 	if run.isCollecting { // the function may need nothing but the object
 		return newTask(parent.client, publicAddress(address)+"/unknown")
 	}
-	if run.store.round != 0 { // the task has forgotten the steps from which the earlier children have come
-		key = fmt.Sprintf("%s.r%d", key, run.store.round)
+	if round := s.roundOf(key); round != 0 {
+		key = fmt.Sprintf("%s.r%d", key, round)
 	}
 	if len(key) > keyBytesMax && key != options.MsgID {
 		key = hashOf(key, nil)

@@ -4,7 +4,7 @@
  * Node.js, Deno and Bun have such a context. Browsers have none, so there it lasts only until the first `await`.
  */
 
-import type { Run, StepScope } from "./run.js";
+import type { Run, StepKeys, StepScope } from "./run.js";
 import type { RunningTask } from "./running-task.js";
 import type { TaskLink } from "./task-link.js";
 
@@ -13,6 +13,8 @@ export interface Scope {
   task: RunningTask;
   link: TaskLink;
   step?: StepScope;
+  /** Those of the innermost step. */
+  keys?: StepKeys;
   /** The run, if it only collects a clean-up. The task has another one afterwards. */
   collecting?: Run;
 }

@@ -33,6 +33,8 @@ export interface Row extends Call {
   /** 0 while the broker does not have the row. */
   number: number;
   dueMs: number;
+  /** The round in which a subtask was submitted. */
+  round?: number;
   /** `value` is a reference. */
   isObject?: boolean;
   /** A run has used the row before it saved the snapshot. */

@@ -28,6 +28,26 @@ export interface StepScope {
   state: "running" | "returned" | "failed";
 }
 
+/** The key of one try of a step, and those of the steps that it calls. */
+export class StepKeys {
+  readonly #counts = new Map<string, number>();
+
+  /** `isShared`: an earlier release has begun the step, and has given its key to nested steps. */
+  constructor(
+    readonly own: string,
+    readonly isShared = false,
+  ) {}
+
+  /** Counts the call of a nested step, and returns its key. */
+  next(name: string, input: string): string {
+    if (this.isShared) return this.own;
+    const call = [this.own, name, hash(input)].join("\n");
+    const count = (this.#counts.get(call) ?? 0) + 1;
+    this.#counts.set(call, count);
+    return hash(`${call}\n${count}`).slice(0, 32);
+  }
+}
+
 export class Run {
   /** The run does nothing new: it only finds the clean-up of a task that has ended. */
   isCollecting = false;

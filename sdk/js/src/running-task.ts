@@ -116,7 +116,7 @@ export class RunningTask {
 
   /** The `key` of the step in which the caller runs, for example for a tool. Undefined outside a step. */
   get stepKey(): string | undefined {
-    return this.#run?.step?.key;
+    return this.#run?.step && scopeOf(this.#link)?.keys?.own;
   }
 
   /** Inside a step: store with it that it has called a language model. The task shows the sum, with that of its subtasks. */

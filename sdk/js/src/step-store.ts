@@ -106,7 +106,7 @@ export class StepStore {
 
 function rowFrom(item: Fields): Row {
   const { kind, name, key = "", place = 0, ref = 0, value, error, number, due_ms: dueMs = 0, object: isObject } = item;
-  return { kind, name, key, place, ref, value, error, number, dueMs, isObject };
+  return { kind, name, key, place, ref, value, error, number, dueMs, isObject, round: item.round };
 }
 
 function signedFields({ kind, name, key, place, ref }: Row): unknown[] {

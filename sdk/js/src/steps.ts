@@ -16,7 +16,7 @@ import { type Call, checkName, inputJson, newRow, type Row, resultIn, valueWith 
 import { DELAY_MS_MAX } from "./limits.js";
 import { className, describe, shortReason } from "./reason.js";
 import { TIMER_MAX_MS } from "./retry.js";
-import type { Run, StepScope } from "./run.js";
+import { type Run, StepKeys, type StepScope } from "./run.js";
 import { type RunOutput, Source } from "./run-output.js";
 import type { RunningTask } from "./running-task.js";
 import { newId } from "./sealing.js";
@@ -106,6 +106,8 @@ export function planStep(call: string, name: string, work: StepFunction<unknown>
 
 /** One call of a step in one run. */
 export class Step {
+  #sharesKey = false;
+
   constructor(
     private readonly run: Run,
     private readonly plan: StepPlan,
@@ -121,8 +123,12 @@ export class Step {
     const call = plan.key ? run.history.keyedCall(plan.name, plan.key) : run.history.call("step", plan.name, plan.input);
     await run.waits.enter();
     const row = run.history.take("step", call);
-    const failures = run.history.takeAll("failure", call, row).filter((each) => each.number > run.store.retriedAt);
-    if (!row) return resultIn(await this.#tryUntilStored(call, failures));
+    const failures = run.history.takeAll("failure", call, row);
+    if (!row) {
+      if (failures[0]) this.#sharesKey = !(await run.value(failures[0])).nested_keys;
+      const sinceRetry = failures.filter((each) => each.number > run.store.retriedAt);
+      return resultIn(await this.#tryUntilStored(call, sinceRetry));
+    }
     const value = await run.value(row);
     if (!run.isCollecting) for (const part of value.parts ?? []) this.output().add(encodeJson(part, "part"));
     return resultIn(value);
@@ -158,12 +164,12 @@ export class Step {
     const measured = () => ({ durationMs: Math.round(performance.now() - startedMs), modelCalls: step.modelCalls });
     let value: Fields;
     try {
-      value = this.#valueOf(await this.#callFunction(step.key, step));
+      value = this.#valueOf(await this.#callFunction(new StepKeys(step.key, this.#sharesKey), step));
     } catch (failure) {
       step.state = "failed";
       if (step.source.parts().length) this.output().withdraw(step.source);
       if (hasCode(failure, "RETRY_LATER") || run.link.stoppedBy) throw failure;
-      return this.#onFailure(newRow("failure", call), { failure, number, measured: measured() });
+      return this.#onFailure(newRow("failure", call, { value: { nested_keys: true } }), { failure, number, measured: measured() });
     }
     step.state = "returned";
     const parts = step.source.parts();
@@ -185,7 +191,7 @@ export class Step {
     }
     if (final) {
       row.ref = LAST_TRY;
-      row.value = { reason: shortReason(final.reason), state: final.state };
+      row.value = { ...row.value, reason: shortReason(final.reason), state: final.state };
     }
     await run.record(row, measured);
     throw final ?? failure;
@@ -210,10 +216,11 @@ export class Step {
   /** For a step inside another step, and for a message that belongs to no task. */
   async #tryWithoutRows(): Promise<unknown> {
     const { step, link } = this.run;
-    const key = step?.key ?? newId();
+    const outer = step && this.scope.keys;
+    const key = outer?.next(this.plan.name, this.plan.key ?? this.plan.input) ?? newId();
     for (let number = 1; ; number++) {
       try {
-        return await this.#callFunction(key, step);
+        return await this.#callFunction(new StepKeys(key, outer?.isShared), step);
       } catch (failure) {
         if (hasCode(failure, "RETRY_LATER") || !this.plan.attempts) throw failure;
         const final = this.#finalFailure(failure, number);
@@ -224,12 +231,12 @@ export class Step {
   }
 
   /** JavaScript cannot stop a function that ignores its signal, so after the time limit, it runs alone. */
-  async #callFunction(key: string, step?: StepScope): Promise<unknown> {
+  async #callFunction(keys: StepKeys, step?: StepScope): Promise<unknown> {
     const { name, work, timeoutMs } = this.plan;
-    const scope = { ...this.scope, step };
+    const scope = { ...this.scope, step, keys };
     const stopping = new AbortController();
     const running: RunningStep = {
-      key,
+      key: keys.own,
       signal: stopping.signal,
       emit: (value) => runFunction(scope, () => scope.task.emit(value)),
       send: (...message) => runFunction(scope, () => scope.task.send(...message)),

@@ -101,7 +101,7 @@ export class Subtasks {
   async #submit(to: string, parcel: Parcel, options: SubtaskOptions, named?: Call): Promise<Task> {
     const { link, isCollecting } = this.run;
     const { client } = link;
-    const stored = await client.storeFiles(to, parcel, options, (put) => link.repeat(put));
+    const stored = await client.storeFiles(to, parcel, options, link);
     const [raw, headers] = encodeMessage(stored.value, { ...sendHeaders({ ...options, msgId: undefined }), ...stored.headers });
     const content = stored.identity ?? raw;
     const digests = { digest: hash(content).slice(0, 32), rowDigest: hash(`${headers[TYPE] ?? ""}\n`, content).slice(0, 32) };
@@ -153,13 +153,20 @@ export class Subtasks {
     return undefined;
   }
 
+  /** After a retry from a step, a child is new unless the task has kept the row of its submission. */
+  #roundOf(key: string): number {
+    const { history, store } = this.run;
+    if (!store.round) return 0;
+    return history.rows.find((row) => row.kind === "subtask" && key === `${row.name}.${row.ref}`)?.round ?? store.round;
+  }
+
   async #start(address: string, given: string, { message, options }: Submission): Promise<Child> {
-    const { link, store, isCollecting } = this.run;
+    const { link, isCollecting } = this.run;
     const { client } = link;
     const { msgId, sealFor, timeoutMs, signal } = options;
     if (isCollecting) return { id: `${publicAddress(address)}/unknown` }; // the function may need nothing but the object
-    // After `fromStep`, the task has forgotten the steps from which the earlier children have come.
-    let key = store.round ? `${given}.r${store.round}` : given;
+    const round = this.#roundOf(given);
+    let key = round ? `${given}.r${round}` : given;
     if (key !== msgId && new TextEncoder().encode(key).length > KEY_BYTES_MAX) key = hash(key);
     const isOwn = link.address === publicAddress(address);
     if (isOwn && !options.priority) message[1]["mq9-priority"] ??= "urgent"; // begun work ends before new work begins

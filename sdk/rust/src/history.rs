@@ -39,6 +39,8 @@ pub(crate) struct Row {
     /// 0 while the broker does not have the row.
     pub number: i64,
     pub due_ms: i64,
+    /// The round in which a subtask was submitted.
+    pub round: Option<i64>,
     /// `value` is a reference.
     #[serde(rename = "object")]
     pub is_object: bool,

@@ -99,7 +99,7 @@ impl RunningTask {
 
     /// The part becomes void with the running step, and with `source`.
     pub(crate) fn emit_from<T: Serialize + ?Sized>(&self, value: &T, source: Option<&Source>) -> Result<(), Error> {
-        let Scope { run, step } = self.scope();
+        let Scope { run, step, .. } = self.scope();
         run.link.check_running("emit")?;
         let part = Json::named(value, "part")?.0;
         if run.id.is_empty() || run.is_collecting {

@@ -1,9 +1,10 @@
 //! Where code of the program runs: in which run, and in which step.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 
 use crate::errors::Error;
+use crate::keys::hex_digest;
 use crate::run::Run;
 use crate::run_output::Source;
 use crate::sends::Outgoing;
@@ -16,6 +17,36 @@ tokio::task_local! {
 pub(crate) struct Scope {
     pub run: Arc<Run>,
     pub step: Option<Arc<StepScope>>,
+    /// Those of the innermost step.
+    pub keys: Option<Arc<StepKeys>>,
+}
+
+/// The key of one try of a step, and those of the steps that it calls.
+pub(crate) struct StepKeys {
+    pub own: String,
+    /// An earlier release has begun the step, and has given its key to nested steps.
+    is_shared: bool,
+    counts: Mutex<HashMap<String, usize>>,
+}
+
+impl StepKeys {
+    pub fn new(own: String, is_shared: bool) -> Arc<Self> {
+        Arc::new(Self { own, is_shared, counts: Mutex::default() })
+    }
+
+    /// Count the call of a nested step.
+    pub fn nested(&self, name: &str, input: &[u8]) -> Arc<Self> {
+        if self.is_shared {
+            return self.for_next_try();
+        }
+        let call = format!("{}\n{name}\n{}", self.own, hex_digest(input, 64));
+        let count = *self.counts.lock().unwrap().entry(call.clone()).and_modify(|count| *count += 1).or_insert(1);
+        Self::new(hex_digest(format!("{call}\n{count}").as_bytes(), 32), false)
+    }
+
+    pub fn for_next_try(&self) -> Arc<Self> {
+        Self::new(self.own.clone(), self.is_shared)
+    }
 }
 
 /// One try of a step.
@@ -31,7 +62,7 @@ pub(crate) struct StepScope {
 impl Scope {
     /// Outside all steps.
     pub fn of(run: &Arc<Run>) -> Self {
-        Self { run: run.clone(), step: None }
+        Self { run: run.clone(), step: None, keys: None }
     }
 
     /// That of the future which calls.

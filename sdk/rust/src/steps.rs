@@ -24,13 +24,14 @@ use crate::message::Json;
 use crate::panics::{Panic, caught, without_panic};
 use crate::run::Run;
 use crate::running_task::RunningTask;
-use crate::scope::{Scope, StepScope};
+use crate::scope::{Scope, StepKeys, StepScope};
 use crate::sealing::without_content;
 use crate::sends::send_items;
 use crate::step_store::{Extras, result_in, result_value};
 use crate::values::Decoded;
 use crate::wire::{list, milliseconds, short_reason, text};
 
+const NESTED_KEYS: &str = "nested_keys"; // in the value of a failure
 const RETRY_DELAYS_S: [u64; 6] = [1, 2, 5, 10, 30, 60]; // those of the attempts of an agent
 const LAST_TRY: i64 = 1; // `ref` of a failure
 
@@ -150,7 +151,7 @@ impl RunningTask {
     /// Names the running step for other systems, as their idempotency key: the same text in each try and each run.
     pub fn step_key(&self) -> Result<String, Error> {
         let outside = || Error::invalid_request("only the function of a step of a task has a `step_key`");
-        self.link().own_call(self.scope().step.map(|step| step.key.clone()).ok_or_else(outside))
+        self.link().own_call(self.scope().keys.map(|keys| keys.own.clone()).ok_or_else(outside))
     }
 }
 
@@ -171,17 +172,19 @@ pub(crate) fn begin_step(scope: Scope, plan: Plan<'_>) -> Pending<'_, Decoded> {
         return Box::pin(async { Err(failure) });
     }
     if run.id.is_empty() || scope.step.is_some() {
-        return Box::pin(Tries { run, plan }.without_rows(scope));
+        let keys = scope.keys.as_ref().map(|outer| outer.nested(&plan.name, &plan.input));
+        return Box::pin(Tries { run, plan, shares_key: false }.without_rows(Scope { keys, ..scope }));
     }
     run.waits.become_durable();
     let call = run.state().history.call(STEP, &plan.name, &plan.input);
-    Box::pin(Tries { run, plan }.result(call))
+    Box::pin(Tries { run, plan, shares_key: false }.result(call))
 }
 
 /// The tries of one step in one run.
 struct Tries<'a> {
     run: Arc<Run>,
     plan: Plan<'a>,
+    shares_key: bool,
 }
 
 /// Withdraws the output of a try that has no result, also if the function drops its future.
@@ -199,6 +202,9 @@ impl Tries<'_> {
         let row = run.find(STEP, &call).await?;
         let mut failures = run.state().history.take_all(FAILURE, &call, row.as_ref());
         let Some(row) = row else {
+            if let Some(first) = failures.first() {
+                self.shares_key = run.value(first).await?[NESTED_KEYS] != true;
+            }
             failures.retain(|failure| failure.number > run.store.retried_at);
             return self.until_stored(&call, &failures).await.map(result_in);
         };
@@ -232,9 +238,10 @@ impl Tries<'_> {
     async fn try_once(&mut self, call: &Call, number: usize) -> Result<Row, Error> {
         let (run, started) = (self.run.clone(), Instant::now());
         let step = Arc::new(StepScope { key: run.stable_key(call), ..StepScope::default() });
+        let keys = Some(StepKeys::new(step.key.clone(), self.shares_key));
         let outcome = {
             let _withdrawing = Withdrawing(&run, &step);
-            let result = self.call_function(Scope { run: run.clone(), step: Some(step.clone()) }).await;
+            let result = self.call_function(Scope { run: run.clone(), step: Some(step.clone()), keys }).await;
             result.map(|result| (result, step.output.take_parts()))
         };
         let extras = Extras { duration_ms: Some(milliseconds(started.elapsed())), ..Extras::default() };
@@ -253,9 +260,10 @@ impl Tries<'_> {
 
     async fn on_failure(&mut self, mut row: Row, number: usize, failure: Error, extras: Extras) -> Result<Row, Error> {
         row.error = if self.run.link.head().is_some() { failure.code() } else { short_reason(failure.text()) }.into();
+        row.value = json!({NESTED_KEYS: true});
         let failure = self.after_try(failure, number);
         if let Error::TaskFailed { reason, state } = &failure {
-            (row.reference, row.value) = (LAST_TRY, json!({"reason": short_reason(reason), "state": state}));
+            (row.reference, row.value) = (LAST_TRY, json!({"reason": short_reason(reason), "state": state, NESTED_KEYS: true}));
         } else if self.plan.attempts.is_some() {
             warn!("try {number} of the step {} has failed: {}", row.name, row.error);
             let delay_ms = Some(milliseconds(self.plan.delay(number)) as i64);
@@ -279,7 +287,8 @@ impl Tries<'_> {
         let mut number = 0;
         loop {
             number += 1;
-            let failure = match self.call_function(scope.clone()).await {
+            let keys = scope.keys.as_deref().map(StepKeys::for_next_try);
+            let failure = match self.call_function(Scope { keys, ..scope.clone() }).await {
                 Ok(result) => return Ok(Decoded::Json(result)),
                 Err(failure) => self.after_try(failure, number),
             };

@@ -126,7 +126,7 @@ async fn submit(scope: &Scope, to: &str, mut payload: Payload, mut options: Send
     let _work = run.waits.enter().await?;
     let address = client.look_up(to).await?; // a name can stand for the own mailbox
     client.resolve_option(&mut options.session).await?;
-    client.attach_files(to, &mut payload, &mut options).await?;
+    client.attach_files(to, &mut payload, &mut options, Some(&run.link.task)).await?;
     let (mailbox, data) = (public_address(&address), stable_bytes(payload.bytes()?));
     let own_name = options.msg_id.clone().or(name);
     let key = match (&named, &options.msg_id) {
@@ -236,14 +236,23 @@ async fn stored_outcome(run: &Run, call: Option<&Call>) -> Result<Option<Value>,
     }
 }
 
+/// After a retry from a step, a child is new unless the task has kept the row of its submission.
+fn round_of(run: &Run, key: &str) -> i64 {
+    if run.store.round == 0 {
+        return 0;
+    }
+    let of_child = |row: &Row| row.round.filter(|_| key == format!("{}.{}", row.name, row.reference));
+    run.state().history.rows.iter().find_map(of_child).unwrap_or(run.store.round)
+}
+
 /// The child, and the reply of the broker.
 async fn start(
     run: &Arc<Run>, address: String, key: &str, payload: &Payload, mut options: SendOptions,
 ) -> Result<(Task, Value), Error> {
     let link = &run.link;
-    let mut key = match run.store.round {
+    let mut key = match round_of(run, key) {
         0 => key.to_owned(),
-        round => format!("{key}.r{round}"), // the task has forgotten the steps from which the earlier children have come
+        round => format!("{key}.r{round}"),
     };
     if options.msg_id.take().is_none_or(|msg_id| msg_id != key) && key.len() > NAME_BYTES_MAX {
         key = hex_digest(key.as_bytes(), 64);

@@ -39,7 +39,7 @@ public sealed class RunningTask
     public bool HasSnapshot => _snapshot.Read() is not null;
 
     /// <summary>Names the running step for other systems, as their idempotency key: the same in each try and each run.</summary>
-    public string StepKey => Scope.StepOf(this)?.Key
+    public string StepKey => Scope.KeysOf(this)?.Own
         ?? throw Link.OnCallFailed(Errors.InvalidRequest("only the function of a step of a task has a StepKey"));
 
     internal TaskLink Link { get; }
@@ -294,8 +294,12 @@ public sealed class RunningTask
         if (_snapshot.HasRows)
         {
             var store = new StepStore(Link, Link.Name);
-            _run = NewRun(store, await store.LoadAsync().ConfigureAwait(false));
-            _run.Waits.BecomeDurable();
+            var rows = await store.LoadAsync().ConfigureAwait(false);
+            _run = NewRun(store, rows);
+            if (rows.Count > 0)
+            {
+                _run.Waits.BecomeDurable();
+            }
         }
         IsLoaded = true;
     }

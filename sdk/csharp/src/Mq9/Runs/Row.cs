@@ -90,6 +90,9 @@ internal sealed record RowValue
 
     public long EndMs { get; set; }
 
+    /// <summary>In this failed try, nested steps had their own keys.</summary>
+    public bool NestedKeys { get; set; }
+
     /// <summary>A sealed value repeats the fields of its row.</summary>
     public JsonElement Row { get; set; }
 
@@ -109,7 +112,7 @@ internal sealed record RowValue
 
 internal sealed record WireRow(
     long Number, string? Kind, string? Name, string? Key, long Place, long Ref, JsonElement? Value, bool Object, string? Error,
-    long DueMs, long TimeMs, long DurationMs, int Attempt)
+    long DueMs, long TimeMs, long DurationMs, int Attempt, long? Round)
 {
     public Row ToRow() => new(Kind ?? "", new(Name ?? "", Key ?? "", Place))
     {

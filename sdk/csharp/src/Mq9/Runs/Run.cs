@@ -1,4 +1,5 @@
 using System.Collections.Concurrent;
+using System.Security.Cryptography;
 using Mq9.Sealing;
 
 namespace Mq9.Runs;
@@ -16,14 +17,36 @@ internal sealed class StepTry(string key)
     public ConcurrentDictionary<(string Address, string Key), bool> Subtasks { get; } = [];
 }
 
+/// <summary>The key of one try of a step, and those of the steps that it calls.</summary>
+/// <remarks>It is shared if an earlier release has begun the step, and has given its key to nested steps.</remarks>
+internal sealed class StepKeys(string own, bool isShared)
+{
+    private readonly ConcurrentDictionary<string, int> _counts = [];
+
+    public string Own => own;
+
+    /// <summary>Counts the call of a nested step.</summary>
+    public StepKeys Nested(string name, byte[]? input)
+    {
+        var call = $"{own}\n{name}\n{Convert.ToHexStringLower(SHA256.HashData(input ?? []))}";
+        var count = _counts.AddOrUpdate(call, 1, (_, earlier) => earlier + 1);
+        return new(isShared ? own : Head.NewId($"{call}\n{count}"), isShared);
+    }
+
+    public StepKeys ForNextTry() => new(own, isShared);
+}
+
 /// <summary>Where code runs: in which task, and in which try of a step.</summary>
-internal sealed record Scope(RunningTask Task, StepTry? Step)
+internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = null)
 {
     private static readonly AsyncLocal<Scope?> Local = new();
 
     public static Scope? Current { get => Local.Value; set => Local.Value = value; }
 
     public static StepTry? StepOf(RunningTask task) => Current is { } scope && scope.Task == task ? scope.Step : null;
+
+    /// <summary>Those of the innermost step.</summary>
+    public static StepKeys? KeysOf(RunningTask task) => Current is { } scope && scope.Task == task ? scope.Keys : null;
 }
 
 /// <summary>What the steps, sleeps, signals, questions and subtasks of one run share: its rows and its waits.</summary>

@@ -47,6 +47,8 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
 {
     private const long LastTry = 1; // `ref` of a failure
 
+    private bool _sharesKey; // see StepKeys
+
     private TaskLink Link => run.Link;
 
     public async Task<T> ResultAsync<T>()
@@ -72,6 +74,7 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
         var failures = run.History.TakeAll(Kind.Failure, call, row);
         if (row is null)
         {
+            _sharesKey = failures is [var first, ..] && !(await run.ValueAsync(first).ConfigureAwait(false)).NestedKeys;
             var sinceRetry = failures.FindAll(each => each.Number > run.Store.RetriedAt);
             return await TryUntilStoredAsync(call, sinceRetry).ConfigureAwait(false);
         }
@@ -107,7 +110,7 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
         RowValue value;
         try
         {
-            value = await CallFunctionAsync(step).ConfigureAwait(false);
+            value = await CallFunctionAsync(step, new(step.Key, _sharesKey)).ConfigureAwait(false);
         }
         catch (Exception failure)
         {
@@ -150,6 +153,7 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
             Link.Client.Log.Warning($"try {number} of the step {call.Name} has failed: {row.Error}");
             times = times with { DelayMs = Wire.Milliseconds(plan.Delay(number)) };
         }
+        row.Value = (row.Value ?? new()) with { NestedKeys = true };
         return run.RecordAsync(row, times);
     }
 
@@ -163,11 +167,12 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
     private async Task<RowValue> TryWithoutRowsAsync()
     {
         using var end = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
+        var keys = Scope.KeysOf(run.Owner)?.Nested(plan.Name, plan.Input);
         for (var number = 1; ; number++)
         {
             try
             {
-                return await CallFunctionAsync(run.Step).ConfigureAwait(false);
+                return await CallFunctionAsync(run.Step, keys?.ForNextTry()).ConfigureAwait(false);
             }
             catch (Exception failure) when (plan.Options.Attempts is not null && IsFailedTry(failure))
             {
@@ -180,9 +185,9 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
         }
     }
 
-    private async Task<RowValue> CallFunctionAsync(StepTry? step)
+    private async Task<RowValue> CallFunctionAsync(StepTry? step, StepKeys? keys)
     {
-        Scope.Current = new(run.Owner, step);
+        Scope.Current = new(run.Owner, step, keys);
         using var end = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
         var running = plan.Options.Timeout is { Ticks: > 0 } limit ? CallWithLimitAsync(limit, end) : plan.Function(end.Token);
         var result = await running.ConfigureAwait(false);

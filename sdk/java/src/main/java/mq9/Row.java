@@ -43,6 +43,7 @@ final class Row {
     final String kind;
     final Call call;
     long ref;
+    Long round; // in which a subtask was submitted, or null
     Map<String, Object> value; // or null
     String error = "";
     boolean isObject; // the value is a reference
@@ -61,6 +62,7 @@ final class Row {
     static Row from(Fields item) {
         Row row = new Row(item.text("kind"), new Call(item.text("name"), item.text("key"), item.number("place")));
         row.ref = item.number("ref");
+        row.round = item.has("round") ? item.number("round") : null;
         row.value =
                 item.map().get("value") instanceof Map ? item.object("value").map() : null;
         row.error = item.text("error");

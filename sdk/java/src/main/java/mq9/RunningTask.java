@@ -158,7 +158,7 @@ public final class RunningTask {
             if (step == null) {
                 throw Mq9Exception.invalidRequest("only the function of a step of a task has a `stepKey`");
             }
-            return step.key;
+            return step.ownKey;
         });
     }
 
@@ -461,8 +461,11 @@ public final class RunningTask {
         snapshot.load();
         if (snapshot.stepCount != 0) {
             StepStore store = new StepStore(link, link.name());
-            run = newRun(store, store.load());
-            run.waits.becomeDurable();
+            var rows = store.load();
+            run = newRun(store, rows);
+            if (!rows.isEmpty()) {
+                run.waits.becomeDurable();
+            }
         }
         isLoaded = true;
         String aborted = link.hasTask() ? Wire.header(link.current.headers(), Cleanup.HEADER, null) : null;

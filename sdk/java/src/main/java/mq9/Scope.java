@@ -1,5 +1,7 @@
 package mq9;
 
+import java.util.HexFormat;
+import java.util.Map;
 import java.util.Queue;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
@@ -18,13 +20,38 @@ record Scope(RunningTask task, Try step) {
 
     /** One try of a step. */
     static final class Try {
-        final String key;
-        final RunOutput.Source output = new RunOutput.Source(null);
-        final Queue<Send> sends = new ConcurrentLinkedQueue<>();
-        final Set<String> subtasks = ConcurrentHashMap.newKeySet(); // the addresses and keys that it has used
+        final String key; // of the outermost step, which has the row
+        final String ownKey;
+        final RunOutput.Source output;
+        final Queue<Send> sends;
+        final Set<String> subtasks; // the addresses and keys that it has used
+        private final boolean sharesKey;
+        private final Map<String, Integer> nestedCalls = new ConcurrentHashMap<>();
 
-        Try(String key) {
+        /** {@code sharesKey}: an earlier release has begun the step, and has given its key to nested steps. */
+        Try(String key, boolean sharesKey) {
             this.key = key;
+            this.ownKey = key;
+            this.output = new RunOutput.Source(null);
+            this.sends = new ConcurrentLinkedQueue<>();
+            this.subtasks = ConcurrentHashMap.newKeySet();
+            this.sharesKey = sharesKey;
+        }
+
+        /** The try of a step inside another one. */
+        Try(Try outer, String ownKey) {
+            this.key = outer.key;
+            this.ownKey = ownKey;
+            this.output = outer.output;
+            this.sends = outer.sends;
+            this.subtasks = outer.subtasks;
+            this.sharesKey = outer.sharesKey;
+        }
+
+        /** Counts the call of a nested step, and returns its key. */
+        String nestedKey(String name, byte[] input) {
+            String call = String.join("\n", ownKey, name, HexFormat.of().formatHex(Bytes.sha256(input)));
+            return sharesKey ? key : Head.idFrom(call + "\n" + nestedCalls.merge(call, 1, Integer::sum));
         }
     }
 

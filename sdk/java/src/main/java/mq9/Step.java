@@ -27,6 +27,7 @@ import mq9.Row.Call;
  */
 final class Step {
     private static final long LAST_TRY = 1; // `ref` of a failure
+    private static final String NESTED_KEYS = "nested_keys"; // in the value of a failure
     /** Those of the attempts of an agent. */
     private static final List<Duration> RETRY_DELAYS =
             LongStream.of(1, 2, 5, 10, 30, 60).mapToObj(Duration::ofSeconds).toList();
@@ -69,6 +70,7 @@ final class Step {
 
     private final Run run;
     private final Plan plan;
+    private boolean sharesKey; // see Scope.Try
 
     Step(Run run, Plan plan) {
         this.run = run;
@@ -93,6 +95,7 @@ final class Step {
         Row row = run.history.take(Row.STEP, call);
         List<Row> failures = run.history.takeAll(Row.FAILURE, call, row);
         if (row == null) {
+            sharesKey = !failures.isEmpty() && !run.value(failures.get(0)).flag(NESTED_KEYS);
             return tryUntilStored(
                     call,
                     failures.stream()
@@ -123,7 +126,7 @@ final class Step {
 
     /** Calls the function once, and stores its row. Throws the failure unless there is a further try. */
     private Row tryOnce(Call call, int number) {
-        Scope.Try step = new Scope.Try(run.stableKey(call));
+        Scope.Try step = new Scope.Try(run.stableKey(call), sharesKey);
         long startNs = System.nanoTime();
         Map<String, Object> value;
         try {
@@ -158,7 +161,7 @@ final class Step {
 
     private Row onFailure(Call call, int number, Throwable failure, long durationMs) {
         Throwable reason = Failures.unwrapped(failure);
-        Row row = call.row(Row.FAILURE, null);
+        Row row = call.row(Row.FAILURE, Map.of(NESTED_KEYS, true));
         row.error = run.link.isSealed() ? reason.getClass().getName() : Wire.shortReason(Wire.describe(reason));
         TaskFailed last = finalFailure(reason, number);
         if (last == null && plan.attempts != 0) {
@@ -168,7 +171,7 @@ final class Step {
         }
         if (last != null) {
             row.ref = LAST_TRY;
-            row.value = Map.of("reason", Wire.shortReason(last.text()), "state", last.state());
+            row.value = Map.of("reason", Wire.shortReason(last.text()), "state", last.state(), NESTED_KEYS, true);
         }
         run.record(row, Map.of("duration_ms", durationMs), List.of());
         throw Failures.<RuntimeException>rethrow(last == null ? failure : last);
@@ -190,9 +193,11 @@ final class Step {
 
     /** The step is inside another one, or there is no task. */
     private Map<String, Object> tryWithoutRows() {
+        Scope.Try outer = run.step();
+        String key = outer == null ? "" : outer.nestedKey(plan.name, plan.input);
         for (int number = 1; ; number++) {
             try {
-                return callFunction(new Scope(run.task, run.step()));
+                return callFunction(new Scope(run.task, outer == null ? null : new Scope.Try(outer, key)));
             } catch (Throwable failure) {
                 if (plan.attempts == 0 || !isFailedTry(failure)) {
                     throw failure;

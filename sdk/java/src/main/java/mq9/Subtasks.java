@@ -60,7 +60,7 @@ final class Subtasks {
         Call named = options.name == null || run.step() != null ? null : reserve(options.name, mailAddress, shown);
         Request request = run.waits.work(() -> {
             String address = link.repeat(lease -> client.names.verify(mailAddress));
-            return new Request(address, client.inputOf(address, payload, options), options);
+            return new Request(address, client.inputOf(address, payload, options, link), options);
         });
         if (named != null) {
             return child(request, named.name() + "." + named.key(), named);
@@ -152,9 +152,17 @@ final class Subtasks {
         return start(request, keyInRound(request, key), call);
     }
 
-    /** After a retry from a step, the task has forgotten the steps from which the earlier children have come. */
+    /** After a retry from a step, a child is new unless the task has kept the row of its submission. */
     private String keyInRound(Request request, String first) {
-        String key = run.store.round == 0 ? first : first + ".r" + run.store.round;
+        long round = run.store.round;
+        if (round != 0) {
+            for (Row row : run.history.all(Row.SUBTASK)) {
+                if (row.round != null && first.equals(row.call.name() + "." + row.ref)) {
+                    round = row.round;
+                }
+            }
+        }
+        String key = round == 0 ? first : first + ".r" + round;
         boolean isTooLong = Bytes.utf8(key).length > History.NAME_BYTES_MAX && !key.equals(request.msgId());
         return isTooLong ? HexFormat.of().formatHex(Bytes.sha256(Bytes.utf8(key))) : key;
     }
