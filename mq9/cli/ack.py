@@ -6,8 +6,8 @@ from typing import Annotated
 
 import click
 
-from mq9.cli import output
 from mq9.cli.arguments import duration, future_time
+from mq9.cli.bulk import Bulk
 from mq9.cli.command import MailboxSession, command
 from mq9.cli.parameters import argument, option
 
@@ -42,6 +42,7 @@ async def ack(
         raise click.UsageError(f"--at and {'--delay' if delay else '--up-to'} exclude each other")
     if delay and not nack:
         raise click.UsageError("--delay needs --nack: an acknowledged message does not come again")
+    bulk = Bulk(as_json=session.json, is_single=len(msg_id) == 1)
     async with session.open(address) as client:
         if at is not None:
             await client.ack(address, group, msg_id, outcome="retry" if nack else "release", at=at)
@@ -49,16 +50,19 @@ async def ack(
             await client.nack(address, group, msg_id, delay_s=delay)
         elif up_to:
             for each in msg_id:
-                await client.ack(address, group, each)
+                with bulk.item(each):
+                    await client.ack(address, group, each)
         else:
             await client.ack(address, group, msg_id)
-    output.result({"nacked" if nack else "acked" if at is None else "released": msg_id}, None, as_json=session.json)
+    bulk.finish({"nacked" if nack else "acked" if at is None else "released": bulk.done if up_to else msg_id})
 
 
 @command(app, "delete")
 async def delete(session: MailboxSession, address: Address, msg_id: Ids) -> None:
     """Delete messages for all groups."""
+    bulk = Bulk(as_json=session.json, is_single=len(msg_id) == 1)
     async with session.open(address) as client:
         for each in msg_id:
-            await client.delete(address, each)
-    output.result({"deleted": msg_id}, None, as_json=session.json)
+            with bulk.item(each):
+                await client.delete(address, each)
+    bulk.finish({"deleted": bulk.done})

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 import click
 
 from mq9.cli import output
+from mq9.cli.bulk import Bulk
 from mq9.cli.command import MailboxSession, command
 from mq9.cli.mailbox_search import mailboxes_having
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Forbidden, NotFound
+from mq9.errors import error as make_error  # `error` is an option
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -92,8 +94,6 @@ def _row(message: Message) -> tuple[object, ...]:
 @command(app, "show")
 async def show(session: MailboxSession, address: Address, msg_id: Annotated[int, argument("Id of the dead letter.")]) -> None:
     """Print one dead letter, with the reasons of its attempts."""
-    from mq9.errors import error as make_error  # noqa: PLC0415  # `error` is an option above
-
     async with session.open(address, dead_letters=True) as client:
         found = await client.fetch(address, deliver="from_id", from_id=msg_id, num_msgs=BATCH, max_wait_s=0)
     message = next((each for each in found if each.msg_id == msg_id), None)
@@ -113,23 +113,23 @@ async def redrive(
     all_: Annotated[bool, option("--all", "-a", help="All dead letters.")] = False,
     from_: Source = None,
     error: Error = None,
+    allow_new: Annotated[bool, option(help="If a task cannot be resumed, start a new one. It repeats all steps.")] = False,
 ) -> None:
-    """Return dead letters to their mailboxes, exactly once, and print how many. A failed task starts again as a new task."""
+    """Return dead letters to their mailboxes, exactly once, and print how many. A task resumes after its finished steps."""
     if not (msg_id or all_ or from_ or error):
         raise click.UsageError("name one or more ids, or use --all, --from or --error")
-    count = 0
-    others: dict[str, list[int]] = {}  # by fencing token
+    bulk, missing = Bulk(as_json=session.json), set(msg_id)
     async with session.open(address, dead_letters=True) as client:
-        from mq9.cli.redrive import GROUP, Redrive  # noqa: PLC0415  # --help does not need it
+        from mq9.cli.redrive import Redrive  # noqa: PLC0415  # --help does not need it
 
-        letters, origins = Redrive(client, address), await _origins(session, client, from_)
-        while messages := await letters.fetch(BATCH):
-            for message in messages:
-                if _is_selected(message, origins, error) and (not msg_id or message.msg_id in msg_id):
+        letters, origins = Redrive(client, address, allows_new=allow_new), await _origins(session, client, from_)
+        async for message in letters.read(BATCH):
+            if PREFIX + "from" in message.headers:
+                missing.discard(message.msg_id)
+            if _is_selected(message, origins, error) and (not msg_id or message.msg_id in msg_id):
+                with bulk.item(message.msg_id):
                     await letters.send_back(message)
-                    count += 1
-                else:
-                    others.setdefault(message.fence, []).append(message.msg_id)
-        for fence, msg_ids in others.items():
-            await client.ack(address, GROUP, msg_ids, outcome="release", fence=fence)
-    output.result({"redriven": count}, str(count), as_json=session.json)
+        await letters.release_rest()
+    for each in sorted(missing):
+        bulk.fail(each, make_error("MESSAGE_NOT_FOUND"))
+    bulk.finish({"redriven": len(bulk.done)}, str(len(bulk.done)))

@@ -11,6 +11,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.arguments import duration
+from mq9.cli.bulk import Bulk
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.mailbox_search import find_mailboxes
 from mq9.cli.parameters import Verbs, argument, option
@@ -25,7 +26,7 @@ app = Verbs(help="Create, change, list, describe and remove mailboxes.")
 _OPTIONAL: Final = ("session", "storage")  # options of a message that need a grant, or a mailbox on a disk
 _MESSAGES: Final = ("delayed", "messages")  # in this order, because a delayed message can become due
 _UNUSED: Final = ("uploads", "empty_task_groups")
-_PURGED: Final = (*_MESSAGES, *_UNUSED, "idle_task_groups")
+_PURGED: Final = (*_MESSAGES, *_UNUSED, "idle_task_groups", "tasks")
 _PERIODS_S: Final = {"s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60, "h": 3600, "hour": 3600}
 
 
@@ -53,6 +54,12 @@ RateLimit = Annotated[float | None, option(type=rate, help="Deliveries to each g
 OvertakeLimit = Annotated[
     int | None, option(type=click.IntRange(0), help="More urgent messages after which a less urgent one is delivered.")
 ]
+Retention = Annotated[
+    str | None, option(type=click.Choice(["until_full", "until_acked", "forever"]), help="How long acknowledged messages stay.")
+]
+TaskKeep = Annotated[
+    float | None, option(type=duration, help="How long finished tasks stay; 0: 7 days, or until their space is needed.")
+]
 
 
 @command(app, "create")
@@ -75,11 +82,9 @@ async def create(
     key_limit: KeyLimit = None,
     rate_limit: RateLimit = None,
     overtake_limit: OvertakeLimit = None,
-    retention: Annotated[
-        str | None,
-        option(type=click.Choice(["until_full", "until_acked", "forever"]), help="How long acknowledged messages stay."),
-    ] = None,
+    retention: Retention = None,
     group_keep: Annotated[float, option(type=duration, help="Remove unused groups for this time; 0: never.")] = 0,
+    task_keep: TaskKeep = None,
 ) -> None:
     """Create a mailbox and print its address."""
     async with session.client() as client:
@@ -88,6 +93,7 @@ async def create(
             storage=storage, max_deliver=max_deliver, dead_letter=dead_letter, ack_wait_s=ack_wait,
             retry_delay_s=list(retry_delay) or None, retention=retention, group_keep_s=math.ceil(group_keep) or None,
             attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit, overtake_limit=overtake_limit,
+            task_keep_s=math.ceil(task_keep) if task_keep else None,
         )  # fmt: skip
     values = {"mail_address": mailbox, "is_new": mailbox.is_new, "ttl": mailbox.ttl_s, "expires_at": mailbox.expires_at}
     output.result(values, mailbox, as_json=session.json)
@@ -106,14 +112,17 @@ async def update(
     key_limit: KeyLimit = None,
     rate_limit: RateLimit = None,
     overtake_limit: OvertakeLimit = None,
+    retention: Retention = None,
+    task_keep: TaskKeep = None,
 ) -> None:
-    """Change how a mailbox delivers its messages, and describe it. 0 or an empty address removes an option; the others stay."""
+    """Change the settings of a mailbox, and describe it. 0 or an empty address removes an option; the others stay."""
     if retry_delay and no_retry_delay:
         raise click.UsageError("use either --retry-delay or --no-retry-delay")
     settings: MailboxSettings = {
         "max_deliver": max_deliver, "dead_letter": dead_letter, "ack_wait_s": ack_wait, "attempt_timeout_s": attempt_timeout,
         "retry_delay_s": list(retry_delay) if retry_delay or no_retry_delay else None,
         "key_limit": key_limit, "rate_limit": rate_limit, "overtake_limit": overtake_limit,
+        "retention": retention, "task_keep_s": task_keep,
     }  # fmt: skip
     if all(value is None for value in settings.values()):
         raise click.UsageError("name one or more options to change, for example --rate-limit 5")
@@ -181,7 +190,8 @@ def _describe(mailbox: MailboxInfo, problems: dict[str, str] | None = None, *, a
         "retry delay": ", ".join(f"{each:.10g} s" for each in mailbox.retry_delay_s) or "-",
         "attempt timeout": f"{mailbox.attempt_timeout_s:.10g} s" if mailbox.attempt_timeout_s else "-",
         "key limit": mailbox.key_limit or "-", "rate limit": f"{mailbox.rate_limit:g}/s" if mailbox.rate_limit else "-",
-        "overtake limit": mailbox.overtake_limit or "-", **(problems or {}),
+        "overtake limit": mailbox.overtake_limit or "-",
+        "task keep": f"{mailbox.task_keep_s} s" if mailbox.task_keep_s else "-", **(problems or {}),
     })  # fmt: skip
     if mailbox.groups:
         output.line("")
@@ -209,7 +219,7 @@ async def purge(
     """Empty a mailbox: remove its messages, unused uploads and empty task groups, and cancel its tasks.
 
     Its settings, consumer groups and schedules stay. On a terminal, the command asks for confirmation. Elsewhere, it removes
-    messages only with --yes or --what.
+    messages only with --yes or --what. Finished tasks need `--what tasks`.
     """
     if not (what or of):
         if yes or _confirm(f"Remove all messages of {address}, and cancel its tasks?"):
@@ -222,6 +232,8 @@ async def purge(
         removed = await mailbox_purge(client, address, *what, user=of)
     text = ", ".join(f"{count} {kind.replace('_', ' ')}" for kind, count in removed.items())
     output.result({"removed": removed}, f"removed {text}", as_json=session.json)
+    if not any(removed.values()) and (others := [kind for kind in _PURGED if kind not in removed]):
+        output.note(f"no space was freed; --what can also remove: {', '.join(others)}")
 
 
 def _confirm(question: str) -> bool:
@@ -242,10 +254,12 @@ async def rm(
         raise click.UsageError("name one or more mailboxes, or their ids with --id")
     if not yes:
         _confirm(f"Remove {', '.join(address)} with all messages?")
+    bulk = Bulk(as_json=session.json, is_single=len(address) == 1)
     async with session.client() as client:
         for each in address:
-            await client.mailbox_remove(each)
-    output.result({"removed": address}, None, as_json=session.json)
+            with bulk.item(each):
+                await client.mailbox_remove(each)
+    bulk.finish({"removed": bulk.done})
 
 
 @command(app, "rm-group")
@@ -255,10 +269,12 @@ async def rm_group(
     group: Annotated[tuple[str, ...], argument("Consumer groups to remove.")],
 ) -> None:
     """Remove unused consumer groups. The mailbox keeps its messages, until it needs the room."""
+    bulk = Bulk(as_json=session.json, is_single=len(group) == 1)
     async with session.open(address) as client:
         for each in group:
-            await client.group_remove(address, each)
-    output.result({"removed": group}, None, as_json=session.json)
+            with bulk.item(each):
+                await client.group_remove(address, each)
+    bulk.finish({"removed": bulk.done})
 
 
 @command(app, "export")

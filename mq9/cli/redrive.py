@@ -1,12 +1,14 @@
 """Returns dead letters to their mailboxes, with the options of their senders. docs/build/tasks.md has the rules.
 
-One request acknowledges a dead letter and sends the message to its original mailbox, so this happens exactly once, also if the
-command is repeated after a failure. The console does the same in letters.js.
+The letter of a task resumes this task, and the broker removes the letter. For any other letter, one request acknowledges it and
+sends the message. Both happen exactly once, also if the command is repeated. The console does the same in letters.js.
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -14,11 +16,13 @@ from mq9.client.client import Client
 from mq9.client.message import Message
 from mq9.client.sealing import header
 from mq9.client.wire import ATTEMPT_TIMEOUT, CONTEXT, SendOptions, message_from, send_item
-from mq9.errors import Mq9Error, UnavailableError
+from mq9.errors import DeliveryLost, Mq9Error, NotFound, UnavailableError
 
 GROUP: Final = "mq9-redrive"
 _PREFIX: Final = "mq9-dead-letter-"
 _REASON: Final = _PREFIX + "reason"
+_TASK: Final = _PREFIX + "task"
+_NOT_RESUMABLE: Final = ("TASK_NOT_FOUND", "TASK_EVICTED", "TASK_ENDED", "INVALID_REQUEST")
 # Headers of the delivery, and options that need a decision. All others return as they are.
 _REPLACED: Final = frozenset(
     ("mq9-priority", "mq9-tags", "mq9-msg-id", "mq9-key", "mq9-delay", "mq9-context", "mq9-attempt-timeout", "mq9-rate-limit")
@@ -28,9 +32,13 @@ _REPLACED: Final = frozenset(
 class Redrive:
     """Reads one dead-letter mailbox as a consumer group."""
 
-    def __init__(self, client: Client, address: str) -> None:
+    def __init__(self, client: Client, address: str, *, allows_new: bool = False) -> None:
+        """`allows_new`: a task that cannot be resumed starts as a new one."""
         self._client = client
         self._address = address
+        self._allows_new = allows_new
+        self._held: dict[int, str] = {}  # the fencing tokens of the letters that have not returned, by id
+        self._started: set[str] = set()  # tasks
         self._keys: dict[
             tuple[str, str], tuple[int, int]
         ] = {}  # by mailbox and key: the id of the letter, and the hash of its payload
@@ -42,19 +50,65 @@ class Redrive:
         reply = await self._client.command("MSG.FETCH", self._address, fields=fields)
         return [replace(message_from(item), headers=item.get("headers") or {}) for item in reply["messages"]]
 
+    async def read(self, count: int) -> AsyncIterator[Message]:
+        """Each letter once. The new letter of a task that fails again meanwhile stays, so that the command ends."""
+        while letters := await self.fetch(count):
+            for letter in letters:
+                is_repeated = letter.msg_id in self._held or letter.headers.get(_TASK) in self._started
+                self._held[letter.msg_id] = letter.fence
+                if not is_repeated:
+                    yield letter
+
+    async def release_rest(self) -> None:
+        """Leave the letters from `read` that have not returned to the next redrive."""
+        by_fence: dict[str, list[int]] = {}
+        for msg_id, fence in self._held.items():
+            by_fence.setdefault(fence, []).append(msg_id)
+        for fence, msg_ids in by_fence.items():
+            with suppress(DeliveryLost):  # the end of the connection releases them too
+                await self._client.ack(self._address, GROUP, msg_ids, outcome="release", fence=fence)
+
     async def send_back(self, letter: Message) -> None:
-        """Send the message to its original mailbox, and remove the dead letter."""
+        """Resume the task or send the message to its original mailbox, and remove the dead letter."""
         origin = letter.headers[_PREFIX + "from"]
-        if header(letter.headers, "mq9-cleanup") is not None:  # as a new task, it would repeat the work that it has to undo
-            await self._client.task(f"{origin}/{letter.headers[_PREFIX + 'task']}").retry()  # this removes the letter
-            return
+        is_resumed = _TASK in letter.headers and await self._resume(origin, letter)
+        if not is_resumed:
+            await self._send(origin, letter)
+        self._held.pop(letter.msg_id, None)
+        with suppress(NotFound):  # the retry has removed it
+            await self._client.delete(self._address, letter.msg_id)
+
+    async def _resume(self, origin: str, letter: Message) -> bool:
+        """False: the letter must start a new task. As one, a clean-up would repeat the work that it has to undo."""
+        task = letter.headers[_TASK]
+        try:
+            await self._client.command("TASK.RETRY", origin, task, fields={}, msg_id=self._client.next_id())
+        except Mq9Error as failure:
+            if failure.code in ("TASK_CHANGED", "TASK_ENDED") and not await self._exists(letter):
+                return True  # its parent, or another user, has just resumed it
+            if failure.code not in _NOT_RESUMABLE or header(letter.headers, "mq9-cleanup") is not None:
+                raise
+            if self._allows_new:
+                return False
+            failure.add_note("The task cannot be resumed, so its letter stays. With --allow-new, a new task repeats all steps.")
+            raise
+        self._started.add(task)
+        return True
+
+    async def _exists(self, letter: Message) -> bool:
+        fields = {"from_id": letter.msg_id, "limit": 1, "encoding": "base64"}
+        reply = await self._client.command("MSG.QUERY", self._address, fields=fields)
+        return any(item["msg_id"] == letter.msg_id for item in reply["messages"])
+
+    async def _send(self, origin: str, letter: Message) -> None:
         options: SendOptions = {
             "priority": letter.priority, "tags": letter.tags, "headers": _headers(letter), "delay_s": _rest_of_delay_s(letter),
             "key": await self._free_key(origin, letter),
         }  # fmt: skip
         sends = [send_item(origin, letter.payload, options)]
-        await self._client.ack(self._address, GROUP, [letter.msg_id], fence=letter.fence, sends=sends)
-        await self._client.delete(self._address, letter.msg_id)
+        ack = {"group_name": GROUP, "msg_id": letter.msg_id, "fence": letter.fence, "sends": sends, "allow_new": self._allows_new}
+        reply = await self._client.command("MSG.ACK", self._address, fields=ack, msg_id=self._client.next_id())
+        self._started.update(reply.get("tasks", ()))
 
     async def _free_key(self, origin: str, letter: Message) -> str | None:
         """The key of the letter, unless it could replace a newer message. It replaces only an older letter of this run."""
@@ -83,7 +137,7 @@ def _is_replaced(name: str) -> bool:
 
 def _headers(letter: Message) -> dict[str, str]:
     headers = {name: value for name, value in letter.headers.items() if not _is_replaced(name)}
-    if _PREFIX + "task" in letter.headers:
+    if _TASK in letter.headers:
         headers["mq9-task"] = "new"
     if _PREFIX + "attempt-timeout" in letter.headers:
         headers[ATTEMPT_TIMEOUT] = letter.headers[_PREFIX + "attempt-timeout"]

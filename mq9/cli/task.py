@@ -13,6 +13,7 @@ import click
 
 from mq9.cli import arguments, output, task_show, task_stream, task_watch
 from mq9.cli.arguments import Type, duration, read_payload, typed
+from mq9.cli.bulk import Bulk
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.delayed import NewDelay, NewTime, new_time, print_due
 from mq9.cli.files import File, file_errors, file_payload
@@ -239,19 +240,24 @@ async def retry(
     wait: Wait = False,
 ) -> None:
     """Run failed, rejected or canceled tasks again, with the same id, input and steps."""
+    bulk = Bulk(as_json=session.json, is_single=len(task_id) == 1)
     async with session.client() as client:
-        tasks = [client.task(each) for each in task_id]
-        for task in tasks:
-            try:
-                await task.retry(from_step=from_step)
-            except TaskChanged as failure:
-                failure.add_note("The task has not ended; `mq9 task show` says why.")
-                raise
-        if wait:
-            for task in tasks:
-                await wait_for_result(session, task, None)
-        else:
-            output.result({"retried": task_id}, None, as_json=session.json)
+        for each in dict.fromkeys(task_id):
+            with bulk.item(each):
+                await _retry(client.task(each), from_step)
+        for retried in bulk.done if wait else ():
+            with bulk.guard(retried):
+                await wait_for_result(session, client.task(str(retried)), None)
+    if bulk.failures or not wait:
+        bulk.finish({"retried": bulk.done})
+
+
+async def _retry(task: Task, from_step: str | None) -> None:
+    try:
+        await task.retry(from_step=from_step)
+    except TaskChanged as failure:
+        failure.add_note("The task has not ended; `mq9 task show` says why.")
+        raise
 
 
 @command(app, "answer")
@@ -312,24 +318,28 @@ async def answer_all(
     """Give the same answer to all waiting tasks whose question contains a text, and print their ids."""
     words = read_payload(payload)
     answered: list[str] = []
+    bulk = Bulk(as_json=session.json)
     async with session.open(mailbox) as client:
         async for address in _addresses(client, mailbox, sorted(ASKING)):
-            async for task_id in _answer_in(client, address, question, words, type_):
+            async for task_id in _answer_in(client, address, question, words=words, type_=type_, bulk=bulk):
                 answered.append(task_id)
                 if not session.json:
                     output.line(task_id)
-    if not answered:
+    if not (answered or bulk.failures):
         raise click.ClickException("no task waits with such a question; `mq9 task ls` shows the questions")
-    output.result({"answered": answered}, None, as_json=session.json)
+    bulk.finish({"answered": answered})
 
 
-async def _answer_in(client: Client, address: str, question: str, words: bytes, type_: str | None) -> AsyncIterator[str]:
+async def _answer_in(
+    client: Client, address: str, question: str, *, words: bytes, type_: str | None, bulk: Bulk
+) -> AsyncIterator[str]:
     """Answer the tasks of one mailbox whose question contains a text. Yields their ids."""
     for status in await _tasks_of(client, address, math.inf, state=sorted(ASKING)):
         task = client.task(status.id)  # it answers only the question that it has read
-        events = [event async for event in task.events(after=status.generation - 1, follow=False)]
-        if events and question.casefold() in one_line(events[-1].value).casefold() and await _answer_own(task, words, type_):
-            yield status.id
+        with bulk.guard(status.id):
+            events = [event async for event in task.events(after=status.generation - 1, follow=False)]
+            if events and question.casefold() in one_line(events[-1].value).casefold() and await _answer_own(task, words, type_):
+                yield status.id
 
 
 @command(app, "cancel")
@@ -339,10 +349,12 @@ async def cancel(
     reason: Annotated[str, option(help="A text for the caller.")] = "",
 ) -> None:
     """Cancel tasks. Their workers stop within a second."""
+    bulk = Bulk(as_json=session.json, is_single=len(task_id) == 1)
     async with session.client() as client:
         for each in task_id:
-            await client.task(each).cancel(reason)
-    output.result({"canceled": task_id}, None, as_json=session.json)
+            with bulk.item(each):
+                await client.task(each).cancel(reason)
+    bulk.finish({"canceled": bulk.done})
 
 
 @command(app, "move")
@@ -385,12 +397,12 @@ async def group_wait(session: Session, group_id: GroupId) -> None:
 
 async def _print_end(task: Task, *, as_json: bool) -> None:
     try:
-        status = await task.status()
+        status = task._status(await task._get(limit=0))  # noqa: SLF001  # after `status`, the result would count as unread
         state, result, reason = status.state, status.result, status.reason
         if status.result_object:
             result = printable(await task.result())
-    except NotFound:
-        state, result, reason = "deleted", None, ""
+    except NotFound as failure:
+        state, result, reason = "evicted" if failure.code == "TASK_EVICTED" else "deleted", None, ""
     text = " ".join((as_text(result) if state == "completed" else reason).replace("\t", " ").splitlines())
     fields = {"index": task.index, "id": task.id, "state": state, "result": as_builtins(result), "reason": reason}
     output.result(fields, f"{task.index}\t{state}\t{text}", as_json=as_json)
@@ -423,12 +435,14 @@ async def group_answer(
     """Give the same answer to all questions in a group that contain a text, and print the ids of their tasks."""
     words = read_payload(payload)
     answered: list[str] = []
+    bulk = Bulk(as_json=session.json)
 
     async def answer_one(task: Task) -> None:
-        if await task.answer(answer_value(words, type_, task._asked)):  # noqa: SLF001  # its form says what the words mean
-            answered.append(task.id)
-            if not session.json:
-                output.line(task.id)
+        with bulk.guard(task.id):
+            if await task.answer(answer_value(words, type_, task._asked)):  # noqa: SLF001  # its form says what the words mean
+                answered.append(task.id)
+                if not session.json:
+                    output.line(task.id)
 
     async def matching(tasks: AsyncIterator[Task]) -> AsyncIterator[Task]:
         seen: set[tuple[int | None, str]] = set()  # a task or one of its subtasks can ask the same again
@@ -440,9 +454,9 @@ async def group_answer(
 
     async with session.client() as client:
         await pipelined(matching(client.task_group(group_id).questions(follow=False)), answer_one, WINDOW)
-    if not answered:
+    if not (answered or bulk.failures):
         raise click.ClickException("no task waits with such a question; `mq9 task group questions` shows the questions")
-    output.result({"answered": answered}, None, as_json=session.json)
+    bulk.finish({"answered": answered})
 
 
 @command(groups, "cancel")

@@ -217,6 +217,22 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
     assert _take(boss)["task"] == cleanup["task"]
 
 
+def test_dead_letter_resumes_its_task_or_stays(tab: Browser, boss: RawClient) -> None:
+    gone, task = _submit(boss), _submit(boss)
+    for _ in range(2):
+        _update(boss, run := _take(boss), "working", steps=[{"kind": "step", "name": "charge"}])
+        _command(boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": run["msg_id"], "fence": run["fence"], "outcome": "dead"})
+    tab.run(f"location.hash = '#/task/{BOX}/{task}'")
+    tab.wait_for(_click("dead", ".facts"))
+    _command(boss, f"TASK.DELETE.{BOX}.{gone}", {})
+    tab.wait_for(_click("Return all"))
+    tab.run(_confirm())
+    tab.wait_for("document.querySelector('dialog').innerText.includes('1 not returned: the task cannot be resumed')")
+    assert _take(boss)["task"] == task
+    tab.run(f"{_fill('allow_new', 'yes')}; {_confirm()}")
+    assert _take(boss)["task"] not in (gone, task)
+
+
 def test_page_draws_the_latest_of_many_steps(tab: Browser, boss: RawClient) -> None:
     task, message = _submit(boss), _take(boss)
     for first in range(0, 10_000, 100):

@@ -72,7 +72,8 @@ async def applies(option: str, event: str, kind: str, directory: Path, *, is_con
     async with scene_for(option, event, kind, directory, is_control=is_control) as scene:
         await EVENTS[event].happen(scene)
         if TABLE[option, event] == "reset":
-            scene.sent_s, scene.attempts, scene.copies = scene.now_s, 0, 2
+            is_resumed = (event, kind) == ("redrive", TASK)  # no second message enters its session
+            scene.sent_s, scene.attempts, scene.copies = scene.now_s, 0, 1 if is_resumed else 2
         return await OPTIONS[option].applies(scene)
 
 

@@ -82,6 +82,26 @@ async function freeKey(address, letter, returned) {
   return { "mq9-key": key };
 }
 
+const NOT_RESUMABLE = ["TASK_NOT_FOUND", "TASK_EVICTED", "TASK_ENDED", "INVALID_REQUEST"];
+
+/** Resume the task of a letter. False: the letter must be sent. As a new task, a clean-up would repeat what it has to undo. */
+async function resume(address, letter, allowsNew) {
+  const task = letter.headers[`${DEAD}task`];
+  if (!task) return false;
+  try {
+    await client.request(`TASK.RETRY.${sourceOf(letter)}.${task}`);
+    return true;
+  } catch (failure) {
+    if (["TASK_CHANGED", "TASK_ENDED"].includes(failure.code)) {
+      const [found] = await read(address, letter.msg_id, 1);
+      if (found?.msg_id !== letter.msg_id) return true; // its parent, or another user, has just resumed it
+    }
+    if (!NOT_RESUMABLE.includes(failure.code) || headerOf(letter, "mq9-cleanup")) throw failure;
+    if (allowsNew) return false;
+    throw new Error(`the task cannot be resumed: ${failure.message}`);
+  }
+}
+
 // Each of the next functions gets lists of messages, and returns an Outcome.
 
 export const removeAll = (address, lists) => forAll(lists, each => remove(address, each));
@@ -90,22 +110,22 @@ export const removeAll = (address, lists) => forAll(lists, each => remove(addres
  * Send dead letters to their mailboxes, or release messages from a quarantine. Each is sent with its acknowledgement, as in
  * `mq9 dlq redrive`. Only then does it keep its file and its context, and the broker rejects a user who may not release it.
  */
-export async function returnAll(address, lists) {
+export async function returnAll(address, lists, { allow_new: allowsNew } = {}) {
   const returned = new Map();
   const wanted = new Set();
   for await (const messages of lists) for (const each of messages) wanted.add(each.msg_id);
   const outcome = new Outcome();
   const staying = []; // the group gets them again later
   const ack = fields => client.request(`MSG.ACK.${address}`, { group_name: REDRIVE_GROUP, ...fields });
-  const release = async message => {
+  const sendBack = async message => {
+    if (await resume(address, message, allowsNew)) return;
     const { msg_id, fence, payload, payload_encoding: encoding } = message;
     const headers = { ...headersOf(address, message), ...(await freeKey(address, message, returned)) };
     const sends = [{ to: sourceOf(message), headers, payload, encoding }];
-    // As a new task, a clean-up would repeat the work that it has to undo.
-    const returning = headerOf(message, "mq9-cleanup")
-      ? client.request(`TASK.RETRY.${sourceOf(message)}.${message.headers[`${DEAD}task`]}`)
-      : ack({ msg_id, fence, sends });
-    await returning.catch(failure => {
+    await ack({ msg_id, fence, sends, allow_new: Boolean(allowsNew) });
+  };
+  const release = async message => {
+    await sendBack(message).catch(failure => {
       staying.push(message);
       throw failure;
     });

@@ -165,11 +165,21 @@ const ACTIONS = [
   ["Delete", message => !isHeld(message), "dangerous"],
 ];
 
+const IF_NOT_RESUMABLE = {
+  label: "If a task cannot be resumed",
+  name: "allow_new",
+  kind: "select",
+  options: [
+    ["Keep its dead letter", ""],
+    ["Start a new task, which repeats all steps", "yes"],
+  ],
+};
+
 /** For each action, a function that returns the arguments of `ask`. `what` names the messages, and `lists()` returns them. */
 function dialogsOf(address, refresh) {
-  const dialog = (verb, participle, text, action) => (what, lists) => {
-    const run = async () => (await action(address, lists()).finally(refresh)).report("message", participle);
-    return [`${verb} ${what}`, text, [], verb, run];
+  const dialog = (verb, participle, text, action, fields = []) => (what, lists) => {
+    const run = async values => (await action(address, lists(), values).finally(refresh)).report("message", participle);
+    return [`${verb} ${what}`, text, fields, verb, run];
   };
   return {
     Release: dialog("Release", "released", "Each message goes unchanged to the mailbox to which it was sent.", returnAll),
@@ -177,8 +187,9 @@ function dialogsOf(address, refresh) {
     Return: dialog(
       "Return",
       "returned",
-      "Each message goes back to the mailbox where it failed, and agents get it again.",
+      "Each message goes back to the mailbox where it failed, and agents get it again. A task resumes after its finished steps.",
       returnAll,
+      [IF_NOT_RESUMABLE],
     ),
     Delete: dialog("Delete", "deleted", "Nobody can read a deleted message any more.", removeAll),
   };
