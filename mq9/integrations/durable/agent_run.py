@@ -262,7 +262,7 @@ class AgentRun:
         self.failures.check()
         key = self._key_of(call, scope)
         with self._watched():
-            if await self._was_refused(call):
+            if await self.was_refused(call):
                 raise Refused
             with _setting(_scope, key):
                 if not is_step:
@@ -301,18 +301,24 @@ class AgentRun:
 
     # --- Questions and subtasks -------------------------------------------------------------------------------
 
-    async def approve(self, call: ToolCall) -> bool:
-        """Ask the caller whether the tool may run."""
+    async def approve(self, call: ToolCall, details: str = "") -> bool:
+        """Ask the caller whether the tool may run. `details` is JSON that describes a call without arguments."""
         name = self._question_name("approve", call)
         if name not in self._decisions:
-            question = {"approve": call.name, "arguments": call.shown_arguments}
+            described = call._replace(arguments=call.arguments or details)
+            question = {"approve": call.name, "arguments": described.shown_arguments}
             with self._watched():
                 self._decisions[name] = await self.task.ask(question, name=name, type=bool)
         return self._decisions[name]
 
-    async def _was_refused(self, call: ToolCall) -> bool:
+    def has_decision(self, call: ToolCall) -> bool:
+        """Whether the caller has approved or refused this call."""
         name = self._question_name("approve", call)
-        return (name in self._decisions or self.steps.has_answer(name)) and not await self.approve(call)
+        return name in self._decisions or self.steps.has_answer(name)
+
+    async def was_refused(self, call: ToolCall) -> bool:
+        """A refusal also holds if the present code would not ask."""
+        return self.has_decision(call) and not await self.approve(call)
 
     async def ask_for_result(self, call: ToolCall, **more: Any) -> Any:
         """Ask the caller for the result of a tool that runs elsewhere."""

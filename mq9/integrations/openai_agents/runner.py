@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Awaitable, Callable
+import json
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -11,6 +12,7 @@ from typing import Any, Final
 from agents import (
     Agent,
     AgentsException,
+    FunctionTool,
     GuardrailFunctionOutput,
     Handoff,
     ItemHelpers,
@@ -28,6 +30,7 @@ from mq9.client.task import TaskFailed
 from mq9.errors import error
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Framework, ToolCall, open_run, prompt_of, split_options
 from mq9.integrations.openai_agents.models import StepProvider, step_model
+from mq9.integrations.openai_agents.sandbox import Workspace
 from mq9.integrations.openai_agents.tools import awaited, step_tool
 
 _FRAMEWORK: Final = Framework("openai-agents", (AgentsException,))
@@ -62,7 +65,7 @@ async def run_agent(agent: Agent[Any], prompt: Any, **options: Any) -> RunResult
         while result.interruptions:
             state = result.to_state()
             for item in result.interruptions:
-                if await run.approve(copies.call_in(item)):
+                if await run.approve(copies.call_in(item), _details_of(item)):
                     state.approve(item)
                 else:
                     state.reject(item, rejection_message=REFUSAL)
@@ -71,12 +74,20 @@ async def run_agent(agent: Agent[Any], prompt: Any, **options: Any) -> RunResult
     return result
 
 
+def _details_of(item: ToolApprovalItem) -> str:
+    """The calls of shells and editors have no `arguments`, but the caller must see what it approves."""
+    fields = to_jsonable_python(item.raw_item, exclude_none=True, fallback=str)
+    return next((json.dumps(fields[name]) for name in ("action", "operation", "operations") if name in fields), "")
+
+
 class _Copies:
     """The agents of one run. Hand-offs can form a cycle, so each agent is copied once."""
 
     def __init__(self, run: AgentRun) -> None:
         self._run = run
         self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}  # by id: the original, which keeps this id, and its copy
+        self._tools: dict[int, tuple[Tool, Tool]] = {}  # the same
+        self._workspace: Workspace | None = None  # of a sandbox that ends with the run
 
     def of(self, agent: Agent[Any]) -> Agent[Any]:
         if id(agent) not in self._agents:
@@ -88,10 +99,13 @@ class _Copies:
             own.input_guardrails = [self._of_guardrail(each) for each in agent.input_guardrails]
             own.output_guardrails = [self._of_guardrail(each) for each in agent.output_guardrails]
             own.get_all_tools = partial(self._tools_of, own)  # type: ignore[method-assign]  # it also has the tools of MCP
+            own.clone = partial(self._clone_of, own)  # type: ignore[method-assign]
         return self._agents[id(agent)][1]
 
     def of_config(self, config: RunConfig | dict[str, Any]) -> RunConfig:
         config = RunConfig(**config) if isinstance(config, dict) else config
+        if config.sandbox is not None and config.sandbox.session is None and config.sandbox.session_state is None:
+            self._workspace = Workspace(self._run)
         return replace(
             config,
             model=step_model(config.model, self._run) if isinstance(config.model, Model) else config.model,
@@ -108,8 +122,26 @@ class _Copies:
             )
         return ToolCall(item.name or "", item.call_id or "", item.arguments or "")
 
-    async def _tools_of(self, agent: Agent[Any], run_context: RunContextWrapper[Any]) -> list[Tool]:
-        return [step_tool(each, self._run) for each in await type(agent).get_all_tools(agent, run_context)]
+    def _clone_of(self, agent: Agent[Any], **changes: Any) -> Agent[Any]:
+        """The SDK runs a clone of a SandboxAgent, to which it adds the tools of the sandbox."""
+        clone = type(agent).clone(agent, **changes)
+        added = {id(each) for each in clone.tools} - {id(each) for each in agent.tools}
+        clone.get_all_tools = partial(self._tools_of, clone, added=added)  # type: ignore[method-assign]
+        return clone
+
+    async def _tools_of(self, agent: Agent[Any], run_context: RunContextWrapper[Any], added: Collection[int] = ()) -> list[Tool]:
+        return [
+            self._workspace.tool(each) if self._workspace is not None and id(each) in added else self._of_tool(each)
+            for each in await type(agent).get_all_tools(agent, run_context)
+        ]
+
+    def _of_tool(self, tool: Tool) -> Tool:
+        """After an approval, the SDK needs the very shell or editor that has asked for it."""
+        if isinstance(tool, FunctionTool):
+            return step_tool(tool, self._run)
+        if id(tool) not in self._tools:
+            self._tools[id(tool)] = tool, step_tool(tool, self._run)
+        return self._tools[id(tool)][1]
 
     def _of_handoff(self, handoff: Handoff[Any, Any]) -> Handoff[Any, Any]:
         async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:

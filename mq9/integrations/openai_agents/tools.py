@@ -61,7 +61,7 @@ def step_tool(tool: Tool, run: AgentRun) -> Tool:
     if isinstance(tool, FunctionTool):
         return _function_tool(tool, run)
     if isinstance(tool, CustomTool):
-        return replace(tool, on_invoke_tool=partial(_call_custom_tool, tool, run))
+        return with_invoker(tool, partial(_call_custom_tool, tool, run))
     if isinstance(tool, ShellTool | LocalShellTool) and tool.executor is not None:
         return replace(tool, executor=partial(_call_shell, tool, run))
     if isinstance(tool, ApplyPatchTool):
@@ -69,6 +69,13 @@ def step_tool(tool: Tool, run: AgentRun) -> Tool:
     if isinstance(tool, ComputerTool):
         raise TaskFailed("a ComputerTool cannot be durable, because the next worker has another screen")
     return tool
+
+
+def with_invoker(tool: FunctionTool | CustomTool, invoke: Callable[[ToolContext[Any], str], Awaitable[Any]]) -> Tool:
+    """A copy. `replace` fails for a subclass with its own constructor."""
+    own = copy.copy(tool)
+    own.on_invoke_tool = invoke
+    return own
 
 
 async def awaited(result: Any) -> Any:
@@ -165,7 +172,10 @@ class _StepEditor:
         self._tool, self._run = tool, run
 
     async def _apply(self, operation: Any) -> Any:
-        call = ToolCall(self._tool.name, operation.call_id or "", f"{operation.type} {operation.path}")
+        asked = ToolCall(self._tool.name, operation.call_id or "", "")  # one approval covers all operations of a call
+        if await self._run.was_refused(asked):
+            return REFUSAL
+        call = asked._replace(arguments=f"{operation.type} {operation.path}")
         return await _stored(self._run, call, partial(getattr(self._tool.editor, operation.type), operation), _patch_results)
 
     create_file = update_file = delete_file = _apply
