@@ -11,12 +11,12 @@ import click
 from mq9.cli import output
 from mq9.cli.arguments import typed
 from mq9.cli.parameters import argument, option
+from mq9.protocol.consent import consent_in
 
 if TYPE_CHECKING:
     from mq9 import Question, TaskEvent
 
 _BOOLEANS: Final = {"true": True, "false": False}
-_YES_OR_NO: Final = {**_BOOLEANS, "yes": True, "y": True, "no": False, "n": False}
 
 TaskId = Annotated[str, argument("Id of the task: ADDRESS/TASK.")]
 Answer = Annotated[str | None, argument("The answer; standard input if it is missing or `-`.")]
@@ -74,9 +74,10 @@ def answer_value(payload: bytes, kind: str | None, question: Question | None) ->
     choices, wanted = (question.choices, question.type) if question else ((), "")
     if text in choices or wanted == "string":
         return text
-    words = _YES_OR_NO if wanted == "boolean" or any(isinstance(each, bool) for each in choices) else _BOOLEANS
-    if text.lower() in words:
-        return words[text.lower()]
+    takes_boolean = wanted == "boolean" or any(isinstance(each, bool) for each in choices)
+    consent = consent_in(text) if takes_boolean else _BOOLEANS.get(text.lower())
+    if consent is not None:
+        return consent
     is_of_subtask = question is not None and not question.id.startswith(".")  # its answer cannot be bytes
     if not (choices or wanted or is_of_subtask):
         return payload

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import sys
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
+from mq9.client.call_sites import use_of_ask
 from mq9.client.history import ANSWER, Call, check_name, input_json, unnamed_question
 from mq9.client.questions import AnswerRules, AskOptions
 from mq9.client.run import Run
@@ -19,6 +21,14 @@ from mq9.client.values import encode_json
 from mq9.client.waits import Wait
 
 _REF_BITS: Final = 48  # JSON keeps such a number exactly in every language
+
+
+def with_inferred_type(options: AskOptions) -> AskOptions:
+    """For a method `ask`: without a type or choices, the use of the answer in the function that has called it is the type."""
+    if options.get("type") is not None or options.get("choices") is not None:
+        return options
+    caller = sys._getframe(2)  # noqa: SLF001  # documented
+    return {**options, "type": use_of_ask(caller.f_code, caller.f_lasti)}
 
 
 async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, options: AskOptions) -> Any:

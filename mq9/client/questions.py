@@ -6,13 +6,14 @@ answers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import is_dataclass
 from enum import EnumType
 from typing import Any, Final, Literal, TypedDict, get_args, get_origin, is_typeddict
 
 import msgspec
 
+from mq9.client.answer_use import AnswerUse
 from mq9.client.inputs import value_converter
 from mq9.client.times import Duration, seconds
 from mq9.client.values import encode_json
@@ -43,7 +44,7 @@ class AnswerRules:
         _check_default(options, is_sealed=is_sealed)
         kind = _class_of(options.get("type"))
         self._choices = _choices_of(options.get("choices"), kind)
-        self._convert = None if kind is None else value_converter(kind)
+        self._convert = _converter_for(kind)
         self.fields: dict[str, Any] = {}
         if (timeout_s := options.get("timeout_s")) is not None:
             self.fields["timeout_ms"] = milliseconds(seconds("timeout_s", timeout_s))
@@ -64,6 +65,12 @@ class AnswerRules:
         if self._choices:
             raise ValueError("the answer is none of the choices")
         return answer if self._convert is None else self._convert(answer)
+
+
+def _converter_for(kind: Any) -> Callable[[Any], Any] | None:
+    if isinstance(kind, AnswerUse):
+        return kind.fit
+    return None if kind is None else value_converter(kind)
 
 
 def _check_default(options: AskOptions, *, is_sealed: bool) -> None:

@@ -181,7 +181,7 @@ class RunningTask:
         """
         self._link.check_running("ask")
         with self._link.own_call():
-            return await asking.ask(self._open_run(), self._stored, question, name, options)
+            return await asking.ask(self._open_run(), self._stored, question, name, asking.with_inferred_type(options))
 
     async def on_abort(self, name: str, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
         """Add a step that runs only if the task is canceled or fails, also while it waits. The last one runs first.

@@ -8,9 +8,11 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, TypeVar, Unpack
 
+from mq9.client.asking import with_inferred_type
 from mq9.client.background import running_loop
 from mq9.client.green import Handover
 from mq9.client.live_output import Part
+from mq9.client.nested_keys import calling_thread
 from mq9.client.questions import AskOptions
 from mq9.client.running_task import RunningTask
 from mq9.client.subtasks import Subtask
@@ -55,6 +57,7 @@ class SyncRunningTask:
         return self._outcome(self._start(work))
 
     def _start(self, work: Coroutine[Any, Any, Result]) -> concurrent.futures.Future[Result]:
+        calling_thread.set(threading.get_ident())
         is_function = threading.get_ident() == self._link.function_thread
 
         async def call() -> Result:
@@ -130,7 +133,7 @@ class SyncRunningTask:
 
     def ask(self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]) -> Any:
         """Ask the caller, and return the answer; see `RunningTask.ask`."""
-        return self._wait(self._task.ask(question, name=name, **options))
+        return self._wait(self._task.ask(question, name=name, **with_inferred_type(options)))
 
     def submit(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> SyncTask:
         """Open a subtask; see `RunningTask.submit`."""

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from mq9.client.task_records import Question
-
-_BOOLEANS: Final = {"yes": True, "true": True, "no": False, "false": False}
+from mq9.protocol.consent import consent_in
 
 
 def answer_in(text: str, question: Question | None) -> Any:
     """The value that the text means for this question. If it does not fit, the broker says what it expects."""
     if question is None or text in question.choices or not (question.choices or question.type not in ("", "string")):
         return text
-    if question.type == "boolean" or any(isinstance(each, bool) for each in question.choices):
-        with suppress(KeyError):
-            return _BOOLEANS[text.strip().lower()]
+    takes_boolean = question.type == "boolean" or any(isinstance(each, bool) for each in question.choices)
+    if takes_boolean and (consent := consent_in(text)) is not None:
+        return consent
     with suppress(ValueError, RecursionError):
         return msgspec.json.decode(text)
     return text

@@ -13,6 +13,7 @@ from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error, error
 from mq9.json_depth import shallow
 from mq9.limits import FOREIGN_RESULT_BYTES_MAX
+from mq9.protocol.consent import consent_in
 from mq9.protocol.headers import with_lines
 
 READ_WAIT_MS: Final = 10_000  # so often, a protocol can tell its client that the task is alive
@@ -47,7 +48,13 @@ class Caller(Proxy):
     async def read(self, wait_ms: int = READ_WAIT_MS) -> list[Json]:
         """The next items of TASK.STREAM, with questions; none after some seconds. Call it until `has_ended`."""
         body = {"after": self._cursor, "questions": True, "max_wait_ms": wait_ms}
-        reply = await self._follow("STREAM", body)
+        try:
+            reply = await self._follow("STREAM", body)
+        except Mq9Error as failure:
+            if failure.code != "TASK_EVICTED":
+                raise
+            self.has_ended = True  # `outcome` has the result, or the same error
+            return []
         self._cursor, self.has_ended = reply["next"], reply["ended"]
         return list(reply["parts"])
 
@@ -85,8 +92,9 @@ class Caller(Proxy):
         except Mq9Error as failure:
             if failure.code != "INVALID_REQUEST" or not isinstance(text, str):
                 raise
+            consent = consent_in(text)
             try:
-                value = msgspec.json.decode(shallow({"yes": "true", "no": "false"}.get(text.strip().lower(), text)))
+                value = msgspec.json.decode(shallow(text)) if consent is None else consent
             except msgspec.DecodeError:
                 raise failure from None
             await self.call(command, {"id": question_id, "answer": value}, once(once_id))

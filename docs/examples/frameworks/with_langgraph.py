@@ -20,7 +20,7 @@ def search(text: str) -> list[str]:
 
 def publish(text: str) -> str:
     """Publish the report."""
-    is_approved = interrupt({"approve": "publish", "arguments": {"text": text}})
+    is_approved = interrupt({"approve": "publish", "arguments": {"text": text}}, response_schema=bool)
     return f"published {len(text)} characters" if is_approved else "The user has refused this call."
 
 

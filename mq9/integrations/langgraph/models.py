@@ -33,6 +33,7 @@ from mq9.client.keyed_steps import FAILED_NODE
 from mq9.client.task import RetryLater
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply
+from mq9.integrations.langgraph.questions import is_caused_by_answer
 
 Result = TypeVar("Result")
 
@@ -210,6 +211,8 @@ class ModelSteps(BaseCallbackHandler):
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         """A node can fail because of a response, for example one that it cannot parse. So its next try gets new ones."""
         node = self._nodes.pop(run_id, None)
+        if is_caused_by_answer(error):  # the caller gets the same question again, which can quote a response
+            return
         is_failure = isinstance(error, Exception) and not isinstance(error, GraphBubbleUp | RetryLater | Mq9Error)
         if node in self._with_calls and is_failure and not self._run.failures.is_of_call(error):
             self._with_calls.remove(node)

@@ -44,13 +44,22 @@ def agent_tool(agent: str, description: str, *, name: str = "", hand_off: bool =
 
 def make_tools_steps(graph: Pregel[Any, Any, Any, Any]) -> None:
     """Replace the tools in the nodes of the graph and of its subgraphs. Outside a task, they work as before."""
-    graphs = [graph, *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel))]
-    for node in (node.bound for each in graphs for node in each.nodes.values()):
-        tools = node.tools_by_name if isinstance(node, ToolNode) else {}
+    for node in tool_nodes(graph):
+        tools = node.tools_by_name
         for name, tool in tools.items():
             if "ainvoke" not in vars(tool):
                 tools[name] = tool.model_copy()
                 vars(tools[name])["ainvoke"] = partial(_invoke, tool)
+
+
+def with_subgraphs(graph: Pregel[Any, Any, Any, Any]) -> list[Pregel[Any, Any, Any, Any]]:
+    """Without remote ones."""
+    return [graph, *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel))]
+
+
+def tool_nodes(graph: Pregel[Any, Any, Any, Any]) -> list[ToolNode]:
+    """Also those of subgraphs."""
+    return [node.bound for each in with_subgraphs(graph) for node in each.nodes.values() if isinstance(node.bound, ToolNode)]
 
 
 async def _invoke(tool: BaseTool, call: Any, config: RunnableConfig | None = None, **options: Any) -> Any:

@@ -17,25 +17,22 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import GraphRecursionError
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
-from langgraph.types import Command, Interrupt, StateSnapshot
+from langgraph.types import StateSnapshot
 from pydantic_core import to_jsonable_python
 
-from mq9.client.questions import AskOptions
 from mq9.client.running_task import RunningTask
-from mq9.client.task import TaskFailed
 from mq9.errors import error
 from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, split_options
 from mq9.integrations.langgraph.breakpoints import find_breakpoints
 from mq9.integrations.langgraph.checkpoints import TaskSaver
 from mq9.integrations.langgraph.conversation import begin_thread, history_of, take_over_newer
 from mq9.integrations.langgraph.models import ModelSteps
+from mq9.integrations.langgraph.questions import Questions, is_caused_by_answer
 from mq9.integrations.langgraph.tools import TASK_PREFIX, make_tools_steps
 
 MESSAGES: Final = "messages"  # the conversation in the state of most graphs
 
 INTERRUPT: Final = "__interrupt__"  # LangGraph reports an interrupt as a step with this name
-BREAKPOINT: Final = "breakpoint "  # begins the id of such a question
-_JSON_TYPES: Final = ("boolean", "integer", "number", "string", "object", "array")
 _FRAMEWORK: Final = Framework("langgraph", (GraphRecursionError,), skips_steps=True)
 
 Graph = CompiledStateGraph[Any, Any, Any, Any]
@@ -52,15 +49,18 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
         raise error("INVALID_REQUEST", reason="`graph_worker` needs a compiled graph: pass the result of `compile()`")
     own, others = split_options(options)
     make_tools_steps(graph)
+    breakpoints = {f"{name}_nodes": others[name] for name in ("interrupt_before", "interrupt_after") if others.get(name)}
 
     async def run(payload: Any, task: RunningTask) -> Any:
         async with open_run(_FRAMEWORK, graph.get_name(), None, own) as agent_run:
             await agent_run.steps.repeat_output()
             with closing(await ModelSteps.open(agent_run)) as models:
-                config: RunnableConfig = {"configurable": {"thread_id": _thread_id(task)}, "callbacks": [models]}
+                questions = await Questions.open(agent_run, graph)
+                config: RunnableConfig = {"configurable": {"thread_id": _thread_id(task)}, "callbacks": [models, questions]}
                 config = merge_configs(others.get("config"), config)
-                durable = graph.copy({"checkpointer": await _checkpointer(graph, task, config)})
-                state = await _run_to_end(durable, agent_run, payload, others | {"config": config})
+                checkpointer = questions.guarded(await _checkpointer(graph, task, config))
+                durable = graph.copy({"checkpointer": checkpointer, **breakpoints})
+                state = await _run_to_end(durable, agent_run, questions, payload, options=others | {"config": config})
             if agent_run.earlier.session:
                 history = await history_of(durable, state)
                 await agent_run.end(lambda: history)
@@ -80,27 +80,37 @@ async def _checkpointer(graph: Graph, task: RunningTask, config: RunnableConfig)
     return saver
 
 
-async def _run_to_end(graph: Graph, run: AgentRun, payload: Any, options: dict[str, Any]) -> StateSnapshot:
-    task, config = run.task, options["config"]
-    # `ask` returns the answers in the order of the questions, so two interrupts can ask the same.
-    answers = {question_id: await _answer(task, question_id, question) for question_id, question in task.snapshot or []}
-    modes: list[Any] = ["updates", "messages"] if run.streams else ["updates"]  # with the second one, models stream
+async def _run_to_end(graph: Graph, run: AgentRun, questions: Questions, payload: Any, options: dict[str, Any]) -> StateSnapshot:
+    config = options["config"]
     earlier_id = await begin_thread(graph, config, run.earlier.history)
     while True:
         state = await graph.aget_state(config)
         next_input: Any = None  # continues from the checkpoint
         if state.config["configurable"].get("checkpoint_id") == earlier_id:
             next_input = _first_messages(payload, run.earlier.quotation) if _is_message(graph, payload) else payload
-        elif state.interrupts:
-            next_input = await _resume(task, state.interrupts[0], answers)
         elif not state.tasks:  # `next` lacks the nodes that have ended after the last checkpoint
+            run.steps.skip_answers()
             return state
         else:
-            await _pass_breakpoints(graph, state, task, answers)
-        async for mode, step in graph.astream(next_input, stream_mode=modes, durability="sync", **options):
-            nodes = [name for name in step if not name.startswith(TASK_PREFIX)] if mode == "updates" else []
-            if nodes and INTERRUPT not in nodes:
-                await task.progress({"finished": nodes})
+            async for checkpoint_id, place in find_breakpoints(graph, state):
+                await questions.pass_breakpoint(checkpoint_id, place)
+            if state.interrupts:
+                next_input = await questions.resume(state.interrupts[0])
+        try:
+            await _advance(graph, run, next_input, options)
+        except Exception as failure:  # only an unusable answer is handled here
+            if not (state.interrupts and is_caused_by_answer(failure)):
+                raise
+            await questions.reopen(state.interrupts[0], failure)
+
+
+async def _advance(graph: Graph, run: AgentRun, next_input: Any, options: dict[str, Any]) -> None:
+    """Run the graph until it ends or pauses."""
+    modes: list[Any] = ["updates", "messages"] if run.streams else ["updates"]  # with the second one, models stream
+    async for mode, step in graph.astream(next_input, stream_mode=modes, durability="sync", **options):
+        nodes = [name for name in step if not name.startswith(TASK_PREFIX)] if mode == "updates" else []
+        if nodes and INTERRUPT not in nodes:
+            await run.task.progress({"finished": nodes})
 
 
 def _is_message(graph: Graph, payload: Any) -> bool:
@@ -112,45 +122,11 @@ def _first_messages(payload: str, quotation: str) -> Any:
     return {MESSAGES: [{"role": "user", "content": text} for text in ((quotation, payload) if quotation else (payload,))]}
 
 
-async def _resume(task: RunningTask, interrupt: Interrupt, answers: dict[str, Any]) -> Command[Any]:
-    if interrupt.id not in answers:
-        await _ask(task, interrupt.id, to_jsonable_python(interrupt.value), _answer_rules(interrupt))
-    return Command(resume={interrupt.id: answers[interrupt.id]})
-
-
-def _answer_rules(interrupt: Interrupt) -> AskOptions:
-    """What the broker can check of `response_schema`."""
-    schema = getattr(interrupt, "response_schema", None) or {}
-    if "enum" in schema:
-        return {"choices": schema["enum"]}
-    return {"type": schema["type"]} if schema.get("type") in _JSON_TYPES else {}
-
-
 def _thread_id(task: RunningTask) -> str:
     """The broker selects the id of a task. With it alone, it could give the checkpoints of a sealed task to another caller."""
     if not task.id:
         return secrets.token_hex(16)  # no later message can continue the thread
     return f"{task.id} {task.message.sealed_id} {task.message.sender}" if task.message.sender else task.id
-
-
-async def _pass_breakpoints(graph: Graph, state: StateSnapshot, task: RunningTask, answers: dict[str, Any]) -> None:
-    """Return if the caller has permitted the graph to continue here."""
-    async for checkpoint_id, place in find_breakpoints(graph, state):
-        question_id = BREAKPOINT + checkpoint_id
-        if question_id not in answers:
-            await _ask(task, question_id, f"Continue {place}?")
-        if not answers[question_id]:
-            raise TaskFailed(f"the caller has stopped the graph {place}", state="canceled")
-
-
-async def _ask(task: RunningTask, question_id: str, question: Any, rules: AskOptions | None = None) -> None:
-    """Ask the caller. This ends the run, and the snapshot is stored together with the question."""
-    task.snapshot = [*(task.snapshot or []), [question_id, question]]
-    await _answer(task, question_id, question, rules)
-
-
-async def _answer(task: RunningTask, question_id: str, question: Any, rules: AskOptions | None = None) -> Any:
-    return await task.ask(question, **({"type": bool} if question_id.startswith(BREAKPOINT) else rules or {}))
 
 
 def _output(graph: Graph, state: StateSnapshot, *, is_text: bool) -> Any:

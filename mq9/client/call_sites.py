@@ -1,0 +1,191 @@
+"""Reads in the source of a function what it does with an answer. docs/decisions/0137 has the reasons.
+
+The analysis follows local variables, and never leaves the function. Any use that it does not know leaves the answer as it is.
+"""
+
+from __future__ import annotations
+
+import ast
+import linecache
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import islice
+from types import CodeType
+from typing import Final
+
+from mq9.client.answer_use import AnswerUse
+from mq9.protocol.consent import consent_in
+
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+_PARSERS: Final = ("int", "float", "loads", "fromisoformat", "model_validate", "model_validate_json")
+_FILES_MAX: Final = 16  # parsed files in memory; few files of a program ask questions
+
+
+class CallSite:
+    """The instruction at `offset` of a function that gets its answers from calls with the name `asks`."""
+
+    def __init__(self, code: CodeType, offset: int, asks: str) -> None:
+        _, line, _, column = next(islice(code.co_positions(), offset // 2, None))
+        self._parents, by_end = _syntax_of("".join(linecache.getlines(code.co_filename)))
+        self._node = by_end.get((line, column))
+        self._asks = asks
+        function: ast.AST | None = self._node
+        while function is not None and not isinstance(function, _FUNCTIONS):
+            function = self._parents.get(function)
+        self._scope = list(ast.walk(function)) if function is not None else []
+
+    def answer_use(self, boolean_keys: frozenset[str] = frozenset()) -> AnswerUse:
+        """For the call that asks. A value that the function puts into a dict under one of `boolean_keys` is a condition."""
+        uses = list(self._uses(self._node)) if self._node is not None and _called_name(self._node) == self._asks else []
+        if not uses:
+            return AnswerUse()
+        others = [each for each in uses if not self._is_condition(each, boolean_keys)]
+        if not others:
+            return AnswerUse(is_condition=True)
+        comparisons = [self._compared_words(each) for each in uses]
+        words = tuple(word for each in comparisons for word in each)
+        if all(comparisons) and any(consent_in(word) is not None for word in words):
+            return AnswerUse(words=words, is_inspected=True)
+        fields = [field for each in uses if (field := self._field_of(each))]
+        if len(fields) == len(uses):
+            return AnswerUse(is_object=True, flags=self._flags_among(fields, boolean_keys), is_inspected=True)
+        return AnswerUse(is_inspected=any(map(self._is_inspected, others)))
+
+    def reads_answer(self) -> bool:
+        """Whether the instruction takes the latest answer apart, or parses it."""
+        if self._node is None:
+            return False
+        calls = [each for each in self._scope if isinstance(each, ast.Call) and _called_name(each) == self._asks]
+        earlier = [each for each in calls if _end_of(each) <= _end_of(self._node)]
+        parts: list[ast.AST] = [max(earlier, key=_end_of)] if earlier else []
+        for part in parts:  # the list grows
+            readers = {self._parents[each] for each in self._uses(part) if self._is_taken_apart(each)}
+            parts.extend(readers.difference(parts))
+        return self._node in parts
+
+    def _uses(self, node: ast.AST, followed: tuple[str, ...] = ()) -> Iterator[ast.AST]:
+        """The expressions that have the value of this one, and do not only put it into a local variable."""
+        parent = self._parents[node]
+        match parent:
+            case ast.Await():
+                yield from self._uses(parent, followed)
+            case ast.AnnAssign(annotation=ast.Name("bool")):
+                yield node
+            case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)) | ast.NamedExpr(ast.Name(name)) if (
+                name not in followed and self._is_local(name)
+            ):
+                for each in self._variables(name, ast.Load):
+                    yield from self._uses(each, (*followed, name))
+                if isinstance(parent, ast.NamedExpr):
+                    yield from self._uses(parent, followed)
+            case _:
+                yield node
+
+    def _is_local(self, name: str) -> bool:
+        """Whether only this function reads the variable, and puts nothing else into it."""
+        is_shared = any(isinstance(each, ast.Global | ast.Nonlocal) and name in each.names for each in self._scope)
+        if is_shared or any(_called_name(each) in ("locals", "vars") for each in self._scope):
+            return False
+        assignments = [self._parents[each] for each in self._variables(name, ast.Store)]
+        return len(assignments) == 1 or all(map(self._is_answer_or_constant, assignments))
+
+    def _is_answer_or_constant(self, node: ast.AST) -> bool:
+        if isinstance(node, ast.Assign | ast.NamedExpr | ast.Await):
+            return self._is_answer_or_constant(node.value)
+        return isinstance(node, ast.Constant) or _called_name(node) == self._asks
+
+    def _variables(self, name: str, access: type[ast.expr_context]) -> list[ast.Name]:
+        return [each for each in self._scope if isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, access)]
+
+    def _is_condition(self, node: ast.AST, boolean_keys: frozenset[str]) -> bool:
+        match parent := self._parents[node]:
+            case ast.If(test) | ast.IfExp(test) | ast.While(test) | ast.Assert(test):
+                return test is node
+            case ast.comprehension(ifs=tests):
+                return node in tests
+            case ast.BoolOp():
+                return self._is_condition(parent, boolean_keys)
+            case ast.Dict(keys, values):
+                pairs = zip(keys, values, strict=True)
+                return any(value is node and _text_in(key) in boolean_keys for key, value in pairs)
+            case (
+                ast.UnaryOp(ast.Not())
+                | ast.Call(ast.Name("bool"))
+                | ast.AnnAssign(annotation=ast.Name("bool"))
+                | ast.Compare(comparators=[ast.Constant(bool())])
+            ):
+                return True
+        return False
+
+    def _compared_words(self, node: ast.AST) -> list[str]:
+        """Empty for any other use."""
+        match parent := self._parents[node]:
+            case ast.Attribute(attr="strip" | "lower" | "casefold"):
+                return self._compared_words(self._parents[parent])
+            case ast.Compare(_, [ast.Eq() | ast.NotEq()], [ast.Constant(str(word))]):
+                return [word]
+            case ast.Compare(_, [ast.In() | ast.NotIn()], [ast.Tuple(items) | ast.List(items) | ast.Set(items)]):
+                words = [_text_in(each) for each in items]
+                return words if all(words) else []
+        return []
+
+    def _field_of(self, node: ast.AST) -> tuple[str, ast.AST] | None:
+        """The name and the expression, for `node["name"]` and `node.get("name")`."""
+        parent = self._parents[node]
+        match parent, self._parents[parent]:
+            case ast.Subscript(_, ast.Constant(str(name)), ast.Load()), _:
+                return name, parent
+            case ast.Attribute(attr="get"), ast.Call(args=[ast.Constant(str(name)), *_]) as call:
+                return name, call
+        return None
+
+    def _flags_among(self, fields: list[tuple[str, ast.AST]], boolean_keys: frozenset[str]) -> tuple[str, ...]:
+        uses = [(name, each) for name, node in fields for each in self._uses(node)]
+        values = {name for name, each in uses if not self._is_condition(each, boolean_keys)}
+        return tuple(sorted({name for name, _ in uses} - values))
+
+    def _is_inspected(self, node: ast.AST) -> bool:
+        parent = self._parents[node]
+        if isinstance(parent, ast.Call):
+            return not isinstance(self._parents[parent], ast.Expr)  # such as `print`, whose result decides nothing
+        return isinstance(parent, ast.Attribute | ast.Subscript | ast.Compare | ast.Match)
+
+    def _is_taken_apart(self, node: ast.AST) -> bool:
+        match parent := self._parents[node]:
+            case ast.Attribute(value) | ast.Subscript(value):
+                return value is node or parent is self._node  # the value of `routes[answer]` is no part of the answer
+            case ast.Call(function):
+                return (function is node and isinstance(node, ast.Attribute)) or _called_name(parent) in _PARSERS
+        return False
+
+
+@lru_cache
+def use_of_ask(code: CodeType, offset: int) -> AnswerUse:
+    """A replay passes each of its questions again, so the result is cached."""
+    return CallSite(code, offset, "ask").answer_use()
+
+
+@lru_cache(_FILES_MAX)
+def _syntax_of(source: str) -> tuple[dict[ast.AST, ast.AST], dict[tuple[int | None, int | None], ast.expr]]:
+    """The parent of each node, and the calls and lookups by their end: the compiler can move the start of an instruction."""
+    try:
+        nodes = list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError):  # the file has changed since its import
+        return {}, {}
+    parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
+    return parents, {_end_of(each): each for each in nodes if isinstance(each, ast.Call | ast.Attribute | ast.Subscript)}
+
+
+def _end_of(node: ast.expr) -> tuple[int, int]:
+    return node.end_lineno or 0, node.end_col_offset or 0
+
+
+def _called_name(node: ast.AST) -> str:
+    match node:
+        case ast.Call(ast.Name(name) | ast.Attribute(attr=name)):
+            return name
+    return ""
+
+
+def _text_in(node: ast.AST | None) -> str:
+    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""

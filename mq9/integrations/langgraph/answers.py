@@ -1,0 +1,79 @@
+"""Turns the answer of a person into the value that an `interrupt` returns. No IO."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, Final
+
+from langgraph.types import Interrupt
+
+from mq9.client.answer_use import AnswerUse, parsed, required_consent
+from mq9.client.questions import AnswerRules, AskOptions
+
+_JSON_TYPES: Final = ("boolean", "integer", "number", "string", "object", "array")
+
+
+def answer_rules(interrupt: Interrupt) -> AskOptions:
+    """What the broker can check of `response_schema`."""
+    schema = {} if _is_review_of_one_call(interrupt) else _schema_of(interrupt)
+    if "enum" in schema:
+        return {"choices": schema["enum"]}
+    return {"type": schema["type"]} if schema.get("type") in _JSON_TYPES else {}
+
+
+def resume_value(interrupt: Interrupt, answer: Any, use: AnswerUse, tools: Collection[str]) -> Any:
+    """`tools` are the names that an edited call can have. Raises ValueError for an unusable answer."""
+    if _is_review_of_one_call(interrupt):  # LangGraph validates this decision
+        decision = parsed(answer)
+        return decision if isinstance(decision, dict) and "type" in decision else _decision_for(answer)
+    if rules := answer_rules(interrupt):
+        answer = AnswerRules(rules, is_sealed=False).accepted(answer)
+        return use.fit(answer) if use.is_object else answer
+    match interrupt.value:
+        case {"action_requests": list(actions), "review_configs": list(configs)} if not (use.is_condition or use.words):
+            return _review(parsed(answer), actions, configs, tools)
+        case {"approve": str(), "arguments": _} if use == AnswerUse():
+            return answer if required_consent(answer) else False  # unknown code may compare it with "yes"
+    return use.fit(answer)
+
+
+def _schema_of(interrupt: Interrupt) -> dict[str, Any]:
+    return getattr(interrupt, "response_schema", None) or {}
+
+
+# --- HumanInTheLoopMiddleware of LangChain ----------------------------------------------------------------------------
+
+
+def _is_review_of_one_call(interrupt: Interrupt) -> bool:
+    match interrupt.value:
+        case {"type": "tool_approval", "tool_call_id": _, "name": _, "args": _, "description": _}:
+            return bool(_schema_of(interrupt))
+    return False
+
+
+def _decision_for(answer: Any) -> dict[str, str]:
+    return {"type": "approve" if required_consent(answer) else "reject"}
+
+
+def _review(answer: Any, actions: list[Any], configs: list[Any], tools: Collection[str]) -> Any:
+    """A yes or a no decides all calls of the request."""
+    if not (isinstance(answer, dict) and "decisions" in answer):
+        answer = {"decisions": [_decision_for(answer) for _ in actions]}
+    decisions = answer["decisions"]
+    if not isinstance(decisions, list) or len(decisions) != len(actions):
+        raise ValueError(f"`decisions` must be a list of length {len(actions)}")
+    allowed = {each["action_name"]: each["allowed_decisions"] for each in configs}
+    for decision, action in zip(decisions, actions, strict=True):
+        name = action["name"]
+        if not (_is_complete(decision, {name, *tools}) and decision["type"] in allowed[name]):
+            raise ValueError(f"{name} needs a complete decision of one of the types {allowed[name]}")
+    return answer
+
+
+def _is_complete(decision: Any, tools: Collection[str]) -> bool:
+    match decision:
+        case {"type": "approve" | "reject"} | {"type": "respond", "message": str() | list()}:
+            return True
+        case {"type": "edit", "edited_action": {"name": str(name), "args": dict()}}:
+            return name in tools
+    return False

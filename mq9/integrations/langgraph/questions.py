@@ -1,0 +1,198 @@
+"""Asks the caller at the interrupts and breakpoints of a graph, and again after an unusable answer. See docs/decisions/0137."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Sequence
+from functools import wraps
+from itertools import pairwise
+from types import TracebackType
+from typing import Any, Final, Self
+
+import msgspec
+from langchain_core.callbacks import BaseCallbackHandler
+from langgraph import types
+from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
+from langgraph.errors import GraphInterrupt
+from langgraph.types import Command, Interrupt
+from pydantic_core import to_jsonable_python
+
+from mq9.client.answer_use import AnswerUse, parsed
+from mq9.client.background import running_loop
+from mq9.client.call_sites import CallSite
+from mq9.client.keyed_steps import QUESTION_NOTE
+from mq9.client.questions import AskOptions
+from mq9.client.task import TaskFailed
+from mq9.integrations.durable.agent_run import AgentRun
+from mq9.integrations.langgraph.answers import answer_rules, resume_value
+from mq9.integrations.langgraph.breakpoints import AnyGraph
+from mq9.integrations.langgraph.tools import tool_nodes, with_subgraphs
+from mq9.protocol.consent import consent_in
+
+log = logging.getLogger("mq9.integrations")
+
+BREAKPOINT: Final = "breakpoint "  # begins the id of such a question
+Writes = Sequence[tuple[str, Any]]
+
+
+class _Note(msgspec.Struct, omit_defaults=True):
+    """What later runs must know of a question. Its latest row counts."""
+
+    id: str
+    use: AnswerUse = AnswerUse()
+    discarded: int = 0  # answers
+    may_be_stale: bool = False  # the graph must raise the interrupt again before it gets the answer
+
+
+class Questions(BaseCallbackHandler):
+    """Those of one run. As a callback of the graph, it sees the code that has called `interrupt`."""
+
+    run_inline = True
+    raise_error = True
+
+    def __init__(self, run: AgentRun, graph: AnyGraph, notes: list[_Note]) -> None:
+        self._run, self._graph = run, graph
+        self._notes = {each.id: each for each in notes}
+        self._unsaved: list[_Note] = []
+        self._resumed: _Note | None = None
+        self._answers: dict[tuple[str, int], Any] = {}  # by id and `discarded`
+
+    @classmethod
+    async def open(cls, run: AgentRun, graph: AnyGraph) -> Self:
+        questions = cls(run, graph, msgspec.convert(await run.steps.checkpoints(QUESTION_NOTE), list[_Note]))
+        for question_id, question in run.task.snapshot or []:  # release 0.6 has asked these, without names
+            rules: AskOptions = {"type": bool} if question_id.startswith(BREAKPOINT) else {}
+            answer = questions._answers[question_id, 0] = await run.task.ask(question, **rules)
+            if answer and consent_in(parsed(answer)) is False:  # a condition would take it for a yes, and its use is not stored
+                questions._note(question_id).may_be_stale = True
+        return questions
+
+    async def resume(self, interrupt: Interrupt) -> Command[Any] | None:
+        """The input with which the graph continues. Without a usable answer, the run ends here."""
+        note = self._note(interrupt.id)
+        if note.may_be_stale:
+            note.may_be_stale = False
+            return None
+        self._resumed = note
+        tools = [name for node in tool_nodes(self._graph) for name in node.tools_by_name]
+        while True:
+            answer = await self._answer(note, to_jsonable_python(interrupt.value), answer_rules(interrupt))
+            try:
+                return Command(resume={interrupt.id: resume_value(interrupt, answer, note.use, tools)})
+            except ValueError as failure:
+                log.warning("a graph asks again: %s", failure)
+                await self._discard_answer(note)
+
+    async def reopen(self, interrupt: Interrupt, failure: Exception) -> None:
+        """The node has failed when it read the answer."""
+        log.warning("a graph asks again, because its node cannot read the answer", exc_info=failure)
+        note = self._note(interrupt.id)
+        note.use = msgspec.structs.replace(note.use, is_inspected=True)
+        await self._discard_answer(note)
+
+    async def pass_breakpoint(self, checkpoint_id: str, place: str) -> None:
+        """Return if the caller has permitted the graph to continue here."""
+        note = self._note(BREAKPOINT + checkpoint_id)
+        if not await self._answer(note, f"Continue {place}?", {"type": bool}):
+            await self._discard_answer(note)  # a retry asks again
+            raise TaskFailed(f"the caller has stopped the graph {place}", state="canceled")
+
+    async def _answer(self, note: _Note, question: Any, rules: AskOptions) -> Any:
+        key = note.id, note.discarded
+        if key not in self._answers:
+            self._answers[key] = await self._run.task.ask(question, name=f"question {note.id} {note.discarded}", **rules)
+        return self._answers[key]
+
+    async def _discard_answer(self, note: _Note) -> None:
+        note.discarded += 1
+        await self._save(note)
+
+    def _note(self, question_id: str) -> _Note:
+        return self._notes.setdefault(question_id, _Note(question_id))
+
+    async def _save(self, note: _Note) -> None:
+        await self._run.steps.add_checkpoint(QUESTION_NOTE, msgspec.to_builtins(note))
+
+    def on_chain_error(self, error: BaseException, **_: Any) -> None:
+        site = _call_of_interrupt(error) if isinstance(error, GraphInterrupt) else None
+        if site is None:
+            return
+        note, use = self._note(error.args[0][0].id), site.answer_use(_boolean_keys(self._graph))
+        if use != note.use:
+            note.use = use
+            self._unsaved.append(note)
+
+    async def _save_notes_before(self, writes: Writes) -> None:
+        """If a node with an answer asks again, a crash can leave its parent with the old interrupt.
+
+        LangGraph would then give the old answer to the new question.
+        """
+        if self._resumed is not None and {INTERRUPT, RESUME} <= {channel for channel, _ in writes}:
+            self._unsaved.append(msgspec.structs.replace(self._resumed, may_be_stale=True))
+            self._resumed = None
+        while self._unsaved:
+            await self._save(self._unsaved.pop(0))
+
+    def guarded(self, saver: BaseCheckpointSaver[Any]) -> BaseCheckpointSaver[Any]:
+        """The same checkpointer, which stores no interrupt before its note, and no answer of a node that has failed."""
+        loop = self._run.steps.loop
+
+        @wraps(type(saver).aput_writes)  # LangGraph reads the signature
+        async def aput_writes(_: Any, config: Any, writes: Writes, *args: Any, **keywords: Any) -> None:
+            await self._save_notes_before(writes)
+            await saver.aput_writes(config, _without_failed_answer(writes), *args, **keywords)
+
+        @wraps(type(saver).put_writes)
+        def put_writes(_: Any, config: Any, writes: Writes, *args: Any, **keywords: Any) -> None:
+            if running_loop() is not loop:
+                asyncio.run_coroutine_threadsafe(self._save_notes_before(writes), loop).result()
+            saver.put_writes(config, _without_failed_answer(writes), *args, **keywords)
+
+        subclass = type(type(saver).__name__, (type(saver),), {"aput_writes": aput_writes, "put_writes": put_writes})
+        view: BaseCheckpointSaver[Any] = object.__new__(subclass)
+        view.__dict__ = saver.__dict__  # a copy would have its own state, such as a connection that it opens later
+        return view
+
+
+def is_caused_by_answer(failure: BaseException) -> bool:
+    """Whether `response_schema` has refused the answer, or an expression such as `answer["city"]` has failed."""
+    if not isinstance(failure, TypeError | ValueError | LookupError | AttributeError):
+        return False
+    asking = [each for each in _entries(failure) if "interrupt" in _names_in(each)]
+    return _call_of_interrupt(failure) is not None or any(_site_of(each).reads_answer() for each in asking)
+
+
+def _without_failed_answer(writes: Writes) -> Writes:
+    has_failed = any(channel == ERROR for channel, _ in writes)
+    return [each for each in writes if each[0] != RESUME] if has_failed else writes
+
+
+def _boolean_keys(graph: AnyGraph) -> frozenset[str]:
+    """The fields of the state that have the type `bool`."""
+    channels = [item for each in with_subgraphs(graph) for item in each.channels.items()]
+    others = {name for name, channel in channels if getattr(channel, "ValueType", None) not in (bool, bool | None)}
+    return frozenset(name for name, _ in channels if name not in others)
+
+
+def _call_of_interrupt(failure: BaseException) -> CallSite | None:
+    for caller, called in pairwise(_entries(failure)):
+        if called.tb_frame.f_code is types.interrupt.__code__:
+            return _site_of(caller)
+    return None
+
+
+def _entries(failure: BaseException) -> Iterator[TracebackType]:
+    entry = failure.__traceback__
+    while entry is not None:
+        yield entry
+        entry = entry.tb_next
+
+
+def _names_in(entry: TracebackType) -> tuple[str, ...]:
+    return entry.tb_frame.f_code.co_names + entry.tb_frame.f_code.co_freevars
+
+
+def _site_of(entry: TracebackType) -> CallSite:
+    return CallSite(entry.tb_frame.f_code, entry.tb_lasti, "interrupt")

@@ -1,0 +1,97 @@
+"""A question without a type: "no" never approves, and a function that wants the text still gets it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import mq9
+from mq9.testing import InOrder, simulate
+
+pytestmark = pytest.mark.anyio
+
+YES = [True, "yes", " Yes\r\n", "TRUE", "y", "approve", {"approved": True}, '{"approved": "yes"}']
+NO = [False, "no", "No.", " no\r\n", "\ufeffNO", "false", "deny", {"approved": False}, {"approved": "no"}, '{"approved": false}']
+UNUSABLE = ["maybe", "yes, but not today", "yes?", "", None, 7, [False], {"approved": "perhaps"}, b"\xff"]
+
+
+async def condition(_: str, task: mq9.RunningTask) -> str:
+    if not await task.ask("Pay?"):
+        return "kept"
+    return "paid"
+
+
+def variable_without_async(text: str, task: Any) -> str:
+    is_approved = False
+    if text:
+        is_approved = task.ask("Pay?", name="pay")
+    return "paid" if text and is_approved else "kept"
+
+
+async def field(_: str, task: mq9.RunningTask) -> str:
+    return "paid" if (reply := await task.ask("Pay?"))["approved"] else reply.get("note", "kept")
+
+
+async def looks_for_no(_: str, task: mq9.RunningTask) -> str:
+    return "kept" if await task.ask("Pay?") == "no" else "paid"
+
+
+async def looks_for_yes(_: str, task: mq9.RunningTask) -> str:
+    return "paid" if (await task.ask("Pay?")).lower() in ("yes", "sure") else "kept"
+
+
+async def outcome_of(function: Any, *answers: Any) -> tuple[Any, int]:
+    outcome = await simulate(function, "go", answers={"Pay?": InOrder(*answers)})
+    return outcome.result, len(outcome.questions)
+
+
+@pytest.mark.parametrize("function", [condition, variable_without_async, field, looks_for_no, looks_for_yes])
+async def test_each_spelling_decides(function: Any) -> None:
+    for answer in YES + NO:
+        assert await outcome_of(function, answer) == ("paid" if answer in YES else "kept", 1), answer
+
+
+@pytest.mark.parametrize("function", [condition, variable_without_async, field, looks_for_no])
+async def test_unusable_answer_reopens_the_question(function: Any) -> None:
+    assert await outcome_of(function, *UNUSABLE, "no") == ("kept", len(UNUSABLE) + 1)
+
+
+async def test_comparison_gets_other_text_unchanged() -> None:
+    assert [await outcome_of(looks_for_yes, each) for each in ("Sure", "maybe")] == [("paid", 1), ("kept", 1)]
+
+
+async def with_fallback(_: str, task: mq9.RunningTask) -> Any:
+    return await task.ask("Pay?") or "nothing"
+
+
+async def after_a_test(_: str, task: mq9.RunningTask) -> Any:
+    answer = await task.ask("Pay?")
+    return (lambda: answer)() if answer else "nothing"  # noqa: PLC3002  # a closure reads it
+
+
+async def through_another_scope(_: str, task: mq9.RunningTask) -> Any:
+    answer = None
+
+    async def ask() -> bool:
+        nonlocal answer
+        answer = await task.ask("Pay?")
+        return bool(answer)
+
+    await ask()
+    return answer
+
+
+@pytest.mark.parametrize("function", [with_fallback, after_a_test, through_another_scope])
+async def test_free_text_stays_as_it_is(function: Any) -> None:
+    for answer in ("no", " Yes\n", "false", "maybe", {"approved": "no"}):
+        assert await outcome_of(function, answer) == (answer, 1)
+
+
+async def test_reused_variable_says_nothing_about_the_answer() -> None:
+    async def reuse(_: str, task: mq9.RunningTask) -> Any:
+        reply = await task.ask("Pay?")
+        reply = {"id": 7}
+        return reply["id"]
+
+    assert await outcome_of(reuse, "go on") == (7, 1)

@@ -1,0 +1,242 @@
+"""Each way in which a graph asks for an approval. The oracle is the same graph without mq9, with the clean answer."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, StateGraph
+from langgraph.types import Command, interrupt
+from pydantic import BaseModel
+from typing_extensions import TypedDict
+
+import mq9
+from mq9.integrations.langgraph import TaskSaver, graph_worker
+from mq9.testing import simulate, simulate_crashes
+from tests.client.test_answer_use import NO, UNUSABLE, YES
+from tests.integrations.frameworks.test_adapters import next_question
+from tests.support.server import ServerProcess
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+APPROVE, REJECT = {"type": "approve"}, {"type": "reject"}
+QUESTION = {"approve": "refund", "arguments": {}}
+
+
+class Clerk(BaseChatModel):
+    """Refunds the orders in its prompt, and then quotes the results."""
+
+    @property
+    def _llm_type(self) -> str:
+        return "clerk"
+
+    def bind_tools(self, *_: Any, **__: Any) -> Any:
+        return self
+
+    def _generate(self, messages: Any, *_: Any, **__: Any) -> ChatResult:
+        results = sorted(each.text for each in messages if each.type == "tool")
+        calls = [{"name": "refund", "args": {"order": int(each)}, "id": each} for each in messages[0].text.split()]
+        message = AIMessage(" ".join(results)) if results else AIMessage(secrets.token_hex(4), tool_calls=calls)
+        return ChatResult(generations=[ChatGeneration(message=message)])
+
+
+class Database(InMemorySaver):
+    """The adapter does not replace this checkpointer."""
+
+
+def clerk(paid: list[int], is_approved: Callable[[], Any] = lambda: True, review: Any = None, **options: Any) -> Any:
+    def refund(order: int) -> str:
+        """Refunds."""
+        if not is_approved():
+            return "refused"
+        paid.append(order)
+        return f"refunded {order}"
+
+    return create_agent(Clerk(), [refund], middleware=[HumanInTheLoopMiddleware({"refund": review}, **options)] if review else [])
+
+
+class Way(NamedTuple):
+    graph: Callable[[list[int]], Any]
+    yes: Any = True
+    no: Any = False
+
+
+WAYS = {
+    "condition": Way(partial(clerk, is_approved=lambda: bool(interrupt("Refund?")))),
+    "standard question": Way(partial(clerk, is_approved=lambda: interrupt(QUESTION))),
+    "word": Way(partial(clerk, is_approved=lambda: interrupt(QUESTION) != "no"), "yes", "no"),
+    "field": Way(partial(clerk, is_approved=lambda: bool(interrupt(QUESTION)["approved"])), {"approved": 1}, {"approved": 0}),
+    "middleware": Way(partial(clerk, review=True), {"decisions": [APPROVE]}, {"decisions": [REJECT]}),
+    "middleware per call": Way(partial(clerk, review=True, interrupt_mode="per_call"), APPROVE, REJECT),
+}
+
+
+async def without_mq9(make: Any, answer: Any, prompt: str = "7") -> tuple[str, list[int]]:
+    paid: list[int] = []
+    graph, config = make(paid).copy({"checkpointer": InMemorySaver()}), {"configurable": {"thread_id": "1"}}
+    (asked,) = (await graph.ainvoke({"messages": [prompt]}, config))["__interrupt__"]
+    return (await graph.ainvoke(Command(resume={asked.id: answer}), config))["messages"][-1].text, sorted(paid)
+
+
+async def result_of(graph: Any, payload: Any, answers: list[Any], attempts: int = 1) -> Any:
+    """The graph must need exactly these answers."""
+    left = list(answers)
+    outcome = await simulate(graph_worker(graph), payload, answers=lambda _: left.pop(0), attempts=attempts)
+    assert (outcome.state, left) == ("completed", []), outcome.reason
+    return outcome.result
+
+
+async def with_mq9(make: Any, *answers: Any, prompt: str = "7") -> tuple[str, list[int]]:
+    paid: list[int] = []
+    return await result_of(make(paid), prompt, list(answers)), sorted(paid)
+
+
+@pytest.mark.parametrize("name", WAYS)
+async def test_each_spelling_acts_like_the_clean_answer(name: str) -> None:
+    way = WAYS[name]
+    for clean, spellings, paid in ((way.yes, YES, [7]), (way.no, NO, [])):
+        expected = await without_mq9(way.graph, clean)
+        assert expected[1] == paid
+        for answer in spellings[list(WAYS).index(name) % 2 :: 2]:  # two ways share the spellings
+            assert await with_mq9(way.graph, answer) == expected, answer
+        assert await with_mq9(way.graph, *UNUSABLE, spellings[0]) == expected
+
+
+def edit(name: str = "refund") -> dict[str, Any]:
+    return {"type": "edit", "edited_action": {"name": name, "args": {"order": 9}}}
+
+
+@pytest.mark.parametrize("decision", [APPROVE, edit(), REJECT | {"message": "too late"}, {"type": "respond", "message": "done"}])
+async def test_decisions_of_langchain_work_after_wrong_ones(decision: Any) -> None:
+    wrong = [{"type": "perhaps"}, {"type": "edit"}, {"type": "respond"}, edit("unknown")]
+    make = WAYS["middleware per call"].graph
+    assert await with_mq9(make, *wrong, json.dumps(decision)) == await without_mq9(make, decision)
+    make, right = WAYS["middleware"].graph, {"decisions": [REJECT, decision]}
+    answers = [{"decisions": [APPROVE]}, *({"decisions": [APPROVE, each]} for each in wrong), json.dumps(right)]
+    assert await with_mq9(make, *answers, prompt="7 8") == await without_mq9(make, right, "7 8")
+
+
+@pytest.mark.parametrize("mode", ["batched", "per_call"])
+async def test_decision_that_is_not_allowed_reopens_the_question(mode: str) -> None:
+    make = partial(clerk, review={"allowed_decisions": ["reject"]}, interrupt_mode=mode)
+    assert (await with_mq9(make, True, False))[1] == []
+
+
+class State(TypedDict, total=False):
+    approved: bool
+    value: Any
+
+
+class Trip(BaseModel):
+    days: int
+
+
+def graph_of(*nodes: Any, **options: Any) -> Any:
+    named = [(f"node{number}", node) for number, node in enumerate(nodes)]
+    return StateGraph(State).add_sequence(named).add_edge(START, "node0").compile(**options)
+
+
+async def test_state_gets_a_boolean_only_in_a_boolean_field(caplog: pytest.LogCaptureFixture) -> None:
+    graph = graph_of(lambda _: {"approved": interrupt("Pay?"), "value": interrupt("Country?")})
+    assert await result_of(graph, {}, ["no", "no"]) == {"approved": False, "value": "no"}
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("saver", [lambda: None, Database])
+@pytest.mark.parametrize(
+    ("read", "answers"),
+    [
+        (lambda: int(interrupt("Days?")), ["many", "3"]),
+        (lambda: interrupt("Days?")[0]["days"], [True, "no", [{}], [{"days": 3}]]),
+        (lambda: {"short": 3}[interrupt("Days?")], ["long", "short"]),
+        (lambda: interrupt("Days?", response_schema=Trip).days, [{"days": "many"}, {"days": 3}]),
+    ],
+)
+async def test_unreadable_answer_reopens_the_question(read: Any, answers: list[Any], saver: Any) -> None:
+    drafts = set()
+
+    def plan(_: State) -> State:
+        drafts.add(Clerk().invoke("7").text)
+        return {"value": read()}
+
+    inner = graph_of(plan)
+    for node in (plan, lambda state: inner.invoke({**state})):
+        assert await result_of(graph_of(node, checkpointer=saver()), {}, answers) == {"value": 3}
+    assert len(drafts) == 2
+    assert await with_mq9(partial(clerk, is_approved=read), *answers) == ("refunded 7", [7])
+
+
+@pytest.mark.parametrize("saver", [lambda: None, Database])
+async def test_failure_after_a_yes_does_not_approve_the_next_question(saver: Any) -> None:
+    amounts = ["5", "5", "the bank is closed"]
+
+    def pay(_: State) -> State:
+        return {"value": [interrupt("Pay?"), int(amounts.pop()), interrupt("Pay?")]}
+
+    assert await result_of(graph_of(pay, checkpointer=saver()), {}, [True, False], attempts=2) == {"value": [True, 5, False]}
+
+
+async def test_no_crash_turns_a_no_into_a_yes() -> None:
+    paid: list[int] = []
+    inner = graph_of(lambda _: paid.append(7) if interrupt("Refund?") and interrupt("Really?") else None)
+    await simulate_crashes(graph_worker(graph_of(inner)), {}, answers={"Refund?": "yes", "Really?": "no"})
+    assert paid == []
+
+
+@pytest.mark.parametrize("answer", ["yes", "no"])
+async def test_question_without_a_name_gets_its_answer(answer: str) -> None:
+    """Release 0.6 asks in this way."""
+    graph = graph_of(lambda _: {"value": "yes" if interrupt("Pay?") else "no"})
+
+    async def work(payload: Any, task: mq9.RunningTask) -> Any:
+        if not task.snapshot:
+            earlier = graph.copy({"checkpointer": await TaskSaver.open(task)})
+            (asked,) = (await earlier.ainvoke(payload, {"configurable": {"thread_id": task.id}}))["__interrupt__"]
+            task.snapshot = [[asked.id, asked.value]]
+            await task.ask(asked.value)
+        return await graph_worker(graph)(payload, task)
+
+    outcome = await simulate(work, {}, answers={"Pay?": answer})
+    assert (outcome.result, len(outcome.questions)) == ({"value": answer}, 1)
+
+
+async def test_answer_to_an_interrupt_passes_no_breakpoint() -> None:
+    inner = graph_of(lambda _: {"value": interrupt("Whom?")}, lambda _: {"approved": True}, interrupt_before=["node1"])
+    outcome = await simulate(graph_worker(graph_of(inner)), {}, answers={"Whom?": "Ada", "Continue before node1?": False})
+    assert outcome.state == "canceled"
+
+
+async def test_breakpoint_in_the_options_asks_too() -> None:
+    worker = graph_worker(graph_of(lambda _: {"approved": True}), interrupt_before=["node0"])
+    assert (await simulate(worker, {}, answers={"Continue before node0?": False})).state == "canceled"
+
+
+@pytest.mark.parametrize("is_breakpoint", [False, True])
+async def test_retry_gives_no_earlier_answer_to_an_open_question(shared_server: ServerProcess, is_breakpoint: bool) -> None:
+    graph = graph_of(
+        lambda _: {"value": interrupt("Pay?")},
+        lambda _: {"approved": interrupt("Pay?")},
+        interrupt_before=["node1"] * is_breakpoint,
+    )
+    async with mq9.connect(shared_server.url) as client:
+        address = await client.mailbox_create(ttl_s=600)
+        async with client.work(address, graph_worker(graph)):
+            task = await client.submit(address, {})
+            await task.answer(True, question=await next_question(task))
+            question = await next_question(task)
+            await (task.answer(False, question=question) if is_breakpoint else task.cancel())
+            with pytest.raises(mq9.TaskFailed):
+                await task.result()
+            await task.retry()
+            for answer in [True] * is_breakpoint + ["no"]:
+                await task.answer(answer, question=await next_question(task))
+            assert await task.result() == {"value": True, "approved": False}
