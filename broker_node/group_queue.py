@@ -31,6 +31,10 @@ class GroupQueue:
         """From now on, the mailbox keeps its messages for this group."""
         self.partition.groups.create_group(self.mailbox, None, FetchParams(0, self._name))
 
+    def ask_for_room(self) -> None:
+        """The waiting consumers fetch again, and so tell their room to the rules of the mailbox."""
+        self.partition.fetcher.end_feed_waits(self.mailbox, self._name)
+
     # --- Reading --------------------------------------------------------------------------------------------------
 
     def count(self) -> int:

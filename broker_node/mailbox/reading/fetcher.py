@@ -425,6 +425,12 @@ class Fetcher:
             if poll.timer is not None and poll.params.reply_to == reply_to:
                 self._finish(poll, None, [])
 
+    def end_feed_waits(self, mailbox: Mailbox, group: str) -> None:
+        """The waiting requests of the feeds that take turns in this group get an empty reply."""
+        for poll in list(mailbox.waiters.long_polls):
+            if poll.params.feed and poll.params.shares and poll.params.group == group:
+                self._finish(poll, None, [])
+
     def _finish(self, poll: LongPoll, failure: Mq9Error | None, messages: list[Fetched]) -> None:
         """Reply to a request, unless a reply to another request has closed its connection."""
         done = poll.done

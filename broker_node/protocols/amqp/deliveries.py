@@ -194,6 +194,18 @@ class Deliveries:
             consumer.watch = next(self._connection.numbers)
             consumer.fetch(FeedFetch(consumer.watch, waits=True), partial(self._on_watched, consumer))
 
+    def catch_up(self) -> None:
+        """Deliver what the queues have for the consumers now. Until then, the connection has work in progress."""
+        for consumer in list(self._consumers.values()):
+            if consumer.is_active and (room := self._room(consumer)):
+                request = FeedFetch(consumer.number, tiers=ALL_TIERS, limit=min(room, AMQP_RUN_MAX), room=room)
+                self._connection.add_progress(1)
+                consumer.fetch(request, partial(self._on_caught_up, consumer))
+
+    def _on_caught_up(self, consumer: Consumer, result: list[Fetched] | Mq9Error) -> None:
+        self._on_fetched(consumer, result)
+        self._connection.add_progress(-1)
+
     def _on_watched(self, consumer: Consumer, result: list[Fetched] | Mq9Error) -> None:
         """A consumer without room must not continue with the next queue of the same name."""
         consumer.watch = 0
@@ -203,6 +215,8 @@ class Deliveries:
             self._connection.broker.hooks.call_later(AMQP_RETRY_S, self.ask_soon)
 
     def _on_fetched(self, consumer: Consumer, result: list[Fetched] | Mq9Error) -> None:
+        if result == [] and not consumer.is_next:  # a queue ends the wait when it gets limits
+            consumer.source.opened.has_limits = True
         consumer.is_next = False
         self.ask_soon()
         if isinstance(result, Mq9Error):

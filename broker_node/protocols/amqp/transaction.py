@@ -31,6 +31,7 @@ class Transaction:
     def __init__(self, channel: Channel) -> None:
         self.is_partial = False  # a full queue has rejected a message of this commit
         self._channel = channel
+        self._is_closing = False  # after a partial commit
         self._contents: deque[Content] = deque()
         self._size_bytes = 0
         self._outcomes: dict[int, Outcome] = {}  # by delivery tag
@@ -73,6 +74,9 @@ class Transaction:
         for tag, outcome in outcomes.items():
             channel.unacked.settle(tag, outcome, is_multiple=False)
         channel.unacked.flush()
+        if self.is_partial and not self._is_closing:
+            self._is_closing = True
+            channel.deliveries.catch_up()  # the error closes the channel, and must not overtake the accepted messages
         if channel.connection.defer(again):
             return
         if self.is_partial:

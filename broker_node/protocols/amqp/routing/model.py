@@ -29,7 +29,7 @@ WITHOUT_PRIORITIES: Final = -1  # in place of the x-max-priority of a queue that
 _ESCAPED: Final = re.compile(r"[\x00-\x20\x7f*>~%]|\A[$.]|\.(?=\.|\Z)")
 _TOKEN: Final = re.compile(rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MIN},{limits.OWNER_TOKEN_CHARS_MAX}}}\Z")
 priority_in: Final = re.compile(rb"\r\namqp-priority: ([1-9][0-9]{0,2})\r").search
-expires_soon: Final = re.compile(rb"\r\namqp-expiration: [0-9]{1,3}\r").search
+expires_soon: Final = re.compile(rb"\r\namqp-expiration: 0*[0-9]{1,3}\r").search
 _MS_MAX: Final = 3650 * 86_400_000  # same as RabbitMQ; Celery has a queue for delays of four years
 _HINTS: Final = ("x-queue-master-locator", "x-queue-leader-locator")  # Spring sends one; the slot decides
 _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with their values; None: a name

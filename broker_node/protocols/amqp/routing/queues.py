@@ -125,6 +125,7 @@ class Queues(PartitionPart):
             mailbox.rules.declared = declared
         elif declared.has_short_lives:
             self._add_rules(mailbox, declared)
+            self._queue(mailbox).ask_for_room()
         self.set_alarm(mailbox, declared)
         if declared != old:
             mailboxes.update(mailbox, model.with_declared(mailbox.definition, declared), ignore_result)
