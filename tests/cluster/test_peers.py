@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import socket
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
+from anyio.lowlevel import checkpoint
 
 from broker_node.base.event_loop import new_event_loop
 from broker_node.cluster.routing.envelopes import ROW_BYTES, Forward, read_forwards
@@ -515,3 +518,18 @@ async def test_lanes_do_not_wait_for_each_other(make: Any) -> None:
     assert [each.offset for each in await b.received("appends", 12)] == list(range(12))
     assert [each.request for each in await b.received("forwards", 12)] == list(range(12))
     assert [bool(batch.appends) for _, batch in b.batches][:22] == [True, False] * 11
+
+
+async def test_stop_leaves_no_socket_to_the_garbage_collector(make: Any, recwarn: pytest.WarningsRecorder) -> None:
+    """A connection arrives some turns before the stop."""
+    for turns in range(6):
+        node = await make("a")
+        if turns:
+            await checkpoint()  # the listener begins to wait
+        socket.create_connection(("127.0.0.1", node.port)).close()
+        for _ in range(turns):
+            await checkpoint()
+        await node.links.close()
+        node.links = node._make({}, None)  # nothing refers to the stopped ones
+    gc.collect()
+    assert not [each.message for each in recwarn if "127.0.0.1" in str(each.message)]

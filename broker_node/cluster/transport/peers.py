@@ -121,6 +121,7 @@ class PeerLinks:
         """Listen for other brokers. Returns the port. Raises OSError."""
         listener = self._bind()
         self._listener = self._spawn(self._accept(listener, connections_max))
+        self._listener.add_done_callback(lambda _: listener.close())  # also if the task never begins
         port: int = listener.getsockname()[1]
         return port
 
@@ -269,19 +270,22 @@ class PeerLinks:
 
     async def _accept(self, listener: socket.socket, connections_max: int) -> None:
         """Accept connections until this task is cancelled."""
-        with listener:
-            while True:
-                try:
-                    connection, _ = await asyncio.get_running_loop().sock_accept(listener)
-                except OSError as failure:  # for example, no file descriptor is left
-                    log.warning("cannot accept a connection of a broker: %s", failure)
-                    await asyncio.sleep(REDIAL_S)
-                    continue
-                if self._connections < connections_max:
-                    self._connections += 1
-                    self._spawn(self._serve(connection))
-                else:
-                    connection.close()
+        while True:
+            await _readable(listener)  # a cancelled `sock_accept` can lose a connection that it has accepted
+            try:
+                connection, _ = listener.accept()
+            except BlockingIOError:
+                continue
+            except OSError as failure:  # for example, no file descriptor is left
+                log.warning("cannot accept a connection of a broker: %s", failure)
+                await asyncio.sleep(REDIAL_S)
+                continue
+            if self._connections < connections_max:
+                self._connections += 1
+                connection.setblocking(False)
+                self._spawn(self._serve(connection))
+            else:
+                connection.close()
 
     async def _serve(self, connection: socket.socket) -> None:
         """A connection that another broker opened."""
@@ -412,3 +416,12 @@ class PeerLinks:
         except Exception:  # a bug in one handler ends the link, not the process
             log.exception("closing the link of %s: a bug in a handler of link events", link.node)
             link.close("a bug in a handler of link events")
+
+
+async def _readable(listener: socket.socket) -> None:
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener.fileno(), is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(listener.fileno())
