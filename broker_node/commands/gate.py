@@ -18,6 +18,7 @@ from math import inf
 
 from broker_node.access.control import ClientAccess
 from broker_node.client import Client
+from broker_node.commands.registrants import names_of
 from broker_node.commands.request import Command, Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
 from broker_node.commands.visibility import AGENTS, visibility_of
@@ -156,7 +157,7 @@ def _check_level(request: Request) -> None:
 def _manages_mailbox(request: Request, access: ClientAccess) -> bool:
     """Whether a grant for the mailbox of an agent replaces the owner token."""
     try:
-        address = parse_agent(request.payload).address(request.broker.settings.naming)
+        address = parse_agent(request.payload, names=names_of(request)).address(request.broker.settings.naming)
     except Mq9Error:
         return False  # the handler rejects the request, or needs no address
     return access.decide(Permission.MANAGE, address.encode()).is_permitted

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Raw
 
 from broker_node.client import Client
+from broker_node.commands.registrants import PREFIXED
 from broker_node.commands.request import Broker, Request, Route
 from broker_node.registry.requests import URI_PREFIX, address_in_card
 from mq9.access.tenants import Names, inbox_prefix
@@ -24,7 +25,7 @@ from mq9.json_depth import shallow
 from mq9.limits import AGENT_RECORD_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import check_address, new_secret
-from mq9.protocol.headers import with_values
+from mq9.protocol.headers import with_lines, with_values
 from mq9.protocol.message import Fetched
 from mq9.protocol.options import Trait, headers_with
 from mq9.protocol.requests import sends_decoder
@@ -95,7 +96,14 @@ class Tenant:
                 fields = _objects.decode(shallow(payload.strip() or b"{}"))
                 if changes := {name: value for name, value in translate(self, fields).items() if value}:
                     payload = _encode(fields | changes)
+                if translate is Tenant.in_agent and self._needs_address(fields):
+                    header = with_lines(header, f"{PREFIXED}: true\r\n".encode())
         return Publish(subject, message.reply, header, payload)
+
+    def _needs_address(self, agent: Fields) -> bool:
+        """Whether the registry may have to make an address from a name that gets the prefix."""
+        name = _text(agent, "name").strip()
+        return not _text(agent, "mailbox").strip() and self.names.full(name) != name
 
     def _full_value(self, _name: bytes, value: bytes) -> bytes:
         return _map_list(self._address, value.decode("latin-1")).encode("latin-1")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
+from mq9.access.tenants import NO_TENANT, Names
+
 
 class Presence:
     """Whether a client is connected, and responds. Its agents and its waiting requests refer to this object.
@@ -59,6 +61,7 @@ class Registrant(NamedTuple):
     signing_keys: tuple[str, ...] = ()  # the proofs of access/trust.py
     is_user: bool = False  # it has logged in; otherwise its account is its network
     has_grant: Callable[[str], bool] = lambda _mailbox: False  # whether it may read or manage this mailbox without its token
+    names: Names = NO_TENANT  # of the tenant that has added its prefix to the name of the agent
 
 
 NOBODY: Final = Registrant()

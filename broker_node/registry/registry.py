@@ -54,7 +54,6 @@ from broker_node.storage.layout import agent_key, slot_of
 from mq9 import limits
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.protocol.agent_names import hashed_address
 from mq9.settings import Settings
 from mq9.shares import Shares
 
@@ -260,7 +259,7 @@ class Registry:
 
     def register(self, payload: bytes, done: OnRegistered, client: Registrant = NOBODY) -> None:
         """Add or replace an agent. Raises if the request is wrong; later errors go to `done`."""
-        body = parse_agent(payload)
+        body = parse_agent(payload, names=client.names)
         self._prepare_slot(body.name)
         commit = self._commit_for(self._key(body.name))
         now_ms = self.expire()
@@ -306,7 +305,7 @@ class Registry:
 
         `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
         """
-        body = parse_agent(payload)
+        body = parse_agent(payload, names=client.names)
         now_ms = self.expire()
         agent, pending = self._find(name or body.name, by_mailbox=not name and not body.has_name)
         previous = agent if pending is None else pending.registration
@@ -332,7 +331,7 @@ class Registry:
 
     def unregister(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
         """Remove an agent, and hold or release its name. `name` replaces the name in the body. Raises AGENT_NOT_FOUND."""
-        body = parse_agent(payload, name_only=True)
+        body = parse_agent(payload, name_only=True, names=client.names)
         now_ms = self.expire()
         is_release = not body.mailbox or body.fields.get("release") is True
         if is_release and (hold := self.hold_of(name or body.name)) is not None and self._current(hold.name) is None:
@@ -485,7 +484,7 @@ class Registry:
     def _claim(self, body: AgentBody, current: Registration | None, client: Registrant, now_ms: int) -> Claim:
         """The address for a new registration. `client.may_create` is for the one in the body, or made from the name."""
         mailbox = body.address(self._settings.naming)
-        may_create = client.may_create or mailbox == hashed_address(body.name)  # no other name has this address
+        may_create = client.may_create or body.is_hashed_address(mailbox)
         if current is None:
             return Claim(mailbox, may_create, self._next_order(now_ms))
         kept = body.address(self._settings.naming, current.mailbox)

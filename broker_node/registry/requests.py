@@ -19,10 +19,11 @@ from broker_node.registry.records import STATES
 from broker_node.registry.visibility import PUBLIC, Visibility
 from mq9 import limits
 from mq9.access.principal import is_name
+from mq9.access.tenants import NO_TENANT, Names
 from mq9.errors import RequestError, error
 from mq9.json_depth import shallow
 from mq9.protocol.address import check_address, check_public_address, check_token, hash_token
-from mq9.protocol.agent_names import address_of
+from mq9.protocol.agent_names import address_of, hashed_address
 from mq9.protocol.requests import bounded, decode
 
 QUERY_TEXT_CHARS_MAX: Final = 64 * 1024  # no useful description of a task is longer
@@ -73,6 +74,16 @@ class AgentBody:
     label: str = ""
     tags: tuple[str, ...] = ()
     restricted: bytes = b""  # the JSON of `restricted_fields`, which are not in `fields`
+    names: Names = NO_TENANT  # of the tenant that has added its prefix to `name`
+
+    @property
+    def short_name(self) -> str:
+        """The name as the program of the agent knows it. The program makes its address from this one."""
+        return self.name.removeprefix(self.names.prefix)
+
+    def is_hashed_address(self, address: str) -> bool:
+        """Whether the address is made from the name, and no other name has it."""
+        return address == self.names.prefix + hashed_address(self.short_name)
 
     def address(self, naming: str, registered: str = "") -> str:
         """The mailbox of the agent. `registered` is its address so far, which it keeps if this body names none.
@@ -83,7 +94,8 @@ class AgentBody:
             return check_address(self.mailbox.encode(), naming).decode()
         if registered and _is_valid(check_public_address, registered):
             return registered
-        named = (address for address in (self.mailbox, self.name) if address and _is_valid(check_address, address, naming))
+        candidates = (self.mailbox, self.name, self.names.full(address_of(self.short_name)))
+        named = (address for address in candidates if address and _is_valid(check_address, address, naming))
         return next(named, None) or address_of(self.name)
 
     def check_owner(self, owner_hash: bytes) -> None:
@@ -155,7 +167,7 @@ class DiscoverParams:
 _discover: Final = msgspec.json.Decoder(DiscoverRequest)
 
 
-def parse_agent(payload: bytes, *, name_only: bool = False) -> AgentBody:
+def parse_agent(payload: bytes, *, name_only: bool = False, names: Names = NO_TENANT) -> AgentBody:
     """Parse the body of a REGISTER, REPORT or UNREGISTER.
 
     `name_only` skips the fields that UNREGISTER does not use.
@@ -180,7 +192,7 @@ def parse_agent(payload: bytes, *, name_only: bool = False) -> AgentBody:
         fields = _decode_object(_encode(fields).replace(f"~{token}".encode(), b""))
     owner_hash = hash_token(token.encode())
     if name_only:
-        return AgentBody(name, mailbox, uri, bool(given_name), fields, owner_hash)
+        return AgentBody(name, mailbox, uri, bool(given_name), fields, owner_hash, names=names)
     _check_name("mailbox", mailbox, MAILBOX_BYTES_MAX)
     restricted = _take_restricted(fields)
     state, status = _string(fields, "state").lower(), fields.get("status")
@@ -198,6 +210,7 @@ def parse_agent(payload: bytes, *, name_only: bool = False) -> AgentBody:
         label=_label(fields),
         tags=tags_of(fields),
         restricted=restricted,
+        names=names,
     )
 
 

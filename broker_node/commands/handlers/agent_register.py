@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker_node.access.trust import Verification
 from broker_node.commands.cards import check_addresses, screened
 from broker_node.commands.names import release_if_unused
-from broker_node.commands.registrants import registrant_of
+from broker_node.commands.registrants import names_of, registrant_of
 from broker_node.commands.request import Request
 from broker_node.registry.requests import AgentBody, parse_agent
 from mq9.access.principal import OPERATOR_NAME
@@ -45,7 +45,7 @@ def _mailbox_of(request: Request, body: AgentBody) -> str:
 def _verify(request: Request, payload: bytes, *, may_wait: bool) -> bool:
     """Register the agent, or raise an error. Returns False if the card needs a key that a signer may have published."""
     broker, trust = request.broker, request.broker.access.trust
-    body = parse_agent(payload)
+    body = parse_agent(payload, names=names_of(request))
     check_addresses(body.fields)
     mailbox = _mailbox_of(request, body)
     agent = broker.registry.table.by_name.get(body.name)
