@@ -13,6 +13,7 @@ from broker_node.core import COMMAND_PREFIX, NO_SLOT, STREAM_PREFIX, AuditEvent,
 from broker_node.core.listeners import Usage
 from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.records import Record
+from broker_node.protocols.kafka.topic_names import TopicNames
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity
 from mq9.access.tenants import NO_TENANT
@@ -54,6 +55,7 @@ class KafkaClient:
         self.network = network_of(address)
         self.identity: Identity = ANONYMOUS
         self.names = NO_TENANT
+        self.topic_names = TopicNames(broker)
         self._broker = broker
         self._policy: object = None
         self.has_read_audit = False
@@ -138,9 +140,15 @@ class KafkaClient:
 
     # --- Mailboxes ------------------------------------------------------------------------------------------------
 
+    async def resolve_topics(self, body: object) -> None:
+        """Call it with each request, before `address_of` gets its topics. Raises ProtocolError."""
+        topics = getattr(body, "topics", None) or ()
+        await self.topic_names.resolve(self.names, (each if isinstance(each, str) else each.name for each in topics))
+
     def address_of(self, topic: str) -> bytes:
         """The full address of its mailbox. Streams have their full names in a tenant too."""
-        return (topic if topic.startswith("$") else self.names.full(topic)).encode()
+        is_full = topic.startswith("$") or self.topic_names.is_full(topic)
+        return (topic if is_full else self.names.full(topic)).encode()
 
     def slot_of(self, topic: str) -> int:
         """The slot of the mailbox with this name, also if the client may not read it; NO_SLOT if the name is not valid."""

@@ -165,6 +165,7 @@ class Connection:
 
     async def _reply(self, request: Request, frame: bytes) -> bytes:
         """The encoded reply of this broker, or of another one with the same address."""
+        await self.client.resolve_topics(request.body)
         relay = self._server.relay
         relayed = await relay.ask(self, request.body, frame) if relay is not None and self.is_open else None
         return relayed if relayed is not None else encode_reply(request, await self._process(request))

@@ -197,9 +197,10 @@ async def _has_only_missing_topics(client: KafkaClient, request: JoinGroupReques
     """Whether a consumer has few topics, and it is certain that none of them exists for this client."""
     try:
         topics = decode(Subscription, 0, Input(request.protocols[0].metadata)).topics
+        if not 0 < len(topics) <= _SEARCHED_TOPICS_MAX or AUDIT in topics:
+            return False
+        await client.topic_names.resolve(client.names, topics)
     except ProtocolError:
-        return False
-    if not 0 < len(topics) <= _SEARCHED_TOPICS_MAX or AUDIT in topics:
         return False
     for topic in topics:
         try:

@@ -165,6 +165,7 @@ class KafkaRelay:
             if not client.is_current():
                 raise ProtocolError("the credentials are not valid any more")
             request = parse_request(question.frame)
+            await client.resolve_topics(request.body)
             reply = await process(self._server, client, request.body)
             return msgspec.msgpack.encode(_Answer(encode_reply(request, reply), client.has_read_audit))
         finally:

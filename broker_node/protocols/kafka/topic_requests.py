@@ -89,7 +89,8 @@ class TopicRequests:
             search = Search(is_of_all=True, rows_left=PATTERN_SCAN_MAX, pattern=prefix + b">")
             others = await self._find(page._replace(account=client.port.account.name, search=search))
             addresses += [each for each in others if has_grants or not _may_be_secret(each)]
-        names = list(map(client.names.short, dict.fromkeys(addresses)))[:KAFKA_TOPICS_LISTED_MAX]
+        in_use = filter(client.topic_names.is_full, addresses)  # a client forgets a topic that the list lacks
+        names = list(dict.fromkeys([*in_use, *map(client.names.short, addresses)]))[:KAFKA_TOPICS_LISTED_MAX]
         names = [name for name in names if name != AUDIT and (client.may_read(name) or client.may_write(name))]
         return [AUDIT, *names] if self._topics.has_audit(client) else names
 

@@ -12,8 +12,8 @@ from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.core import TIERS, Cancellable, Done, FeedFetch, Outcome, Port
-from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter
+from broker_node.core import TIERS, Cancellable, Done, FeedFetch, Outcome, Port, Result
+from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, is_missing, second_address, tenant_of
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
 from mq9.backoff import next_pause
@@ -43,7 +43,7 @@ class Feed:
     """One subscription to a mailbox, or the queue of the session."""
 
     __slots__ = (
-        "_after", "_broker", "_caller", "_confirmed", "_on_changed", "_pause_s", "_reader", "_timer", "_to_ack",
+        "_after", "_broker", "_caller", "_confirmed", "_on_changed", "_pause_s", "_reader", "_second", "_timer", "_to_ack",
         "_unconfirmed", "found", "group", "is_queue", "level", "number", "options", "source", "stamp", "state",
     )  # fmt: skip
 
@@ -63,6 +63,7 @@ class Feed:
         self._caller = caller
         self._on_changed = on_changed
         self._reader = caller.reader(source.address, group, is_own=self.is_queue)
+        self._second = second_address(broker, source.address, tenant_of(caller))  # empty once it has found its mailbox
         self._after = [0] * TIERS
         self._unconfirmed: set[int] = set()  # on their way to the client
         self._confirmed: set[int] = set()  # by the client; their ACK is not durable yet
@@ -89,7 +90,7 @@ class Feed:
                 self._after = [result[0].msg_id] * TIERS if asks_end else self._after
                 done(None)
 
-        self._reader.fetch(FeedFetch(asks_end=asks_end), on_replied)
+        self._fetch(FeedFetch(asks_end=asks_end), on_replied)
 
     def ask(self, tiers_below: int, limit: int) -> None:
         """Get the messages that are more urgent than this tier."""
@@ -107,7 +108,28 @@ class Feed:
         if not self.group:
             body.after = tuple(self._after)
         body.stamp = self.stamp
-        self._reader.fetch(body, partial(self._on_fetched, body.limit, tiers_below))
+        self._fetch(body, partial(self._on_fetched, body.limit, tiers_below))
+
+    def _fetch(self, body: FeedFetch, done: Result[list[Fetched]]) -> None:
+        self._reader.fetch(body, partial(self._try_second, body, done) if self._second else done)
+
+    def _try_second(self, body: FeedFetch, done: Result[list[Fetched]], result: list[Fetched] | Mq9Error) -> None:
+        """If the mailbox is missing, continue with the one at the second address."""
+        if not isinstance(result, Mq9Error):
+            self._second = b""
+        if not (self._second and is_missing(result)) or self.state is State.ENDED:
+            done(result)
+            return
+        reader = self._caller.reader(self._second, self.group)
+
+        def on_checked(checked: list[Fetched] | Mq9Error) -> None:
+            if isinstance(checked, Mq9Error) or self.state is State.ENDED:
+                done(checked)
+            else:
+                self._reader, self._second = reader, b""
+                reader.fetch(body, done)
+
+        reader.fetch(FeedFetch(), on_checked)
 
     def _on_fetched(self, limit: int, tiers_below: int, result: list[Fetched] | Mq9Error) -> None:
         if self.state is State.ENDED:

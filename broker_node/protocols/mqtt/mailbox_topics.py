@@ -15,7 +15,7 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker_node.core import ALL_TIERS, Done, Need, Port, Sent
+from broker_node.core import ALL_TIERS, Done, Need, Port, Result, Sent
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import MqttError
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share, to_topic
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.mqtt")
 
+_FOUND_MAX: Final = 256  # addresses that a connection remembers
 _RETRY_S: Final = 5.0
 _ATTEMPTS: Final = 16  # to remove a group whose mailbox has no leader
 
@@ -96,6 +97,26 @@ def _read_topic(topic: str) -> tuple[bytes, bytes]:
     return address, priority
 
 
+def second_address(broker: Broker, address: bytes, tenant: str) -> bytes:
+    """What a client of this tenant means if no mailbox has this full address; empty if nothing.
+
+    A program that writes `shop.orders` in all protocols has created `shop.shop.orders`: see decision 0121.
+    """
+    names = broker.access.names_of(tenant)
+    prefix = names.prefix.encode()
+    return prefix + address if names.is_exact and address.startswith(prefix) else b""
+
+
+def tenant_of(port: Port) -> str:
+    """That of its user; empty if there is none."""
+    return port.access.tenant if port.access is not None else ""
+
+
+def is_missing(result: object) -> bool:
+    """Whether a request has found no mailbox."""
+    return isinstance(result, Mq9Error) and result.code == "MAILBOX_NOT_FOUND"
+
+
 # --- Publications -------------------------------------------------------------------------------------------------------
 
 
@@ -113,22 +134,44 @@ def need_of_reply(subject: bytes) -> Need | None:
         return None
 
 
-def send_to_mailboxes(port: Port, sends: list[tuple[str, Message, Done]]) -> None:
-    """Store consecutive publications of a client, each with its topic. Their results can come in any order."""
-    for (topic, _), same in groupby(sends, lambda send: (send[0], bool(send[1].reply))):
-        _send(port, topic, same)
+class MailboxSender:
+    """Stores the publications of one client."""
 
+    __slots__ = ("_broker", "_found", "_port")
 
-def _send(port: Port, topic: str, sends: Iterable[tuple[str, Message, Done]]) -> None:
-    try:
-        address, priority = _read_topic(topic)
-    except Mq9Error as failure:
-        for _, _, done in sends:
-            done(failure)
-        return
-    port.send(
-        address, [(_with_priority(each, priority) if priority else each, partial(_on_sent, done)) for _, each, done in sends]
-    )
+    def __init__(self, broker: Broker, port: Port) -> None:
+        self._broker, self._port = broker, port
+        self._found: dict[bytes, None] = {}  # addresses that need no `second_address`; an empty set is larger
+
+    def send(self, sends: list[tuple[str, Message, Done]]) -> None:
+        """Store consecutive publications, each with its topic. Their results can come in any order."""
+        for (topic, _), same in groupby(sends, lambda send: (send[0], bool(send[1].reply))):
+            self._send(topic, same)
+
+    def _send(self, topic: str, sends: Iterable[tuple[str, Message, Done]]) -> None:
+        try:
+            address, priority = _read_topic(topic)
+        except Mq9Error as failure:
+            for _, _, done in sends:
+                done(failure)
+            return
+        messages = [(_with_priority(each, priority) if priority else each, partial(_on_sent, done)) for _, each, done in sends]
+        second = b"" if address in self._found else second_address(self._broker, address, tenant_of(self._port))
+        if not second:
+            self._port.send(address, messages)
+            return
+        for message, on_sent in messages:  # a burst would get no results after the end of the connection
+            self._port.send(address, [(message, partial(self._on_tried, address, second, message, on_sent))])
+
+    def _on_tried(self, address: bytes, second: bytes, message: Message, done: Result[Sent], result: Sent | Mq9Error) -> None:
+        if is_missing(result):
+            self._port.send(second, [(message, done)])
+            return
+        if isinstance(result, Sent):
+            if len(self._found) >= _FOUND_MAX:
+                self._found.clear()
+            self._found[address] = None
+        done(result)
 
 
 def _on_sent(done: Done, result: Sent | Mq9Error) -> None:
@@ -155,16 +198,21 @@ def remove_groups(broker: Broker, session_address: bytes, patterns: Iterable[str
         if not wanted.share:
             addresses.add(wanted.address)
     for address in addresses:
-        _remove_group(broker, address, session_address.decode(), _ATTEMPTS)
+        second = second_address(broker, address, broker.access.tenant_at(address.decode()))
+        _remove_group(broker, [address, second] if second else [address], session_address.decode(), _ATTEMPTS)
 
 
-def _remove_group(broker: Broker, address: bytes, group: str, attempts: int, pause_s: float = _RETRY_S) -> None:
+def _remove_group(broker: Broker, addresses: list[bytes], group: str, attempts: int, pause_s: float = _RETRY_S) -> None:
+    """In the first of these mailboxes that exists."""
+
     def on_done(failure: Mq9Error | None) -> None:
-        if failure is not None and failure.retryable:
+        if is_missing(failure) and len(addresses) > 1:
+            _remove_group(broker, addresses[1:], group, attempts)
+        elif failure is not None and failure.retryable:
             if attempts > 1:
-                again = partial(_remove_group, broker, address, group, attempts - 1, longer(pause_s, _RETRY_S))
+                again = partial(_remove_group, broker, addresses, group, attempts - 1, longer(pause_s, _RETRY_S))
                 broker.hooks.call_later(pause_s, again)
             else:
                 log.warning("the consumer group %s of an ended session stays in a mailbox: %s", group, failure.code)
 
-    Port(broker, "mqtt").reader(address, group, is_own=True).remove_group(on_done)
+    Port(broker, "mqtt").reader(addresses[0], group, is_own=True).remove_group(on_done)

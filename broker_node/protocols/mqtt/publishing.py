@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from broker_node.core import Confirmation, Done, Need, Port, Terms, ignore_result
 from broker_node.protocols.jetstream.api.retained import retain
-from broker_node.protocols.mqtt.mailbox_topics import need_to_send, send_to_mailboxes
+from broker_node.protocols.mqtt.mailbox_topics import MailboxSender, need_to_send
 from broker_node.protocols.mqtt.wire.messages import header_of, message_of
 from broker_node.protocols.mqtt.wire.packets import MqttError, Publish
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, is_reserved, to_subject
@@ -96,7 +96,7 @@ def publish_will(broker: Broker, will: Publish, author: Author | None, actor: Ac
     try:
         message = checked_message(broker, will)
         if will.topic.startswith(MAILBOX_PREFIX):
-            send_to_mailboxes(port, [(will.topic, message, done)])
+            MailboxSender(broker, port).send([(will.topic, message, done)])
         else:
             spread(broker, port, will, message, DeviceTerms(done, qos=will.qos, sender=sender))
     except MqttError as failure:

@@ -16,7 +16,7 @@ import msgspec
 
 from broker_node.core import Done
 from broker_node.protocols.mqtt.interfaces import Link, Session
-from broker_node.protocols.mqtt.mailbox_topics import send_to_mailboxes
+from broker_node.protocols.mqtt.mailbox_topics import MailboxSender
 from broker_node.protocols.mqtt.publishing import DeviceTerms, checked_message, shown_subject, spread
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
@@ -60,12 +60,13 @@ class _Receipt(msgspec.Struct):
 class Receipts:
     """Everything that one client publishes."""
 
-    __slots__ = ("_aliases", "_broker", "_due", "_has_warned", "_is_closed", "_is_paused", "_link", "_session",
+    __slots__ = ("_aliases", "_broker", "_due", "_has_warned", "_is_closed", "_is_paused", "_link", "_sender", "_session",
                  "_subscriptions", "_unreleased")  # fmt: skip
 
     def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions) -> None:
         self._broker, self._link, self._session = broker, link, session
         self._subscriptions = subscriptions
+        self._sender = MailboxSender(broker, link.caller)
         self._aliases: dict[int, str] = {}
         self._due: deque[_Receipt] | None = None  # None instead of empty: a deque needs 600 bytes
         self._unreleased: dict[int, _Receipt] = {}  # QoS 2 on this connection, until PUBREL
@@ -93,12 +94,12 @@ class Receipts:
                 if packet.properties.topic_alias is not None:
                     self._resolve_alias(packet, packet.properties.topic_alias)
                 if sends and not packet.topic.startswith(MAILBOX_PREFIX):
-                    self._send(sends)
+                    self._sender.send(sends)
                     sends = []
                 self._publish(packet, sends)
         finally:
             if sends:
-                self._send(sends)
+                self._sender.send(sends)
         if self._due is not None and len(self._due) >= MQTT_RECEIVE_MAX and not self._is_paused:
             self._is_paused = True
             self._link.pause()
@@ -170,9 +171,6 @@ class Receipts:
             return partial(self._on_stored, receipt)
         self._confirm()
         return None
-
-    def _send(self, sends: list[tuple[str, Message, Done]]) -> None:
-        send_to_mailboxes(self._link.caller, sends)
 
     # --- Confirmations --------------------------------------------------------------------------------------------
 

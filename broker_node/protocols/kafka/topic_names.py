@@ -1,0 +1,57 @@
+"""Which mailbox a topic names in a tenant. Decision 0121 has the reasons.
+
+In the tenant `shop`, the topic `shop.orders` is the mailbox with this short name if there is one. Otherwise it is the full name
+of the mailbox `orders`. Both are in the tenant, and the grants decide afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from broker_node.core import wait
+from broker_node.protocols.kafka.codec import ProtocolError
+from mq9.access.tenants import Names
+from mq9.errors import Mq9Error
+from mq9.limits import ADDRESS_BYTES_MAX_EXTENDED, KAFKA_TOPICS_LISTED_MAX
+from mq9.protocol.address import public_address
+
+if TYPE_CHECKING:
+    from broker_node.core import Broker
+
+
+class TopicNames:
+    """Those of one connection. Each request resolves its topics again, so that all connections of a client agree."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._is_full: dict[str, bool] = {}  # by topic, without its owner token
+
+    def is_full(self, topic: str) -> bool:
+        """Whether the latest `resolve` of this topic has found a full name."""
+        return self._is_full.get(public_address(topic), False)
+
+    async def resolve(self, names: Names, topics: Iterable[str]) -> None:
+        """Raises ProtocolError if the meaning of a topic is unknown now: the client then connects again, and retries."""
+        if not names.prefix:
+            return
+        if len(self._is_full) > KAFKA_TOPICS_LISTED_MAX:
+            self._is_full.clear()
+        ambiguous = {each for each in map(public_address, topics) if _may_be_full(names, each)}
+        try:
+            for topic in ambiguous:
+                await asyncio.sleep(0)  # other clients have their turn
+                self._is_full[topic] = not await self._exists(names.full(topic))
+        except Mq9Error as failure:
+            if not ambiguous <= self._is_full.keys():
+                raise ProtocolError(f"cannot find the mailbox of a topic: {failure.text}") from None
+
+    async def _exists(self, address: str) -> bool:
+        """The first use of its address creates the mailbox of a registered agent."""
+        uses = await wait(self._broker.cluster.look_up, address)
+        return any(claimed == address for _, claimed in uses.claims(address))
+
+
+def _may_be_full(names: Names, topic: str) -> bool:
+    return topic.startswith(names.prefix) and len(topic.encode()) <= ADDRESS_BYTES_MAX_EXTENDED
