@@ -1,0 +1,152 @@
+"""Writes the fixtures of a release: suspended tasks, the same in a tenant, and conversations of each adapter.
+
+Run it in a checkout of that release, whose broker and clients it uses: python -m tests.storage.suspended.record
+A fixture has the data directory, and `notes.json` with the ids and with what the workers have done.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import lzma
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import broker_node
+import mq9
+from tests.cli.conftest import environment
+from tests.integrations.frameworks.conftest import Kill, Stage, _kill, _start_node
+from tests.integrations.frameworks.model_server import ModelServer, plan
+from tests.storage.suspended.programs import Shop
+from tests.storage.suspended.recording import NOTES, credentials, settings
+from tests.storage.test_formats import FIXTURES
+from tests.storage.test_releases import pack
+from tests.support.server import AGENT_KEY, ROOT, ServerProcess
+
+Notes = dict[str, Any]
+
+FRAMEWORKS: Final = ("pydantic_ai", "openai_agents", "langgraph", "langchain", "ai_sdk")
+# The programs, by the reason for which they wait in the fixture, or else by their state.
+PROGRAMS: Final = {
+    "sleep": ("sleep", "early_signal", "backoff", "backoff_nested", "handled_failure", "retry_later", "saved", "batch"),
+    "signal": ("signal", "signal_in_time", "signal_too_late", "branches", "compensation", "canceled"),
+    "answer": ("question", "second_question", "unanswered", "subtasks"),
+    "children": ("subtask",),
+    "retry": ("failed_attempt",),
+    "failed": ("dead_retried", "dead_redriven"),
+    "working": ("interrupted", "interrupted_nested", "interrupted_restart"),
+}
+TIMEOUT_S: Final = 120
+SETTLE_S: Final = 5  # a worker keeps a waiting task for a second
+
+
+async def until(task: mq9.Task, expected: str) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            status = await task.status()
+            if expected == (status.waiting_code or status.state):
+                return
+            await asyncio.sleep(0.05)
+
+
+async def suspend(client: mq9.Client, shop: Shop, waiting: str) -> Notes:
+    notes = {"waiting": waiting, "keys": shop.keys}
+    if shop.program == "batch":
+        notes["group"] = (await client.submit_many(shop.program, ["quick", "tea"])).id
+        await asyncio.sleep(SETTLE_S)
+        (task,) = (client.task(each.id) for each in (await client.task_list(shop.program)).tasks if not each.has_ended)
+    else:
+        task = await client.submit(shop.program, "tea")
+    if shop.program == "early_signal":
+        await task.signal("paid", "early")
+    elif shop.program == "second_question":
+        await until(task, "answer")
+        await task.answer("green")
+    elif shop.program == "interrupted_restart":
+        await until(task, "failed")
+        await task.retry(from_step="")
+    await asyncio.sleep(SETTLE_S)
+    await until(task, waiting)
+    assert shop.is_hanging == (waiting == "working")
+    return notes | {"task": task.id}
+
+
+async def suspend_tasks(client: mq9.Client, workers: AsyncExitStack) -> Notes:
+    shops = {Shop(program, is_old=True): waiting for waiting, programs in PROGRAMS.items() for program in programs}
+    for shop in shops:
+        await workers.enter_async_context(shop.working(client))
+    notes = await asyncio.gather(*(suspend(client, shop, waiting) for shop, waiting in shops.items()))
+    return {shop.program: each for shop, each in zip(shops, notes, strict=True)}
+
+
+def start_worker(framework: str, order: dict[str, Any]) -> Kill:
+    if framework == "ai_sdk":
+        return _start_node(order)
+    command = [sys.executable, "-m", "tests.integrations.frameworks.agents", framework]
+    with subprocess.Popen(command, env=environment(), text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdin.write(json.dumps(order) + "\n")
+        process.stdin.flush()
+        return partial(_kill, int(process.stdout.readline()))
+
+
+async def converse(stage: Stage) -> Notes:
+    """One finished turn, and one that has used a tool and waits for an approval."""
+    session = await stage.client.mailbox_create()
+    first = await stage.submit(plan([("search", "first")]), session=session, context=1024)
+    await first.result(timeout_s=TIMEOUT_S)
+    second = await stage.submit(plan([("search", "second")], [("send", "mail")]), session=session, context=1024)
+    await until(second, "answer")
+    return {"session": str(session), "task": second.id, "request": stage.models.requests[-1]}
+
+
+async def suspend_conversations(url: str, client: mq9.Client, workers: AsyncExitStack) -> Notes:
+    notes, models = {}, workers.enter_context(ModelServer())
+    for framework in FRAMEWORKS:
+        address = await client.mailbox_create(framework.replace("_", "."))
+        order = {"url": url, "address": address, "helper": "helper", "models": models.url, "connect": {}}
+        stage = Stage(client, models, partial(start_worker, framework), order)
+        workers.callback(stage.kill)
+        notes[framework] = {answer: await converse(stage) for answer in ("yes", "no")}
+    return notes
+
+
+async def record(kind: str, directory: Path) -> None:
+    name = f"{mq9.__version__}-{kind}"
+    server = ServerProcess(directory, **settings(name, directory)).start()
+    fill: Callable[..., Awaitable[Notes]] = suspend_tasks
+    if kind == "conversations":
+        fill = partial(suspend_conversations, server.url)
+    async with mq9.connect(server.url, **credentials(name)) as client, AsyncExitStack() as workers:
+        try:
+            notes = await fill(client, workers)
+        finally:
+            assert await asyncio.to_thread(server.stop) == 0  # before the workers can return their leases
+            await client.close()
+    server.check_log()
+    (directory / NOTES).parent.mkdir()
+    (directory / NOTES).write_text(json.dumps(notes, indent=1))
+    (server.data_dir / "access.path").unlink(missing_ok=True)  # a path of this machine
+    pack(name, directory, "data", NOTES.parent.name)
+    content = lzma.decompress((FIXTURES / f"{name}.tar.xz").read_bytes())
+    assert not [path for path in (ROOT, directory, sys.prefix) if os.fsencode(path) in content], "it contains a path"
+
+
+def main() -> None:
+    for package in (mq9, broker_node):
+        assert Path(package.__file__).is_relative_to(ROOT), f"{package} belongs to another checkout"
+    os.environ["MQ9_AGENT_KEY"] = AGENT_KEY
+    sys.tracebacklimit = 0  # a failed attempt stores its traceback, which would have the paths of this machine
+    for kind in sys.argv[1:] or ("tasks", "tenant-tasks", "conversations"):
+        with tempfile.TemporaryDirectory() as directory:
+            asyncio.run(record(kind, Path(directory)))
+
+
+if __name__ == "__main__":
+    main()
