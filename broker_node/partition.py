@@ -34,6 +34,8 @@ from broker_node.mailbox.reports.description import describe, describing_rows, s
 from broker_node.mailbox.reports.listing import Page
 from broker_node.mailbox.reports.waiting import Obstacle
 from broker_node.mailbox.tasks.answers import Answers
+from broker_node.mailbox.tasks.eviction import Eviction
+from broker_node.mailbox.tasks.pressure import Pressure
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.dead_letters import DeadLetters
 from broker_node.mailbox.writing.delay_queue import DelayQueue
@@ -151,7 +153,8 @@ class Partition:
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
         self.answers = Answers(self.mailboxes, self.tasks, self.sends)
         self.dead_letters = DeadLetters(self.ack_processor, self.deleter, self.transfers, self.tasks)
-        self.reclaimer = Reclaimer(self.mailboxes, self.deleter, self.archiver, self.tasks, self.retention)
+        self.pressure: Pressure = Pressure(self.mailboxes, self.retention, Eviction(self.mailboxes, self.tasks))
+        self.reclaimer = Reclaimer(self.writer, self.archiver, self.tasks, self.pressure)
 
         # v1/.
         self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)
@@ -578,6 +581,7 @@ class Partition:
         self.contexts.close()
         self.sends.close()
         self.reclaimer.close()
+        self.pressure.close()
         if self.audit is not None:
             self.audit.close()
         if self.uploader is not None:

@@ -171,6 +171,9 @@ _ROWS: Final = (
               "The file or a part of it does not exist, it was removed with its message or task, or it belongs to another one."),
     ErrorCode("TASK_NOT_FOUND", NotFound, 404, "task {task} does not exist",
               "The task does not exist, or it ended longer ago than the mailbox keeps its tasks."),
+    ErrorCode("TASK_EVICTED", NotFound, 404,
+              "task {task} has finished, and the broker has evicted its {what} to make room; set task_keep to prevent this",
+              "The mailbox, its quota or the disk needed the space. The task has run, so a new one would repeat its work."),
     ErrorCode("TASK_ENDED", TaskEnded, 409, "task {task} has ended: {state}",
               "The task is completed, failed, rejected or canceled, so it cannot change. A worker learns from this error that "
               "the caller has canceled the task."),
@@ -196,8 +199,8 @@ _ROWS: Final = (
               "Only clients raise this error: a sealed message or a value of a sealed task is altered, plain, in the wrong "
               "place, from an unknown sender, or for a key that the client does not have."),
     ErrorCode("MAILBOX_FULL", CapacityError, 409, "mailbox {name} is full: {reason}",
-              "The mailbox reached its limit of messages or bytes, and a group still needs the oldest ones. The text says which "
-              "group, and what to do."),
+              "The mailbox reached its limit of messages or bytes, and nothing in it can give way. The text says what uses the "
+              "space, and what to do."),
     ErrorCode("LIMIT_EXCEEDED", CapacityError, 409, "limit exceeded: {reason}",
               "A limit of the broker (mailboxes, groups, waiting requests) or a quota of the user is reached."),
     ErrorCode("STORAGE_FULL", CapacityError, 409, "storage full",

@@ -60,12 +60,16 @@ class Counters:
     redeliveries: int = 0
     refused: int = 0
     replaced_by_key: int = 0
+    overdraft_bytes: int = 0
     sends: int = 0
     signals: int = 0
     steps_stored: int = 0
     task_waits: int = 0
     tasks_canceled: int = 0
     tasks_completed: int = 0
+    tasks_evicted: int = 0
+    tasks_trimmed: int = 0
+    unread_tasks_evicted: int = 0
     tasks_failed: int = 0
     tasks_rejected: int = 0
     transfers_dropped: int = 0

@@ -73,7 +73,8 @@ def commit_with_sends(
             tasks.extend(transfer.opening.task.decode() for transfer in transfers if transfer.opening is not None)
             change(finish)
 
-        request.partition.sends.commit_with(mailbox, transfers, request_id, apply, partial(done, tasks))
+        is_of_task = not acknowledged
+        request.partition.sends.commit_with(mailbox, transfers, request_id, apply, partial(done, tasks), is_accepted=is_of_task)
 
     admit_with_objects(request, [offer_of(SENDS, request, mailbox, item) for item in items], acknowledged, commit)
 

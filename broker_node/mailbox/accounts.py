@@ -53,6 +53,7 @@ class Accounts:
 
     def __init__(self, terms_of: Callable[[Principal], Terms], mailboxes_max: int) -> None:
         self.full: dict[str, str] = {}  # accounts that may store no messages and agents -> the code of the error
+        self.above_share: dict[str, int] = {}  # of those without a quota: the bytes beyond their share of the disk
         self.quotas = QuotaUse(terms_of, self.full)
         self.on_tick: Callable[[], None] = lambda: None  # a cluster sends its reports then
         self._mailboxes = Shares(mailboxes_max)
@@ -92,6 +93,7 @@ class Accounts:
         self.on_tick()
         room = stat.file_bytes + stat.disk_free_bytes - stat.reserve_bytes  # deletes free pages inside the file
         total_bytes = max(self._size_bytes, 1)
+        self.above_share.clear()
         for name in self._changed | (self.full.keys() & self._sums.keys()):
             row = self._sums[name]
             used_bytes = row.size_bytes * stat.used_bytes // total_bytes  # rows need more space than their content
@@ -99,6 +101,7 @@ class Accounts:
             is_full = used_bytes > share and not self.quotas.has_byte_quota(name)
             if is_full:
                 self.full[name] = "STORAGE_FULL"
+                self.above_share[name] = int(used_bytes - share)
             elif self.full.get(name) == "STORAGE_FULL":
                 del self.full[name]
             if not (row.mailboxes or row.size_bytes or is_full):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -12,7 +13,9 @@ from broker_node.base.holdings import holds
 if TYPE_CHECKING:
     from broker_node.base.timers import Timer
     from broker_node.mailbox.model import KeyedMessage
+    from broker_node.mailbox.reading.delivery import Delivery
     from broker_node.mailbox.reading.fetch_batch import LongPoll
+    from broker_node.mailbox.reading.group import Group
     from broker_node.mailbox.tasks.task_store import Task
     from broker_node.mailbox.tasks.task_watches import TaskWatch
     from broker_node.mailbox.writing.staged_rows import Rows
@@ -38,6 +41,7 @@ class IndexHints(msgspec.Struct, gc=False):
     fair_ids: tuple[int, ...] | None = None  # see `last_fair_ids` in fair_index.py
     continued_id: int | None = None  # no later message has a row of continued.py
     has_links: bool | None = None  # to objects: see files.py
+    has_ledger: bool | None = None  # True: it has or had one; see ledger.py
 
 
 class DelayTimer(msgspec.Struct):
@@ -53,6 +57,15 @@ class GroupUpkeep(msgspec.Struct):
     next_id: int = 1
     use_step_ms: int = 0  # the row of a group says at most so much too early when it was used
     timer: Timer | None = None  # for the group that may be unused first
+
+
+@dataclass(slots=True, eq=False)
+class WaitingLetters:
+    """The dead letters that cannot move now. dead_letters.py tries them one after the other."""
+
+    groups: OrderedDict[Delivery, Group] = field(default_factory=OrderedDict)
+    timer: Timer | None = None  # for the next attempt
+    pause_s: float = 0.0  # before it
 
 
 @holds(for_requests="keys deletions tasks openings rows")

@@ -14,7 +14,7 @@ import msgspec
 
 from mq9.access.principal import Principal
 from mq9.access.quotas import NO_QUOTA, Quota, Terms
-from mq9.limits import QUOTA_REPORT_PARTS
+from mq9.limits import QUOTA_REPORT_PARTS, TRIM_FRACTION
 
 Measure = Literal["connections", "mailboxes", "bytes"]  # the fields of `Quota`
 
@@ -27,11 +27,13 @@ class Use(msgspec.Struct, array_like=True):
     connections: int = 0
     mailboxes: int = 0
     bytes: int = 0
+    unread_bytes: int = 0  # the part that unread results and failed tasks use; only counted near the quota
 
     def add(self, other: Use, sign: int = 1) -> None:
         self.connections += sign * other.connections
         self.mailboxes += sign * other.mailboxes
         self.bytes += sign * other.bytes
+        self.unread_bytes += sign * other.unread_bytes
 
 
 class Report(msgspec.Struct, array_like=True):
@@ -48,6 +50,18 @@ class ByteQuota(NamedTuple):
     owner: str  # "tenant NAME" or "user NAME"
     limit_bytes: int
     accounts: list[str]
+
+
+class Fill(NamedTuple):
+    """How much of a limit is in use."""
+
+    used_bytes: int
+    limit_bytes: int
+    unread_bytes: int = 0  # of a quota: see `Use`
+
+    def above(self, fraction: float) -> int:
+        """The bytes beyond this part of the limit; negative below it."""
+        return self.used_bytes - int(self.limit_bytes * fraction)
 
 
 _NOTHING: Final = Use()
@@ -86,6 +100,7 @@ class QuotaUse:
     def __init__(self, terms_of: Callable[[Principal], Terms], full: dict[str, str]) -> None:
         """It keeps the accounts that have reached their quota of bytes in `full`, with the code of the error."""
         self.on_urgent: Callable[[], None] = lambda: None  # the other brokers need `take_reports` before the next tick
+        self.crowded: set[str] = set()  # accounts whose finished tasks should give way
         self._terms_of = terms_of
         self._full = full
         self._accounts: dict[str, _Account] = {}
@@ -102,6 +117,14 @@ class QuotaUse:
         """The user may be new here: make `full` know it."""
         if user.name:
             self._account(user)
+
+    def fill_of(self, name: str) -> Fill | None:
+        """None if the account has no quota of bytes."""
+        account = self._accounts.get(name)
+        if account is None or account.quota.bytes == inf:
+            return None
+        limit, use = int(account.quota.bytes), account.use if account.tenant is None else account.tenant.use
+        return Fill(limit - int(account.room("bytes")), limit, use.unread_bytes)
 
     def has_byte_quota(self, name: str) -> bool:
         return name in self._accounts and self._accounts[name].quota.bytes < inf
@@ -169,6 +192,10 @@ class QuotaUse:
             self._full[name] = _EXCEEDED
         elif self._full.get(name) == _EXCEEDED:
             del self._full[name]
+        if room < account.quota.bytes * (1 - TRIM_FRACTION):
+            self.crowded.add(name)
+        else:
+            self.crowded.discard(name)
         if account in self._unreported:
             has_new_counts = (here.connections, here.mailboxes) != (reported.connections, reported.mailboxes)
             if has_new_counts or abs(here.bytes - reported.bytes) * QUOTA_REPORT_PARTS > room:
@@ -198,6 +225,7 @@ class QuotaUse:
     def _forget(self, account: _Account) -> None:
         del self._accounts[account.user.name]
         self._unreported.discard(account)
+        self.crowded.discard(account.user.name)
         if self._full.get(account.user.name) == _EXCEEDED:
             del self._full[account.user.name]
         if account.tenant is not None:

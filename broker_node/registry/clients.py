@@ -60,6 +60,7 @@ class Registrant(NamedTuple):
     is_granted: bool = False  # a grant for the address in the body, or for the one made from the name, replaces the owner token
     signing_keys: tuple[str, ...] = ()  # the proofs of access/trust.py
     is_user: bool = False  # it has logged in; otherwise its account is its network
+    may_overdraw: bool = False  # it may register although its account is full
     has_grant: Callable[[str], bool] = lambda _mailbox: False  # whether it may read or manage this mailbox without its token
     names: Names = NO_TENANT  # of the tenant that has added its prefix to the name of the agent
 

@@ -274,7 +274,8 @@ class Registry:
             self._check_user(body, current, client)
         if (obstacle := self.obstacle(body, client)) is not None:
             raise refusal(obstacle)
-        self._check_space(client.account)
+        if not client.may_overdraw:
+            self._check_space(client.account)
         hold = self.hold_of(body.name)
         is_back = hold is not None and is_owner(hold, body, client)
         claim = self._claim(body, current, client, now_ms)

@@ -77,6 +77,9 @@ class Commit(Protocol):
     def have_replicas_room(self) -> bool:
         """Whether the other brokers that must store a change have room for new messages."""
 
+    def have_replicas_reserve(self) -> bool:
+        """Whether they can store it at least in their disk reserve."""
+
 
 _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4  # completions per transaction; one change has about four rows
 _IDLE: Final = -1
@@ -219,6 +222,10 @@ class GroupCommit:
         return self._atomic
 
     def have_replicas_room(self) -> bool:
+        """There are none."""
+        return True
+
+    def have_replicas_reserve(self) -> bool:
         """There are none."""
         return True
 

@@ -89,6 +89,9 @@ class ExpiryKind(IntEnum):
     PARTS = 11  # the OBJECT key of the first part that is not deleted yet
     ALARM = 12  # mailbox u64: see `PartitionPart.on_alarm`
     STEPS = 13  # the STEP key of the first row that is not deleted yet | number u64 of the last one
+    TOMBSTONE = 14  # mailbox u64 | task id
+    OPENED = 15  # the STEP key
+    KEEP_CHANGE = 16  # the TASK_ORDER key of the next task that gets a new time
 
 
 class TaskRow(IntEnum):
@@ -125,6 +128,11 @@ class StepRow(IntEnum):
     CONTINUED = 3  # see mailbox/reading/continued.py
     SUBTASK = 4  # see mailbox/tasks/subtasks.py
     TOKEN_KEY = 5  # the key with which a mailbox encrypts the tokens of its tasks
+    LEDGER = 6  # this kind and the next three: see mailbox/tasks/ledger.py
+    RANKED = 7
+    LATEST_TURN = 8
+    TOMBSTONE = 9
+    OPENED = 10  # see mailbox/writing/opened_tasks.py
 
 
 class Direction(IntEnum):

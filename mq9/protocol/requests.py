@@ -54,7 +54,7 @@ class CreateRequest(DeliveryOptions):
 
 
 class UpdateRequest(DeliveryOptions):
-    """MAILBOX.UPDATE. The further fields cannot change: a client may only repeat their values."""
+    """MAILBOX.UPDATE. Of the further fields, `task_keep` and `retention` can change. A client may repeat the others."""
 
     ttl: Any = None
     desc: Any = None

@@ -81,6 +81,11 @@ class ShardCommit:
         """See `Commit.have_replicas_room`."""
         return self._leader.has_room()
 
+    def have_replicas_reserve(self) -> bool:
+        """See `Commit.have_replicas_reserve`."""
+        leader = self._leader
+        return leader.has_room() or not any(map(leader.lacks_room, leader.view.isr))
+
     def take(self) -> tuple[Batch, list[Completion]]:
         """Return everything that is staged, and start a new batch."""
         self._before_seal()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker_node.access.trust import Verification
 from broker_node.commands.cards import check_addresses, screened
 from broker_node.commands.names import release_if_unused
@@ -14,14 +16,14 @@ from mq9.errors import Mq9Error, error
 from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.replies import success
 
+_SMALL_CARD_BYTES: Final = 4096  # a known agent can always return with such a card
+
 
 def handle(request: Request) -> None:
     """Reply: `{error, mailbox}`, once the agent is durable and every later DISCOVER finds it.
 
     For a card with signatures, it also has `signer`, or `not_verified` with the reason.
     """
-    if not request.broker.is_writable:
-        raise error("STORAGE_FULL")
     payload = screened(request)
     if not _verify(request, payload, may_wait=True):
         _wait_for_keys(request, payload)
@@ -78,6 +80,16 @@ def _wait_for_keys(request: Request, payload: bytes) -> None:
     trust.servers.wait(request.account.name, sources, attempt if audit is None else audit.bind(attempt))
 
 
+def _may_overdraw(request: Request, body: AgentBody) -> bool:
+    """Whether the agent may start beyond its quota or the disk reserve: only it can work off its backlog."""
+    registry, partition, size = request.broker.registry, request.partition, len(request.payload)
+    is_known = body.name in registry.table.by_name or registry.hold_of(body.name) is not None
+    if is_known and size <= _SMALL_CARD_BYTES:
+        return True
+    is_worker = is_known or "instance" in body.fields
+    return is_worker and partition.mailboxes.room.has_storage_overdraft(partition.durable, request.account.name, size)
+
+
 def _register(request: Request, payload: bytes, body: AgentBody, result: Verification) -> None:
     broker = request.broker
     signature = {"signer": broker.access.trust.signer_of(result.proofs), "not_verified": result.problem}
@@ -96,7 +108,9 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
             request.fail(raised)
 
     request.partition.mailboxes.quotas.note(request.account)
-    client = registrant_of(request)._replace(signing_keys=result.proofs)
+    client = registrant_of(request)._replace(signing_keys=result.proofs, may_overdraw=_may_overdraw(request, body))
+    if not (broker.is_writable or client.may_overdraw):
+        raise error("STORAGE_FULL")
     hold, audit = broker.registry.obstacle(body, client), request.partition.audit
     if hold is None:
         broker.agents.register(payload, on_registered, client)

@@ -170,10 +170,10 @@ def _definition(request: Request, body: CreateRequest, owner_hash: bytes) -> Def
         raise error("INVALID_REQUEST", reason="storage must be memory, disk or archive")
     if body.storage == "archive" and not partition.has_archive():
         raise error("UNAVAILABLE", reason="mailboxes with an archive need the newest release on all brokers")
-    task_keep_s = body.task_keep or 0
-    if not 0 <= task_keep_s <= limits.TTL_S_MAX:
-        raise error("INVALID_REQUEST", reason=f"task_keep must be 0 to {limits.TTL_S_MAX} seconds")
-    _check_retention(body)
+    task_keep_s = parse_task_keep(body.task_keep)
+    check_retention(body.retention, has_archive=body.storage == "archive")
+    if not 0 <= (body.group_keep or 0) <= limits.TTL_S_MAX:
+        raise error("INVALID_REQUEST", reason=f"group_keep must be 0 to {limits.TTL_S_MAX} seconds")
     now_ms = partition.clock.wall_ms()
     return Definition(
         mailbox=0,
@@ -199,10 +199,17 @@ def _agent(body: CreateRequest) -> str:
     return name
 
 
-def _check_retention(body: CreateRequest) -> None:
-    if body.retention not in (None, "", *RETENTIONS):
+def parse_task_keep(seconds: object) -> int:
+    """0 for the default. Raises INVALID_REQUEST."""
+    seconds = seconds or 0
+    if type(seconds) is not int or not 0 <= seconds <= limits.TTL_S_MAX:
+        raise error("INVALID_REQUEST", reason=f"task_keep must be 0 to {limits.TTL_S_MAX} seconds")
+    return seconds
+
+
+def check_retention(retention: object, *, has_archive: bool) -> None:
+    """Raises INVALID_REQUEST."""
+    if retention and retention not in RETENTIONS:
         raise error("INVALID_REQUEST", reason=f"retention must be {', '.join(RETENTIONS)}")
-    if body.storage == "archive" and body.retention not in (None, "", FOREVER):
+    if retention and has_archive and retention != FOREVER:
         raise error("INVALID_REQUEST", reason="a mailbox with an archive keeps its messages: retention can only be forever")
-    if not 0 <= (body.group_keep or 0) <= limits.TTL_S_MAX:
-        raise error("INVALID_REQUEST", reason=f"group_keep must be 0 to {limits.TTL_S_MAX} seconds")

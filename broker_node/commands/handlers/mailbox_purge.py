@@ -1,4 +1,4 @@
-"""MAILBOX.PURGE.{address}: remove all messages, unused uploads or task groups. Not in the published protocol.
+"""MAILBOX.PURGE.{address}: remove all messages, finished tasks, unused uploads or task groups. Not in the published protocol.
 
 The ids of uploads, task groups and delayed messages are secrets of their senders, so the owner of the mailbox cannot name them.
 """
@@ -23,13 +23,14 @@ from broker_node.storage.layout import TIERS, pack_u64, tier_range, unpack_u64
 from broker_node.storage.object_rows import ObjectRow
 from broker_node.storage.records import unpack_head
 from mq9.errors import Mq9Error, NotFound, NotLoaded, error
+from mq9.features import EVICTED_TASKS
 from mq9.protocol.headers import TASK_START, task_in
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
 _PAGE: Final = 1000  # things that one request examines
 _ROWS_PER_REMOVAL: Final = 20  # a scan reads this many rows in the same time
-_is_position: Final = re.compile(r"(?:[0-9a-f]{2}){0,64}").fullmatch
+_is_position: Final = re.compile(r"(?:[0-9a-f]{2}){0,80}").fullmatch
 
 
 class PurgeRequest(msgspec.Struct):
@@ -86,6 +87,24 @@ def _remove_message(partition: Partition, mailbox: Mailbox, position: bytes, _: 
     return has_task
 
 
+def _remove_task(partition: Partition, mailbox: Mailbox, task_id: bytes, user: str | None) -> bool:
+    tasks = partition.tasks
+    task = None if task_id in mailbox.staged.tasks else tasks.store.find(mailbox, task_id)
+    if task is None or not task.head.has_ended:
+        return False
+    author = task.head.opening.author
+    if user is not None and (author is None or author.name != user):
+        return False
+    if task.head.has_parent:  # one in this shard replies at once; the reply of another one counts for the next request
+        tasks.subtasks.check_parent(mailbox, task)
+    if tasks.ranking.is_needed(mailbox, task):
+        return False
+    if task.head.task_group and partition.feature_level >= EVICTED_TASKS:
+        tasks.groups.on_evicted(mailbox, task)
+    tasks.store.delete(mailbox, task, ignore_result)
+    return True
+
+
 _GROUPS: Final = _Kind(Table.TASK_GROUP, b"\1", b"\xff", slice(-10), _remove_group)
 _KINDS: Final = {
     "uploads": _Kind(Table.OBJECT, bytes((ObjectRow.UPLOAD,)), bytes((ObjectRow.UPLOAD + 1,)), slice(1, None), _remove_upload),
@@ -93,6 +112,7 @@ _KINDS: Final = {
     "idle_task_groups": _GROUPS._replace(remove=partial(_remove_group, with_tasks=True)),
     "delayed": _Kind(Table.DELAY_ID, b"", b"\xff", slice(None), _remove_delayed),
     "messages": _Kind(Table.MESSAGE, b"\0", bytes((TIERS,)), slice(None), _remove_message),
+    "tasks": _Kind(Table.TASK, b"\1", b"\xff", slice(-10), _remove_task),
 }
 _decoder: Final = msgspec.json.Decoder(PurgeRequest)
 

@@ -1,13 +1,22 @@
-"""MAILBOX.UPDATE.{address}: change how a mailbox delivers its messages. Not in the published protocol."""
+"""MAILBOX.UPDATE.{address}: change how a mailbox delivers and keeps its messages. Not in the published protocol."""
 
 from __future__ import annotations
 
+from typing import Final
+
+from msgspec.structs import replace
+
 from broker_node.commands.delivery_options import with_options
 from broker_node.commands.handlers import mailbox_info
+from broker_node.commands.handlers.mailbox_create import check_retention, parse_task_keep
 from broker_node.commands.request import Request
-from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.model import Definition, Mailbox
+from broker_node.mailbox.tasks.keep_changes import begin_keep_change
 from mq9.errors import Mq9Error, error
+from mq9.features import EVICTED_TASKS
 from mq9.protocol.requests import UpdateRequest, decode, update_decoder
+
+_DEFAULT_KEEP: Final = -1  # 0 changes nothing, because many clients send it for an absent field
 
 
 def handle(request: Request) -> None:
@@ -15,7 +24,9 @@ def handle(request: Request) -> None:
     partition, mailbox = request.partition, request.mailbox()
     body = decode(update_decoder, request.payload)
     _check_unchanged(mailbox, body)
-    definition = with_options(mailbox.definition, request, body, mailbox.address, is_owner=bool(request.owner_hash))
+    definition = with_options(
+        _with_retention(request, mailbox, body), request, body, mailbox.address, is_owner=bool(request.owner_hash)
+    )
 
     def on_durable(failure: Mq9Error | None) -> None:
         if failure is not None:
@@ -23,21 +34,38 @@ def handle(request: Request) -> None:
             return
         partition.fetcher.wake(mailbox)  # a higher limit can permit deliveries
         partition.dead_letters.on_updated(mailbox)
+        partition.retention.on_released(mailbox)
         mailbox_info.reply(request, mailbox)
 
-    partition.mailboxes.update(mailbox, definition, on_durable)
+    has_new_keep = definition.task_keep_s != mailbox.definition.task_keep_s
+    with mailbox.backend.commit.atomic():
+        partition.mailboxes.update(mailbox, definition, on_durable)
+        if has_new_keep:
+            begin_keep_change(mailbox, partition.clock.wall_ms())
+
+
+def _with_retention(request: Request, mailbox: Mailbox, body: UpdateRequest) -> Definition:
+    definition = mailbox.definition
+    if body.retention and body.retention != mailbox.shown_retention:
+        check_retention(body.retention, has_archive=definition.archive)
+        if mailbox.rules is not None:
+            raise error("INVALID_REQUEST", reason="retention of this mailbox cannot change: its protocol relies on it")
+        definition = replace(definition, retention=body.retention)
+    if body.task_keep and body.task_keep != definition.task_keep_s:
+        definition = replace(definition, task_keep_s=0 if body.task_keep == _DEFAULT_KEEP else parse_task_keep(body.task_keep))
+    if definition.task_keep_s != mailbox.definition.task_keep_s:
+        request.partition.check_level(EVICTED_TASKS, "changes of task_keep")
+    return definition
 
 
 def _check_unchanged(mailbox: Mailbox, body: UpdateRequest) -> None:
-    """Without an error, the client would rely on the new value, for example that the mailbox keeps all messages."""
+    """Without an error, the client would rely on the new value, for example that the mailbox does not expire."""
     definition = mailbox.definition
     for name, wanted, present in (
         ("ttl", body.ttl, definition.ttl_s),
         ("desc", body.desc, definition.desc),
         ("public", body.public, definition.public),
         ("storage", "disk" if body.storage == "lmdb" else body.storage, definition.storage),
-        ("task_keep", body.task_keep, definition.task_keep_s),
-        ("retention", body.retention, mailbox.shown_retention),
         ("group_keep", body.group_keep, definition.group_keep_s),
     ):
         if wanted and wanted != present:  # an empty value is what many clients send for an absent field

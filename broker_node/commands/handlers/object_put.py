@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker_node.commands.references import is_object_id
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.writing.unused import unused_of
 from broker_node.storage.object_rows import ObjectHead, object_digest
 from mq9.errors import error
-from mq9.features import OBJECTS
-from mq9.limits import OBJECT_BYTES_MAX, OBJECT_PART_BYTES_MAX, OBJECT_PARTS_MAX
+from mq9.features import COUNTED_USERS, OBJECTS
+from mq9.limits import OBJECT_BYTES_MAX, OBJECT_PART_BYTES_MAX, OBJECT_PARTS_MAX, OVERDRAFT_BYTES_MIN
 from mq9.protocol.headers import header_dict, object_in
+from mq9.protocol.options import is_task_id
+
+_UNVERIFIED_SHARE: Final = 0.5  # of the mailbox and of its overdraft, for uploads of others than its workers
 
 
 def handle(request: Request) -> None:
@@ -29,26 +36,30 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason=f"part {part} exists with other bytes; each file needs a new random id")
     with backend.commit.atomic():
         if stored is None:
-            _check_room(request, mailbox, head)
-            account = partition.retention.check_share(mailbox, request.account.name, len(data))
+            _check_size(request, mailbox, head)
+            account = _check_room(request, mailbox)
             if head is not None and objects.head(backend, mailbox.address, digest) is None:  # expired data has made room
                 raise error("OBJECT_NOT_FOUND", reason="its earlier parts have expired")
             objects.put(mailbox, digest, part, data, account)
         backend.commit.then(request.finish)
 
 
+def _value_of(header: bytes, wanted: str) -> str:
+    return next((value for name, value in header_dict(header).items() if name.lower() == wanted), "")
+
+
 def _parse_headers(header: bytes) -> tuple[bytes, int]:
     object_id = object_in(header)
     if not is_object_id(object_id):
         raise error("INVALID_HEADER", name="mq9-object", reason="needs the id of the object: 32 random digits from 0-9 and a-f")
-    part = next((value for name, value in header_dict(header).items() if name.lower() == "mq9-part"), "")
+    part = _value_of(header, "mq9-part")
     if not (part.isascii() and part.isdigit() and len(part) < 10 and int(part) < OBJECT_PARTS_MAX):
         raise error("INVALID_HEADER", name="mq9-part", reason=f"needs the number of the part, from 0 to {OBJECT_PARTS_MAX - 1}")
     return object_id, int(part)
 
 
-def _check_room(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> None:
-    """Raise an error unless the object, the grant and the mailbox have room for one more part."""
+def _check_size(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> None:
+    """Raise an error unless the object and the grant permit one more part."""
     if head is not None and (head.is_closed or head.mailbox != mailbox.id):
         raise error("INVALID_REQUEST", reason="the object is complete, and takes no more parts; each file needs a new random id")
     size = len(request.payload) + (head.size if head is not None else 0)
@@ -59,4 +70,22 @@ def _check_room(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> 
         raise failure
     is_owner = bool(request.owner_hash)
     request.broker.access.check_upload(request.author, mailbox.address, size, is_new=head is None, is_owner=is_owner)
-    request.partition.writer.check_bytes(mailbox, len(request.payload))
+
+
+def _check_room(request: Request, mailbox: Mailbox) -> str | None:
+    """Raise an error unless the mailbox has room, or an overdraft for mq9-for-task. Returns the account of the upload."""
+    partition, size, account = request.partition, len(request.payload), request.account.name
+    task_id = _value_of(request.header, "mq9-for-task").encode()
+    is_accepted = is_task_id(task_id) and partition.feature_level >= COUNTED_USERS
+    task = partition.tasks.store.find(mailbox, task_id) if is_accepted else None
+    unused_max = max(partition.settings.max_mailbox_bytes, OVERDRAFT_BYTES_MIN) * _UNVERIFIED_SHARE
+    if task is not None and not task.head.has_ended and request.is_receiver(mailbox):
+        check_task_room(partition.writer, mailbox, task, size)
+        if task.head.overdraft_bytes:
+            partition.tasks.store.stage(mailbox, task, None)
+    elif is_accepted and unused_of(mailbox, account).size <= unused_max:
+        partition.writer.check_overdraft(mailbox, size, _UNVERIFIED_SHARE)
+    else:
+        partition.writer.check_bytes(mailbox, size)
+        return partition.retention.check_share(mailbox, account, size)
+    return account

@@ -71,7 +71,7 @@ def _on_news(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetReque
         try:
             head = _head(request, mailbox, task)
             if head.result_size <= SCAN_ROW_BYTES:
-                _respond(request, mailbox, task, describe(task, head, request.partition.clock) | {"events": ()})
+                _respond(request, mailbox, task, describe(task, head, request.partition.clock) | {"events": ()}, is_read=True)
                 return
         except Mq9Error as raised:
             failure = raised
@@ -125,7 +125,8 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         fields |= _counts(head)
         if head.log is not None and head.log.round:  # a worker reads the round, which its keys contain, only if there are steps
             fields.setdefault("steps", 1)
-    _respond(request, mailbox, task, fields)
+    store.get_durable(mailbox, task)  # it can be evicted while this scan waits, and must not seem to have no result
+    _respond(request, mailbox, task, fields, is_read=not (body.why or body.details))
 
 
 def _counts(head: TaskHead) -> dict[str, int]:
@@ -160,11 +161,20 @@ def _details(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value}
 
 
-def _respond(request: Request, mailbox: Mailbox, task: bytes, fields: dict[str, Any]) -> None:
-    """Reply with these fields and the result."""
+def _respond(request: Request, mailbox: Mailbox, task: bytes, fields: dict[str, Any], *, is_read: bool) -> None:
+    """Reply with these fields and the result. `is_read`: for its caller, and not for somebody who inspects the task."""
     if (result := TaskStore.read_json(mailbox, task, TaskRow.RESULT)) is not None:
         fields["result"] = result
+    if is_read and fields["state"] is TaskState.COMPLETED and _can_store(request.partition, mailbox):
+        request.partition.tasks.store.mark_read(mailbox, task)
     request.respond(success(**fields))
+
+
+def _can_store(partition: Partition, mailbox: Mailbox) -> bool:
+    """A failed commit would end the leases of the mailbox."""
+    mailboxes, backend = partition.mailboxes, mailbox.backend
+    has_space = backend.is_writable or mailboxes.room.has_storage_overdraft(backend, "", 0)
+    return has_space and not (mailboxes.storage_failure or partition.has_moved())
 
 
 def _snapshot(partition: Partition, mailbox: Mailbox, task: bytes, *, reads_objects: bool) -> dict[str, Any]:
@@ -228,4 +238,6 @@ def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
         fields["result_object"] = True
     if head.has_result_files:
         fields["result_files"] = True
+    if head.is_trimmed:
+        fields["trimmed"] = True
     return fields

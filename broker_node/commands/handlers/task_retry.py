@@ -12,6 +12,7 @@ from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_update import reply_with_state
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.ledger import evicted
 from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
 from broker_node.mailbox.tasks.steps import number_of, read_steps
 from broker_node.mailbox.tasks.task_store import Task
@@ -88,6 +89,8 @@ def _check(task: Task, if_generation: int | None) -> None:
         raise error("TASK_CHANGED", task=task.id.decode(), generation=head.generation)
     if head.state is TaskState.COMPLETED or head.moved_to:
         raise error("TASK_ENDED", task=task.id.decode(), state=head.state)
+    if head.is_trimmed:
+        raise evicted(task.id, "steps")
     if head.cancel_after is not None:
         raise error("UNAVAILABLE", reason="the subtasks are being canceled; retry")
 
@@ -106,7 +109,7 @@ def _first_dropped(task: Task, from_step: str | None, start: _Start) -> int:
 
 def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRequest, start: _Start, done: Done) -> None:
     tasks, writer, objects = request.partition.tasks, request.partition.writer, request.partition.mailboxes.large_objects
-    writer.check_room(mailbox, 0)  # first, because it can delete the task or its input
+    writer.check_overdraft(mailbox, 0)  # first, because it can delete the task or its input
     task = tasks.get(mailbox, task_id)
     _check(task, body.if_generation)
     if task.head.task_group:

@@ -11,6 +11,7 @@ from broker_node.commands.content import screen_values
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.notes import Signal
+from broker_node.mailbox.tasks.overdraft import check_task_room
 from broker_node.mailbox.tasks.signals import digest_of_id, find_signal
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.wait_terms import check_name
@@ -61,9 +62,9 @@ def _store(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -
     task = tasks.get_open(mailbox, task_id)
     tasks.signals.check_count(task)
     _check_content(request, mailbox, task, signal)
-    partition.writer.check_bytes(mailbox, _ROW_BYTES + len(signal.name) + len(signal.value))
+    check_task_room(partition.writer, mailbox, task, _ROW_BYTES + len(signal.name) + len(signal.value))
     with commit.atomic():
-        number = tasks.signals.add(mailbox, tasks.get_open(mailbox, task_id), signal)  # the search for room can change the task
+        number = tasks.signals.add(mailbox, task, signal)
         commit.then(request.finish, success(number=number))
     request.broker.counters.signals += 1
 

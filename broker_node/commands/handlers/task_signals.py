@@ -11,7 +11,7 @@ from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.signals import read_signals
-from broker_node.mailbox.tasks.step_log import NUMBER_MAX, StepLog
+from broker_node.mailbox.tasks.step_log import NUMBER_MAX
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error
@@ -56,7 +56,7 @@ def handle(request: Request) -> None:
 def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
     request.partition.check_open()
     clock, is_receiver = request.partition.clock, request.is_receiver(mailbox)
-    log = request.partition.tasks.store.get_durable(mailbox, task).log or StepLog(0)
+    log = request.partition.tasks.store.get_log(mailbox, task)
     found = read_signals(mailbox, log, after)
     signals = []
     for number, signal in found:

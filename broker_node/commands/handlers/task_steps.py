@@ -10,7 +10,7 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.step_log import NUMBER_MAX, StepLog
+from broker_node.mailbox.tasks.step_log import NUMBER_MAX
 from broker_node.mailbox.tasks.steps import read_steps, shown_steps
 from mq9.clock import shown_ms
 from mq9.features import STEPS
@@ -43,7 +43,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskStepsReque
     after = bounded("after", body.after, 0, 0, NUMBER_MAX)
     limit = bounded("limit", body.limit, STEP_PAGE_MAX, 1, STEP_PAGE_MAX)
     clock = request.partition.clock
-    log = request.partition.tasks.store.get_durable(mailbox, task).log or StepLog(0)
+    log = request.partition.tasks.store.get_log(mailbox, task)
     rows, following = read_steps(mailbox, log, after, limit)
     steps = shown_steps(rows, clock, has_values=bool(body.values) and request.is_receiver(mailbox))
     fields = {"count": log.count, "now_ms": shown_ms(clock, clock.wall_ms()), "round": log.round, "retried_at": log.retried_at}

@@ -13,6 +13,7 @@ from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_emit import omit_repeated_event
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.ledger import evicted, missing_task
 from broker_node.mailbox.tasks.output import QUESTION, RESTART, Item, Output
 from broker_node.mailbox.tasks.task_store import TaskHead, TaskStore
 from broker_node.mailbox.tasks.task_watches import TaskWatch
@@ -131,7 +132,9 @@ class _Reader:
         request.partition.check_open()
         head = self._head()
         if head is None:
-            raise error("TASK_NOT_FOUND", task=self.task.decode("utf-8", "replace"))
+            raise missing_task(mailbox, self.task)
+        if head.has_lost_output and self._output(head)[0] is None:
+            raise evicted(self.task, "live output")
         items, cursor, size_bytes = self._items(head)
         if self.body.questions or self.body.cursors:
             for item in items:

@@ -13,6 +13,7 @@ from broker_node.commands.content import screen_reason
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import admit_with_objects, offer_of, with_copy
 from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.tasks.overdraft import check_task_room
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tree import node_name
 from broker_node.mailbox.writing.admission import NewMessage, Origin
@@ -24,6 +25,7 @@ from mq9.protocol.headers import with_task
 from mq9.protocol.replies import OK, success
 from mq9.protocol.requests import SendItem, decode, parse_fence
 
+_NODE_BYTES: Final = 256  # the row of a child at its parent, about
 _ORIGIN: Final = Origin(
     name="a subtask", permits=("new task", "session", "delay", "file", "files", "archive"), grant=None, policy="request"
 )
@@ -58,7 +60,6 @@ def handle(request: Request) -> None:
     if body.probe:
         request.respond(OK)
         return
-    partition.writer.check_bytes(mailbox, 0)
     headers = {name: value for name, value in (item.headers or {}).items() if name.lower() not in ("mq9-task", "mq9-msg-id")}
     offer = offer_of(_ORIGIN, request, mailbox, replace(item, headers={**headers, "mq9-task": "new"}))
     is_serial = address == mailbox.address and mailbox.definition.key_limit == 1
@@ -91,7 +92,7 @@ class _Call:
     def on_admitted(self, messages: list[NewMessage]) -> None:
         sends = with_copy(self.request, self.mailbox, messages[0])
         addresses, done = [each.address for each in sends], partial(self._on_checked, sends)
-        self.request.partition.transfers.check(self.mailbox, addresses, done, account=sends[0].account)
+        self.request.partition.transfers.check(self.mailbox, addresses, done, account=sends[0].account, is_accepted=True)
 
     def _on_checked(self, sends: list[Transfer], failure: Mq9Error | None) -> None:
         """While the request waited, the parent may have ended, or another request may have started the child."""
@@ -109,6 +110,7 @@ class _Call:
     def _stage(self, parent: Task, child: Transfer, *copies: Transfer) -> None:
         partition, mailbox, key = self.request.partition, self.mailbox, self.body.key
         assert child.opening is not None
+        check_task_room(partition.writer, mailbox, parent, _NODE_BYTES)
         shown = key if screen_reason(self.request, mailbox, key) == key else ""
         opening = partition.tasks.subtasks.add(mailbox, parent, self.address, key, replace(child.opening, key=shown))
         if opening.task != child.opening.task:  # it runs again

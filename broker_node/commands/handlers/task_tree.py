@@ -12,6 +12,7 @@ from broker_node.access.control import Need
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskHead, TaskStore
 from broker_node.mailbox.tasks.tree import Node, node_name, own_node, place_fields, question_fields, read_nodes
 from mq9.clock import shown_ms
@@ -46,7 +47,7 @@ def handle(request: Request) -> None:
 def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
     head = None if mailbox.is_removed else TaskStore.read_head(mailbox, task)
     if head is None:
-        raise error("TASK_NOT_FOUND", task=task.decode("utf-8", "replace"))
+        raise missing_task(mailbox, task)
     first: list[object] = []
     if not after:
         root = own_node(mailbox, task, head)

@@ -37,6 +37,7 @@ def describe(mailbox: Mailbox, groups: GroupStore, clock: Clock, *, for_owner: b
         "rate_limit": definition.rate_limit,
         "overtake_limit": definition.overtake_limit,
         "retention": mailbox.shown_retention,
+        "task_keep": definition.task_keep_s,
         "group_keep": definition.group_keep_s,
         "dead_letter": definition.dead_letter if for_owner else definition.dead_letter and HIDDEN,
         "messages": mailbox.messages,

@@ -76,7 +76,9 @@ class Signals:
         if signal.digest:
             values[step_key(mailbox.id, StepRow.SIGNAL_ID, log.id, signal.digest)] = pack_u64(log.signals)
         rows: Rows = {(Table.STEP, key): seal(key, value) for key, value in values.items()}
-        mailbox.resize(sum([len(row or b"") for row in rows.values()]))
+        size_bytes = sum([len(row or b"") for row in rows.values()])
+        log.size_bytes += size_bytes
+        mailbox.resize(size_bytes)
         stage_rows(mailbox, rows)
         self._store.stage(mailbox, task, None)
         self._waits.on_signal(mailbox, task, signal.name)

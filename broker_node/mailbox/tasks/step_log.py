@@ -27,6 +27,8 @@ from mq9.protocol.usage import Usage
 
 NUMBER_MAX: Final = (1 << 63) - 1  # of a row
 _DELETED_TOGETHER: Final = 500  # rows; this takes about 2 ms
+_BYTES_PER_ROW: Final = 16 * 1024  # reading so much takes as long as deleting a row
+_SAMPLE_ROWS: Final = 16
 
 
 class StepLog(msgspec.Struct, array_like=True):
@@ -38,10 +40,19 @@ class StepLog(msgspec.Struct, array_like=True):
     round: int = 0  # retries that have discarded work
     retried_at: int = 0  # `last` at the latest retry
     cleanup: int = 0  # the number of its first step of the kind `cleanup`; 0: it has none
-    overdraft_bytes: int = 0  # of the steps that it has stored since its mailbox is full
+    overdraft_bytes: int = 0  # only release 0.6 uses it
     signals: int = 0  # their number
     continuation: tuple[int, int] | None = None  # tier and id of the message from waits.py, until it is processed
     usage: Usage | None = None  # of all its steps, also of those that a retry has dropped
+    size_bytes: int = 0  # of its steps and signals with their objects, about; 0 in a log of release 0.6
+    has_checkpoint: bool = False
+    is_trimmed: bool = False  # `trim_log` has removed rows
+    trimmed_signals: int = 0
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether it has steps or signals."""
+        return bool(self.ranges) or self.signals > self.trimmed_signals
 
     @property
     def count(self) -> int:
@@ -82,19 +93,51 @@ def _plan(mailbox: Mailbox, start: bytes, last: int, now_ms: int) -> None:
 
 def delete_dropped(mailboxes: Mailboxes, mailbox: Mailbox, target: bytes) -> int:
     """Delete the next rows that an EXPIRY row names. Returns the work for the reclaimer, in rows."""
-    backend, objects = mailbox.backend, mailboxes.large_objects
     start, last = target[:-8], unpack_u64(target[-8:])
+    with mailbox.backend.commit.atomic():
+        count, reached = _delete_page(mailboxes, mailbox, start, last)
+        if reached < last:
+            _plan(mailbox, start[:-8] + pack_u64(reached + 1), last, mailboxes.clock.wall_ms())
+    return RECLAIM_PER_TICK if reached < last else count
+
+
+def trim_log(mailboxes: Mailboxes, mailbox: Mailbox, log: StepLog) -> int:
+    """Delete the first durable steps or signals now, in an atomic block that then stages the task. Returns the work."""
+    size_before = mailbox.size_bytes
+    if log.ranges:
+        first, last = log.ranges[0]
+        count, reached = _delete_page(mailboxes, mailbox, step_key(mailbox.id, StepRow.STEP, log.id, first), last)
+        log.ranges[:1] = [(reached + 1, last)] if reached < last else []
+    else:
+        start = step_key(mailbox.id, StepRow.SIGNAL, log.id, log.trimmed_signals + 1)
+        count, log.trimmed_signals = _delete_page(mailboxes, mailbox, start, log.signals)
+    freed = size_before - mailbox.size_bytes
+    log.is_trimmed, log.size_bytes = True, max(log.size_bytes - freed, 0)
+    return count + min(freed, STEP_PAGE_BYTES) // _BYTES_PER_ROW
+
+
+def _delete_page(mailboxes: Mailboxes, mailbox: Mailbox, start: bytes, last: int) -> tuple[int, int]:
+    """Delete rows from this key up to the number `last`. Returns how many, and the number up to which none is left."""
+    backend, objects = mailbox.backend, mailboxes.large_objects
     limit = _DELETED_TOGETHER // ROWS_PER_LINK if objects.has_links(mailbox) else _DELETED_TOGETHER
     rows = backend.store.scan(Table.STEP, start, start[:-8] + pack_u64(last + 1), limit, STEP_PAGE_BYTES)
     keys = [key for key, _ in rows]
     size_bytes = sum([len(row) for _, row in rows])
+    backend.commit.batch.update({Table.STEP: dict.fromkeys(keys)})
+    for key in keys if objects.has_links(mailbox) else ():
+        objects.release(mailbox, step_link_key(key))
+    mailbox.resize(-size_bytes)
+    mailbox.after_ack_commit(ignore_result)  # so the mailbox returns to its stored size after a failure
     has_more = len(rows) == limit or size_bytes >= STEP_PAGE_BYTES
-    with backend.commit.atomic():
-        backend.commit.batch.update({Table.STEP: dict.fromkeys(keys)})
-        for key in keys if objects.has_links(mailbox) else ():
-            objects.release(mailbox, step_link_key(key))
-        mailbox.resize(-size_bytes)
-        mailbox.after_ack_commit(ignore_result)  # so the mailbox returns to its stored size after a failure
-        if has_more:
-            _plan(mailbox, keys[-1][:-8] + pack_u64(unpack_u64(keys[-1][-8:]) + 1), last, mailboxes.clock.wall_ms())
-    return RECLAIM_PER_TICK if has_more else len(rows)
+    return len(rows), unpack_u64(keys[-1][-8:]) if has_more else last
+
+
+def estimate_older_log(mailboxes: Mailboxes, mailbox: Mailbox, log: StepLog) -> None:
+    """Release 0.6 has stored neither the size nor `has_checkpoint`. The first rows stand for the others."""
+    if log.size_bytes or not log.ranges:
+        return
+    start, stop = (step_key(mailbox.id, StepRow.STEP, log.id, number) for number in (log.ranges[0][0], log.last + 1))
+    rows = mailbox.backend.store.scan(Table.STEP, start, stop, _SAMPLE_ROWS, STEP_PAGE_BYTES)
+    links = [mailboxes.large_objects.link(mailbox, step_link_key(key)) for key, _ in rows]
+    sample_bytes = sum(len(row) for _, row in rows) + sum(link.size for link in links if link is not None)
+    log.size_bytes, log.has_checkpoint = sample_bytes * log.count // max(len(rows), 1), True

@@ -20,9 +20,9 @@ from broker_node.storage.layout import StepRow, step_key, unpack_u64
 from broker_node.storage.object_rows import Link, step_link_key
 from broker_node.storage.records import seal, unseal
 from mq9.clock import Clock, shown_ms, stored_ms
-from mq9.errors import Mq9Error, error
+from mq9.errors import error
 from mq9.features import RESUMED_TASKS
-from mq9.limits import STEP_KEY_BYTES_MAX, STEP_OVERDRAFT_BYTES, STEP_PAGE_BYTES, TASK_STEPS_MAX
+from mq9.limits import STEP_KEY_BYTES_MAX, STEP_PAGE_BYTES, TASK_STEPS_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import StepItem, check_utf8
 from mq9.protocol.usage import Usage
@@ -97,7 +97,6 @@ class Steps:
     """Appends the steps of one partition."""
 
     def __init__(self, writer: MessageWriter, inputs: Inputs) -> None:
-        self._writer = writer
         self._inputs = inputs
         self._mailboxes = writer.mailboxes
 
@@ -108,26 +107,15 @@ class Steps:
         if log is not None and log.count + len(steps) > TASK_STEPS_MAX:
             raise error("INVALID_REQUEST", reason=f"a task can have {TASK_STEPS_MAX} steps; give a part of its work to subtasks")
 
-    def check_room(self, mailbox: Mailbox, task: Task, steps: list[Step]) -> int:
-        """The `overdraft_bytes` with these steps. Raises the error of a full mailbox if they are too many.
+    @staticmethod
+    def size_of(steps: list[Step]) -> int:
+        """The bytes of their rows, about."""
+        return sum([_ROW_BYTES + len(step.name) + len(step.error) + len(step.value) for step in steps])
 
-        A step is finished work, so a full mailbox accepts as much of a task as one result can have.
-        """
-        size_bytes = sum([_ROW_BYTES + len(step.name) + len(step.error) + len(step.value) for step in steps])
-        try:
-            self._writer.check_bytes(mailbox, size_bytes)
-        except Mq9Error:
-            used_bytes = task.head.log.overdraft_bytes if task.head.log is not None else 0
-            if used_bytes and used_bytes + size_bytes > STEP_OVERDRAFT_BYTES:
-                raise
-            return used_bytes + size_bytes
-        return 0
-
-    def append(self, mailbox: Mailbox, task: Task, steps: list[Step], *, link: Link | None, overdraft_bytes: int) -> None:
+    def append(self, mailbox: Mailbox, task: Task, steps: list[Step], *, link: Link | None) -> None:
         """Stage steps, in an atomic block that then stages the task. `link` is that of the upload with the last value."""
         head, batch = task.head, mailbox.backend.commit.batch
         log = head.ensure_log()
-        log.overdraft_bytes = overdraft_bytes
         now_ms = self._mailboxes.clock.wall_ms()
         steps[-1].object = link is not None
         for step in steps:
@@ -138,6 +126,8 @@ class Steps:
             row = seal(key, _encode(step))
             batch.put(Table.STEP, key, row)
             mailbox.resize(len(row))
+            log.size_bytes += len(row)
+            log.has_checkpoint |= step.kind == "checkpoint"
             if step.usage:
                 log.usage = step.usage + (log.usage or Usage())
             if step.kind == _CLEANUP and not log.cleanup:
@@ -145,6 +135,7 @@ class Steps:
                 if head.deadline_ms:  # the clean-up needs the input, which expires at the deadline
                     self._inputs.keep(mailbox, task)
         if link is not None:
+            log.size_bytes += link.size
             last_key = step_key(mailbox.id, StepRow.STEP, log.id, log.last)
             self._mailboxes.large_objects.attach(mailbox, step_link_key(last_key), link)
         self._mailboxes.counters.steps_stored += len(steps)

@@ -3,6 +3,7 @@
     cause                                     note, in the same commit
     a subtask has a new state or question     Report to each ancestor, which stores it as a node (tree.py)
     a task with children has ended            Cancel to each child, in steps
+    it has completed, and space is short      Dismiss to the completed ones, so that they can be evicted
     a subtask would expire, or is open        the same, every SUBTASK_CHECK_S
     the parent is gone or has completed       Dismiss, as the reply to a report; only then can the child expire
     a subtask waits, or has called a model    Report
@@ -17,6 +18,7 @@ Dismiss changes no state: its task may be in the middle of a change.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -27,7 +29,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
-from broker_node.mailbox.tasks.task_store import Family, Task, TaskEvent, TaskStore, put_row
+from broker_node.mailbox.tasks.task_store import Family, Task, TaskEvent, TaskHead, TaskStore, put_row
 from broker_node.mailbox.tasks.tree import Node, latest_node, node_id, node_of, own_node, read_nodes
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
@@ -50,6 +52,10 @@ def has_submitted_subtask(mailbox: Mailbox) -> bool:
     """Whether a subtask of any task waits for a worker of the mailbox."""
     start, stop = (step_key(mailbox.id, StepRow.SUBTASK, each, 0) for each in (0, 1))
     return bool(mailbox.backend.store.keys(Table.STEP, start, stop, 1))
+
+
+def _releases_children(head: TaskHead) -> bool:
+    return head.state is TaskState.COMPLETED and head.entry is not None
 
 
 class Subtasks:
@@ -181,10 +187,13 @@ class Subtasks:
         with mailbox.backend.commit.atomic():
             self._plan_step(mailbox, task, nodes[-1].id if nodes else None)
             for node in nodes:
-                # A child that has failed may run again, and its report may be on its way.
-                if node.parent == head.opening.node and node.state is not TaskState.COMPLETED:
-                    note = Cancel(node.task, f"its parent has ended: {head.state}")
-                    self._transfers.send_note(mailbox.backend, mailbox.address, node.address, note)
+                if node.parent != head.opening.node:
+                    continue
+                send = partial(self._transfers.send_note, mailbox.backend, mailbox.address, node.address)
+                if node.state is not TaskState.COMPLETED:  # one that has failed may run again, with its report on the way
+                    send(Cancel(node.task, f"its parent has ended: {head.state}"))
+                elif _releases_children(head):
+                    send(Dismiss(node.task, "", is_released=True))
         return 1 + len(nodes) * SUBTASK_DEPTH_MAX
 
     # --- The child ------------------------------------------------------------------------------------------------
@@ -192,7 +201,8 @@ class Subtasks:
     def on_state(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
         """A staged task with relatives has a new state or a new question."""
         head, family = task.head, task.head.family
-        if head.has_ended and family is not None and (family.open_children or (head.rerun_id and family.descendants)):
+        tells_all = head.rerun_id or _releases_children(head)
+        if head.has_ended and family is not None and (family.open_children or (tells_all and family.descendants)):
             self._plan_step(mailbox, task, 0)
         if head.opening.ancestors:
             self._list_if_submitted(mailbox, task)

@@ -60,6 +60,8 @@ class GroupHead(msgspec.Struct, array_like=True):
     account: str | None = None  # that has created it; while it has no task, it counts in unused.py
     of_subtasks: int = 0  # how many of the latest questions are those of descendants
     reruns: int = 0  # ends that are void, because their tasks have run again
+    changed_ms: int = 0  # its expiry counts from this time; 0 in a head of release 0.6
+    evicted: int = 0  # tasks. Their rows here serve only deduplication, and do not count toward a limit
 
     @property
     def end_rows(self) -> int:
@@ -335,6 +337,23 @@ class TaskGroups:
         key = task_key(mailbox.id, task.head.task_group, TaskGroupRow.MEMBER, task.head.index)
         return {(Table.TASK_GROUP, key): seal(key, _encode(member))}
 
+    def on_evicted(self, mailbox: Mailbox, task: Task) -> None:
+        """A task of a group is evicted, in an atomic block."""
+        if (head := self._head_of(mailbox, task)) is not None:
+            head.evicted += 1
+            mailbox.resize(-_MEMBER_BYTES)
+            self._reschedule(mailbox, task, head)
+
+    def reschedule(self, mailbox: Mailbox, task: Task) -> None:
+        """Apply a new `task_keep` to the group of a task, in an atomic block. The latest task must come first."""
+        if (head := self.find(mailbox, task.head.task_group)) is not None:
+            head.changed_ms = head.changed_ms or task.head.updated_ms
+            self._reschedule(mailbox, task, head)
+
+    def _reschedule(self, mailbox: Mailbox, task: Task, head: GroupHead) -> None:
+        is_idle = head.changed_ms and head.ends == head.sent
+        self._put(mailbox, task.head.task_group, head, {}, _expiry_ms(mailbox, head) if is_idle else head.due_ms)
+
     def stop_if_canceled(self, mailbox: Mailbox, task: Task) -> None:
         """A worker is about to get a task of a group. Cancel the task now, if the steps have not reached it."""
         head = None if task.head.has_ended else self._head_of(mailbox, task)
@@ -357,6 +376,9 @@ class TaskGroups:
         with mailbox.backend.commit.atomic():
             if head.ends < head.sent:
                 return self._cancel_next(mailbox, group, head, now_ms)
+            if not head.is_expired and head.changed_ms and _expiry_ms(mailbox, head) > now_ms:  # `task_keep` has grown
+                self._put(mailbox, group, head, {}, _expiry_ms(mailbox, head))
+                return 1
             return self._delete_next(mailbox, group, head, now_ms)
 
     def _cancel_next(self, mailbox: Mailbox, group: bytes, head: GroupHead, now_ms: int) -> int:
@@ -398,7 +420,10 @@ class TaskGroups:
             head.position, head.sent, head.ends = index + 1, head.sent - 1, head.ends - 1
             rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)] = None
             rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.END, head.ends)] = None
-            mailbox.resize(-_MEMBER_BYTES)
+            if head.evicted:
+                head.evicted -= 1
+            else:
+                mailbox.resize(-_MEMBER_BYTES)
             if used >= _STEP_TASKS * _ROWS_PER_TASK:
                 self._put(mailbox, group, head, rows, now_ms + 1)
                 used = RECLAIM_PER_TICK
@@ -433,14 +458,9 @@ class TaskGroups:
 
     def _stage(self, mailbox: Mailbox, group: bytes, head: GroupHead, rows: Rows) -> None:
         """Stage a change, with the time of the next step."""
-        now_ms = self._clock.wall_ms()
-        if head.ends < head.sent:
-            due_ms = (head.due_ms or now_ms + 1) if head.is_canceled else 0
-        elif head.has_ended:
-            due_ms = now_ms + keep_ms(mailbox)
-        else:  # the coordinator may return, and send the rest
-            due_ms = now_ms + max(keep_ms(mailbox), TASK_DEDUP_WINDOW_S * 1000)
-        self._put(mailbox, group, head, rows, due_ms)
+        head.changed_ms = now_ms = self._clock.wall_ms()
+        cancel_ms = (head.due_ms or now_ms + 1) if head.is_canceled else 0
+        self._put(mailbox, group, head, rows, cancel_ms if head.ends < head.sent else _expiry_ms(mailbox, head))
 
     @staticmethod
     def _put(mailbox: Mailbox, group: bytes, head: GroupHead, rows: Rows, due_ms: int) -> None:
@@ -453,6 +473,14 @@ class TaskGroups:
         key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
         rows[Table.TASK_GROUP, key] = seal(key, _encode(head))
         stage_rows(mailbox, rows)
+
+
+def _expiry_ms(mailbox: Mailbox, head: GroupHead) -> int:
+    """When a group without open tasks is deleted."""
+    window_ms = TASK_DEDUP_WINDOW_S * 1000
+    if not head.has_ended:  # the coordinator may return, and send the rest
+        return head.changed_ms + max(keep_ms(mailbox), window_ms)
+    return head.changed_ms + (window_ms if 0 < head.evicted == head.sent else keep_ms(mailbox))
 
 
 def _subtask_question_row(mailbox: Mailbox, task: Task, number: int) -> tuple[Table, bytes]:

@@ -23,10 +23,11 @@ from typing import Final, Protocol
 
 import msgspec
 
-from broker_node.base.callbacks import Done
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.reading.continued import delete_continued, put_continued
+from broker_node.mailbox.tasks.ledger import Entry, Rank, evicted, missing_task
 from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.step_log import StepLog, drop_log
 from broker_node.mailbox.tasks.task_options import TaskOptions
@@ -45,7 +46,8 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.object_rows import Link, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error
+from mq9.features import EVICTED_TASKS
 from mq9.limits import SUBTASK_CHECK_S, SUBTASKS_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage
@@ -54,6 +56,7 @@ OWN_NODE: Final = 0  # names a task in its own tree
 _ROWS_BYTES: Final = 256  # the head, its EXPIRY row and its TASK_ORDER row, about
 _RECENT_MAX: Final = 4096  # tasks without staged changes that stay in memory
 _RECENT_IN_SLOT_MAX: Final = 128  # the same for each slot of a shard
+_LAZY_BYTES_MAX: Final = 32 * 1024  # of changes that wait for the commit of another request
 # Each access to a member of an enum takes as long as a call.
 _TASK: Final = Table.TASK
 _ORDER: Final = Table.TASK_ORDER
@@ -171,6 +174,10 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     cleanup: bytes = b""  # the id of its clean-up task
     cleanup_of: bytes = b""  # the reverse
     not_before_ms: int = 0  # no worker gets this clean-up task earlier
+    overdraft_bytes: int = 0  # that it has stored since the shared overdraft is used up
+    read_ms: int = 0  # when a caller first got its result; 0: not yet
+    entry: Entry | None = None  # in the ledger of its mailbox
+    has_lost_output: bool = False  # it was trimmed
 
     def ensure_log(self) -> StepLog:
         """`log`, which is new if the task had none."""
@@ -192,6 +199,21 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
         own = self.log.usage if self.log is not None else None
         below = self.family.usage if self.family is not None else None
         return own + below if own and below else own or below
+
+    @property
+    def has_parent(self) -> bool:
+        """Whether it is a subtask whose result and output a parent may still read."""
+        return bool(self.opening.ancestors) and not self.is_released
+
+    @property
+    def can_trim(self) -> bool:
+        """Whether it has steps, signals, or live output that no parent reads."""
+        return (self.log is not None and self.log.has_rows) or (self.output_size > 0 and not self.has_parent)
+
+    @property
+    def is_trimmed(self) -> bool:
+        """Whether some of these were evicted."""
+        return self.has_lost_output or (self.log is not None and self.log.is_trimmed)
 
     @property
     def has_result_files(self) -> bool:
@@ -300,8 +322,11 @@ class TaskEvents(Protocol):
     def on_related(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
         """A staged task with relatives has a new state or a new question."""
 
-    def on_subtask_deleted(self, mailbox: Mailbox, task: Task) -> None:
-        """A completed subtask is deleted before its parent has released it."""
+    def on_rank(self, mailbox: Mailbox, task: Task) -> None:
+        """A task that has ended or has an entry is about to be staged, and its mailbox may have a ledger."""
+
+    def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
+        """The deletion of a task is staged."""
 
     def on_committed(self, mailbox: Mailbox, task_id: bytes) -> None:
         """The change of a task for which requests wait is durable."""
@@ -312,6 +337,7 @@ class TaskStore:
 
     def __init__(self, mailboxes: Mailboxes, events: TaskEvents) -> None:
         self._clock = mailboxes.clock
+        self._owner = mailboxes.owner
         self._flows = mailboxes.flows
         self._outputs = mailboxes.outputs
         self._objects = mailboxes.large_objects
@@ -336,11 +362,18 @@ class TaskStore:
         return self.read_head(mailbox, task) if found is None else found.head
 
     def get_durable(self, mailbox: Mailbox, task: bytes) -> TaskHead:
-        """`durable_head`, but it raises TASK_NOT_FOUND."""
+        """`durable_head`, but it raises TASK_NOT_FOUND or TASK_EVICTED."""
         head = None if mailbox.is_removed else self.durable_head(mailbox, task)
         if head is None:
-            raise error("TASK_NOT_FOUND", task=task.decode("utf-8", "replace"))
+            raise missing_task(mailbox, task)
         return head
+
+    def get_log(self, mailbox: Mailbox, task: bytes) -> StepLog:
+        """The durable lists of steps and signals. Raises TASK_EVICTED also if only they are gone."""
+        log = self.get_durable(mailbox, task).log or StepLog(0)
+        if log.is_trimmed:
+            raise evicted(task, "steps and signals")
+        return log
 
     def has_open_cleanup(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the task has a clean-up task that has not ended."""
@@ -407,17 +440,45 @@ class TaskStore:
             self._release_work(mailbox, task, has_event=event is not None)
         elif snapshot:
             self._put_snapshot(mailbox, task, snapshot)
+        if mailbox.hints.has_ledger is not False and (head.entry is not None or head.state in ENDED):
+            self._events.on_rank(mailbox, task)
         if head.has_times:
             self._schedule(mailbox, task)
         key = task.head_key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
         mailbox.backend.commit.batch.put(_TASK, key, seal(key, _encode(head)))
         mailbox.resize(head.size - size_before)
         self._await_commit(mailbox, task)
-        if event is None or not (head.family or head.opening.ancestors):
-            return
-        # Relatives learn each new state. A task that asks can replace its question without one.
+        if event is not None and (head.family or head.opening.ancestors):
+            self._tell_relatives(mailbox, task, event, previous)
+
+    def _tell_relatives(self, mailbox: Mailbox, task: Task, event: TaskEvent, previous: TaskState | None) -> None:
+        """They learn each new state. A task that asks can replace its question without one."""
         if event.state is not previous or previous in ASKING:
             self._events.on_related(mailbox, task, event)
+
+    def mark_read(self, mailbox: Mailbox, task_id: bytes) -> None:
+        """A caller gets the result. Without a ledger, this is not worth a commit of its own."""
+        task, commit = self.find(mailbox, task_id), mailbox.backend.commit
+        if task is None or task.head.read_ms or self._owner.feature_level < EVICTED_TASKS:
+            return
+        task.head.read_ms = self._clock.wall_ms()
+        if task.head.entry is not None:
+            self.change(mailbox, task, None)
+            return
+        key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
+        commit.batch.put(_TASK, key, seal(key, _encode(task.head)))
+        if not task.staged:
+            self._remember(mailbox, task)
+        if commit.batch.bytes_staged > _LAZY_BYTES_MAX:
+            commit.then(ignore_result)
+
+    def evict_output(self, mailbox: Mailbox, task: Task) -> None:
+        """Remove the stored output, in an atomic block that then stages or deletes the task."""
+        head = task.head
+        self._put_json(mailbox, task, TaskRow.OUTPUT, b"")
+        mailbox.resize(-head.output_size)
+        head.size -= head.output_size
+        head.output_size, head.has_lost_output = 0, True
 
     def _release_work(self, mailbox: Mailbox, task: Task, *, has_event: bool) -> None:
         """The task has ended: drop what only a later attempt would need, and store its live output."""
@@ -545,6 +606,8 @@ class TaskStore:
             due_ms = head.check_ms
         elif head.state in ENDED:
             due_ms = 0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)  # its group deletes it
+            if head.entry is not None and head.entry.rank is Rank.NEEDED:
+                due_ms = min(filter(None, (due_ms, head.entry.time_ms)), default=0)
         else:
             answer_ms = head.ask.deadline_ms if head.ask else 0
             of_wait = (head.wait.ends_ms, head.wait.probe_ms) if head.wait else ()
@@ -564,11 +627,14 @@ class TaskStore:
         if not task.staged and mailbox.staged.tasks.get(task.id) is task:
             del mailbox.staged.tasks[task.id]
             if failure is None and not task.is_deleted:
-                if len(self._recent) >= self._recent_max:
-                    self._recent.clear()
-                self._recent[mailbox.id, task.id] = task
+                self._remember(mailbox, task)
         if task.id in mailbox.waiters.task_watches:
             self._events.on_committed(mailbox, task.id)
+
+    def _remember(self, mailbox: Mailbox, task: Task) -> None:
+        if len(self._recent) >= self._recent_max:
+            self._recent.clear()
+        self._recent[mailbox.id, task.id] = task
 
     def delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
         """Delete all rows of a task without staged events. Returns their number. With an open clean-up, it expires later."""
@@ -607,7 +673,6 @@ class TaskStore:
         if task.head.object_bytes is not None:
             self._objects.release(mailbox, result_key(mailbox, task.id))
         self._await_commit(mailbox, Task(task.id, task.head, is_deleted=True))
-        if task.head.opening.ancestors and not task.head.is_released and task.head.state is TaskState.COMPLETED:
-            self._events.on_subtask_deleted(mailbox, task)
+        self._events.on_deleted(mailbox, task)
         mailbox.backend.commit.then(done)
         return len(keys)

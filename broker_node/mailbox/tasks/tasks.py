@@ -31,15 +31,18 @@ from broker_node.mailbox.tasks.attempt_log import put_traceback
 from broker_node.mailbox.tasks.cleanups import Cleanups
 from broker_node.mailbox.tasks.events import SessionCopies
 from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.moves import Moves
 from broker_node.mailbox.tasks.notes import DropLetter, LetterStored, Lost, MovedSignal, Probe, Report, decode_note
+from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.ranking import Ranking
 from broker_node.mailbox.tasks.reruns import Reruns
 from broker_node.mailbox.tasks.signals import Signals
 from broker_node.mailbox.tasks.steps import Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import inherit, options_in
-from broker_node.mailbox.tasks.task_store import Attempt, Task, TaskEvent, TaskHead, TaskStore, result_key
+from broker_node.mailbox.tasks.task_store import Attempt, Task, TaskEvent, TaskHead, TaskStore, keep_ms, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.mailbox.tasks.tree import Node
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
@@ -64,6 +67,7 @@ class Tasks:
 
     def __init__(self, writer: MessageWriter, transfers: Transfers) -> None:
         self.store = TaskStore(writer.mailboxes, self)
+        self.ranking = Ranking(writer.mailboxes, self.store)
         self.watches = TaskWatches(writer.mailboxes, self.store)
         self.groups = TaskGroups(writer, self.store, self.watches.on_changed)
         self.subtasks = Subtasks(writer.mailboxes, self.store, transfers, self.groups, self._on_node)
@@ -83,10 +87,10 @@ class Tasks:
         self.delays = transfers.delay_queue
 
     def get(self, mailbox: Mailbox, task_id: bytes) -> Task:
-        """The task with its latest changes. Raises TASK_NOT_FOUND."""
+        """The task with its latest changes. Raises TASK_NOT_FOUND or TASK_EVICTED."""
         task = self.store.find(mailbox, task_id)
         if task is None:
-            raise error("TASK_NOT_FOUND", task=task_id.decode("utf-8", "replace"))
+            raise missing_task(mailbox, task_id)
         return task
 
     def get_open(self, mailbox: Mailbox, task_id: bytes) -> Task:
@@ -102,8 +106,14 @@ class Tasks:
     def on_related(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
         self.subtasks.on_state(mailbox, task, event)
 
-    def on_subtask_deleted(self, mailbox: Mailbox, task: Task) -> None:
-        self.subtasks.on_deleted(mailbox, task)
+    def on_rank(self, mailbox: Mailbox, task: Task) -> None:
+        self.ranking.update(mailbox, task)
+
+    def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
+        if task.head.entry is not None:
+            self.ranking.remove(mailbox, task)
+        if task.head.has_parent and task.head.state is TaskState.COMPLETED:
+            self.subtasks.on_deleted(mailbox, task)
 
     def _on_node(self, mailbox: Mailbox, task: Task, node: Node) -> None:
         self._waits.on_node(mailbox, task, node)
@@ -125,6 +135,8 @@ class Tasks:
             self._writer.retention.on_released(mailbox)
         if task.head.delayed_ms and event.state in ENDED:
             self._remove_delayed(mailbox, task)
+        if self._writer.mailboxes.quotas.crowded and event.state in ENDED:
+            self._writer.mailboxes.events.pressure.on_finished(mailbox)
         if task.head.opening.session:
             self.sessions.copy_event(mailbox, task, event, result)
 
@@ -428,13 +440,13 @@ class Tasks:
             task = Task(task_id, TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, TaskOpening(task_id)))
         else:
             task = self.get_open(mailbox, task_id)
-        overdraft_bytes = self._check_update(mailbox, task, update, is_new=is_new)
+        self._check_update(mailbox, task, update, is_new=is_new)
         state = update.state or task.head.state
         if update.fence:
             task, state = self._update_delivery(mailbox, task, update)
         elif update.if_generation != task.head.generation:
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
-        self._stage_attachments(mailbox, task, update, overdraft_bytes)
+        self._stage_attachments(mailbox, task, update)
         is_first = not task.head.generation  # a task begins with an event
         has_event = is_first or update.is_event
         if not (has_event or update.changes_rows):
@@ -448,33 +460,34 @@ class Tasks:
             self.subtasks.report_work(mailbox, task)
         mailbox.backend.commit.then(done)
 
-    def _stage_attachments(self, mailbox: Mailbox, task: Task, update: TaskUpdate, overdraft_bytes: int) -> None:
+    def _stage_attachments(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
         """Stage the steps, the objects and the traceback of an update. The caller then stages the task."""
         has_value = update.result or update.snapshot
         if update.steps:
             link = None if has_value else update.link  # a request has one object, which belongs to the value first
-            self._steps.append(mailbox, task, update.steps, link=link, overdraft_bytes=overdraft_bytes)
+            self._steps.append(mailbox, task, update.steps, link=link)
         if has_value:
             self._attach_objects(mailbox, task, update)
         if update.traceback:
             put_traceback(mailbox, task, update.traceback)
 
-    def _check_update(self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool) -> int:
-        """Raise an error if the update cannot be stored. Returns the result of `Steps.check_room`."""
+    def _check_update(self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool) -> None:
+        """Raise an error if the update cannot be stored."""
         is_last = not is_new and update.state in ENDED  # a full mailbox must not lose the result of finished work
-        size, overdraft_bytes = len(update.event) + len(update.result) + len(update.snapshot), 0
-        if size and not is_last:
-            self._writer.check_room(mailbox, size)
+        size = len(update.event) + len(update.result) + max(len(update.snapshot) - task.head.snapshot_size, 0)
         if update.steps:
             self._steps.check_count(task, update.steps)
-            overdraft_bytes = 0 if is_last else self._steps.check_room(mailbox, task, update.steps)
+            size += self._steps.size_of(update.steps)
+        if is_new:
+            self._writer.check_room(mailbox, size)
+        elif size and not is_last:
+            check_task_room(self._writer, mailbox, task, size)
         if update.wait is not None:
             self._waits.check(mailbox, task)
         if not update.fence and task.head.is_waiting and not is_last and update.state not in (None, TaskState.WORKING):
             raise error("INVALID_REQUEST", reason="the task waits, so it can only end, or keep the state working")
         if update.link is not None:  # while the request waited, the object may have got another owner
             self._objects.find_upload(mailbox, update.link.digest, update.link.parts)
-        return overdraft_bytes
 
     def _attach_objects(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
         """Replace the objects of the result and of the snapshot."""
@@ -600,8 +613,8 @@ class Tasks:
         head.due_ms = 0
         if head.cancel_after is not None:
             return self.subtasks.cancel_next(mailbox, task)
-        if head.has_ended and (head.is_released or not head.opening.ancestors):
-            return self.store.delete(mailbox, task, ignore_result)
+        if head.has_ended and not head.has_parent:
+            return self._expire(mailbox, task, now_ms)
         head.check_ms = head.check_ms and max(head.check_ms, now_ms + 1)  # not the time of the row that is being deleted
         if head.has_ended:
             self.subtasks.check_parent(mailbox, task)
@@ -619,6 +632,13 @@ class Tasks:
         else:
             self.subtasks.check_parent(mailbox, task)
         return 4 + 4 * len(head.opening.ancestors)
+
+    def _expire(self, mailbox: Mailbox, task: Task, now_ms: int) -> int:
+        """Delete a finished task, unless its time was that of a shorter `task_keep`, or of a check of its rank."""
+        if not task.head.task_group and task.head.updated_ms + keep_ms(mailbox) <= now_ms:
+            return self.store.delete(mailbox, task, ignore_result)
+        self.store.change(mailbox, task, None)
+        return 4
 
     def _answer_by_default(self, mailbox: Mailbox, task: Task, default: bytes) -> None:
         """A full mailbox accepts the message too: the default had its room as a part of the question."""

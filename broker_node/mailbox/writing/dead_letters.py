@@ -11,8 +11,6 @@ A letter that cannot move now *waits*: it stays unacknowledged, and no worker ge
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -21,7 +19,7 @@ import msgspec
 from broker_node.access.control import Need
 from broker_node.access.stops import Activity
 from broker_node.base.callbacks import ignore_result
-from broker_node.base.timers import Timer
+from broker_node.mailbox.mailbox_parts import WaitingLetters
 from broker_node.mailbox.model import DEAD_LETTERS_DESC, Definition, Mailbox, MessageRef, Transfer
 from broker_node.mailbox.reading.ack_processor import AckProcessor
 from broker_node.mailbox.reading.delivery import DELAYED, Delivery
@@ -30,13 +28,14 @@ from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import DEAD_LETTER, Offer, admit
 from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.mailbox.writing.opened_tasks import remember_task
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import message_key, tier_range
 from broker_node.storage.records import message_size
 from mq9.backoff import next_pause
 from mq9.clock import Clock, shown_ms
-from mq9.errors import Mq9Error, NotLoaded
+from mq9.errors import CapacityError, Mq9Error, NotLoaded
 from mq9.features import TASKS
 from mq9.protocol.headers import dead_letter_header, task_in
 from mq9.protocol.message import Fetched
@@ -63,15 +62,6 @@ class _Letter(NamedTuple):
     has_file: bool
     original: Fetched  # the message that has failed, or the first one of its task
     reason: str
-
-
-@dataclass(slots=True, eq=False)
-class WaitingLetters:
-    """Those of one mailbox. They are tried one after the other."""
-
-    groups: OrderedDict[Delivery, Group] = field(default_factory=OrderedDict)
-    timer: Timer | None = None  # for the next attempt
-    pause_s: float = 0.0  # before it
 
 
 def needs_of(address: bytes, source: Definition) -> tuple[Need, Need]:
@@ -156,7 +146,7 @@ class DeadLetters:
             if self.mailboxes.owner.feature_level < TASKS:  # there are no DELIVERY rows, so a later FETCH tries again
                 self._fetcher.leases.delay(mailbox, group, [delivery], _RETRY_S)
                 return
-            self._wait(mailbox, group, delivery, reason, ends_task=False)
+            self._wait(mailbox, group, delivery, reason, ends_task=isinstance(failure, CapacityError) and original is item)
             self.enqueue(mailbox, group, delivery, has_failed=True)
             return
         with mailbox.backend.commit.atomic():
@@ -184,6 +174,7 @@ class DeadLetters:
         if copied is not None and len(mailbox.groups) == 1:
             message = copied.message
             moved = MessageRef(copied.tier, copied.msg_id, message_size(message), message.expires_ms, message.key)
+            remember_task(self.mailboxes, mailbox, copied.msg_id, message.header, message.create_ms)
             self.deleter.stage(mailbox, moved)
             mailbox.after_ack_commit(self._on_removed, mailbox, moved)
         else:

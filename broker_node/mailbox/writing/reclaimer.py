@@ -10,20 +10,22 @@ step also updates `is_writable` of the two backends.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Final
 
 from broker_node.base.scans import Scan
 from broker_node.mailbox.archive.archiver import Archiver
-from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
+from broker_node.mailbox.tasks.keep_changes import continue_keep_change
+from broker_node.mailbox.tasks.ledger import set_tombstone, tombstone_end_ms
+from broker_node.mailbox.tasks.pressure import Pressure
 from broker_node.mailbox.tasks.step_log import delete_dropped
 from broker_node.mailbox.tasks.tasks import Tasks
-from broker_node.mailbox.writing.deleter import MessageDeleter
 from broker_node.mailbox.writing.expired_rows import ExpiredRows
 from broker_node.mailbox.writing.files import ROWS_PER_LINK
-from broker_node.mailbox.writing.retention import Retention
+from broker_node.mailbox.writing.opened_tasks import expire_block
+from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     ExpiryKind,
@@ -44,7 +46,10 @@ _MAILBOX_TABLES: Final = (
     Table.TASK_ORDER, Table.ARCHIVE, Table.SCHEDULE, Table.FAIR_KEY, Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK,
     Table.SUBJECT, Table.CONSUMER, Table.STEP,
 )  # fmt: skip
-_OF_MAILBOX: Final = (ExpiryKind.TASK, ExpiryKind.TASK_GROUP, ExpiryKind.STEPS, ExpiryKind.UPLOAD, ExpiryKind.DELAYED)
+_OF_MAILBOX: Final = (
+    ExpiryKind.TASK, ExpiryKind.TASK_GROUP, ExpiryKind.STEPS, ExpiryKind.UPLOAD, ExpiryKind.DELAYED, ExpiryKind.TOMBSTONE,
+    ExpiryKind.OPENED, ExpiryKind.KEEP_CHANGE,
+)  # fmt: skip
 
 _TURN: Final = 100  # rows that are examined between two checks of the time
 _ROWS_PER_EXPIRED: Final = 2  # a scan reads this many rows in the time in which one is deleted
@@ -55,14 +60,13 @@ _SHARD_REST_S: Final = 1.0  # after a search in a shard has found nothing: a bro
 class Reclaimer:
     """Reclaims the space of one partition. Its owner calls `step` every RECLAIM_TICK_S, and `close` once."""
 
-    def __init__(
-        self, mailboxes: Mailboxes, deleter: MessageDeleter, archiver: Archiver, tasks: Tasks, retention: Retention
-    ) -> None:
-        self.mailboxes = mailboxes
-        self.deleter = deleter
+    def __init__(self, writer: MessageWriter, archiver: Archiver, tasks: Tasks, pressure: Pressure) -> None:
+        self.mailboxes = mailboxes = writer.mailboxes
+        self.deleter = writer.deleter
         self.archiver = archiver
         self.tasks = tasks
-        self.retention = retention
+        self.retention = writer.retention
+        self.pressure = pressure
         self.running: set[StorageBackend] = set()  # backends whose last deletions are not durable, or not complete
         self.expired = {backend: ExpiredRows(backend) for backend in (mailboxes.durable, mailboxes.memory)}
         self.rests_until_s: dict[StorageBackend, float] = {}
@@ -97,7 +101,8 @@ class Reclaimer:
 
     def _has_work(self, backend: StorageBackend) -> bool:
         """Whether there may be something to delete. A broker with many idle partitions asks this often."""
-        if backend.crowded or not backend.is_writable or self.mailboxes.full_accounts or self.mailboxes.audit is not None:
+        is_full = not backend.is_writable or self.mailboxes.full_accounts
+        if is_full or backend.crowded or self.pressure.has_work or self.mailboxes.audit is not None:
             return True
         clock = self.mailboxes.clock
         if backend.next_expiry_ms <= clock.wall_ms():  # also during a rest, because a task may sleep until this time
@@ -126,12 +131,8 @@ class Reclaimer:
             yield _ROWS_PER_EXPIRED * used
         removed = self._try(self._empty_trash, backend, RECLAIM_PER_TICK)
         yield removed // _KEYS_PER_ROW
-        relieved = 0
-        for used in self.retention.relieve(backend):
-            relieved += used
-            yield used
-            if relieved >= RECLAIM_PER_TICK:
-                break
+        relieved = yield from _one_tick_of(self.pressure.relieve(backend))
+        relieved += yield from _one_tick_of(self.retention.relieve(backend))
         audit = self.mailboxes.audit if backend is self.mailboxes.durable else None
         old = audit.delete_old(RECLAIM_PER_TICK) if audit is not None else 0
         self.expired[backend].end_pass()
@@ -246,7 +247,16 @@ class Reclaimer:
         if kind == ExpiryKind.UPLOAD:
             self.mailboxes.large_objects.on_upload_due(mailbox, key[8:])
             return ROWS_PER_LINK
-        self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
+        now_ms = self.mailboxes.clock.wall_ms()
+        if kind == ExpiryKind.KEEP_CHANGE:
+            return continue_keep_change(self.tasks, mailbox, key, now_ms)
+        if kind == ExpiryKind.DELAYED:
+            self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
+        elif kind == ExpiryKind.OPENED:
+            expire_block(mailbox, key, now_ms)
+        elif 0 < tombstone_end_ms(mailbox, key[8:]) <= now_ms:
+            with mailbox.backend.commit.atomic():
+                set_tombstone(mailbox, key[8:], 0)
         return 0
 
     def _expire_messages(self, backend: StorageBackend, mailbox: Mailbox | None, keys: list[bytes]) -> None:
@@ -303,3 +313,14 @@ class Reclaimer:
                 batch.delete(Table.TRASH, trash_key)
                 used += 1
         return used
+
+
+def _one_tick_of(steps: Iterator[int]) -> Generator[int, None, int]:
+    """Yields the work of each step, up to RECLAIM_PER_TICK, and returns the sum."""
+    work = 0
+    for used in steps:
+        work += used
+        yield used
+        if work >= RECLAIM_PER_TICK:
+            break
+    return work

@@ -14,6 +14,7 @@ A group that is created later reads what is left. These messages always stay:
 
 A SEND that finds no room removes some messages in its own commit (`make_room`). The reclaimer calls `relieve`, which removes
 them before a mailbox is full. `Sweep` remembers how far a mailbox was searched, so that no search reads all of it again.
+If messages do not free enough, finished tasks give way (tasks/pressure.py).
 """
 
 from __future__ import annotations
@@ -28,16 +29,18 @@ from broker_node.base.loops import read_messages
 from broker_node.mailbox.host import ArchivePace
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, StorageBackend
+from broker_node.mailbox.quota_use import Fill
 from broker_node.mailbox.reading.group import Group, TierCursor
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.mailbox.writing.opened_tasks import remember_task
 from broker_node.mailbox.writing.unused import read_unused, unused_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, mailbox_range, shard_range, tier_range, unpack_u64
 from broker_node.storage.records import MessageHead, unpack_head
-from mq9.errors import StorageError, error
+from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import COUNTED_USERS
-from mq9.limits import ACCOUNT_SHARE
+from mq9.limits import ACCOUNT_SHARE, RECLAIM_PER_TICK, TRIM_FRACTION
 from mq9.protocol.headers import TASK_START, is_for_archive, task_in
 
 _SPARE: Final = 16  # the reclaimer keeps a sixteenth of a mailbox free
@@ -49,6 +52,7 @@ _FRUITLESS_MAX: Final = 2  # steps of one SEND that may find nothing; then the c
 _ROUND_S: Final = 5.0  # between two searches of all mailboxes, while the disk or an account is full
 _MAILBOXES_PER_TURN: Final = 16  # that such a search examines together
 _PURGE: Final = "the owner removes them with MAILBOX.PURGE or `mq9 mailbox purge --what`"
+_OPEN_TASKS: Final = "Open tasks use the space, with their inputs and steps: run their agent, answer them, or cancel some"
 _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many messages
 
 
@@ -71,13 +75,14 @@ class Retention:
         for backend in (mailboxes.durable, mailboxes.memory):
             backend.crowded_id = self._messages_max - self._spare_messages
             backend.crowded_bytes = self._bytes_max - self._spare_bytes
+            backend.watched_bytes = int(self._bytes_max * TRIM_FRACTION)
 
     # --- For a SEND -----------------------------------------------------------------------------------------------
 
     def make_room(self, mailbox: Mailbox, messages: int, size: int, advice: str = "") -> None:
         """Make room for so many more messages and bytes.
 
-        Raises MAILBOX_FULL if acknowledged and expired messages do not have enough, or UNAVAILABLE if that is not known yet.
+        Raises MAILBOX_FULL if old messages and finished tasks do not have enough, or UNAVAILABLE if that is not known yet.
         """
 
         def has_room() -> bool:
@@ -87,16 +92,26 @@ class Retention:
         is_searched = self._sweep_until(mailbox, has_room)
         if has_room():
             return
-        has_more_expired = self._mailboxes.events.expire_now(mailbox.backend)
-        if has_room():
-            return
-        if has_more_expired or not is_searched:
-            mailbox.backend.crowded[mailbox] = None
-            raise error("UNAVAILABLE", reason=f"mailbox {mailbox.name} is full, and old messages are being removed; retry")
-        limit = f"{self._bytes_max} bytes" if mailbox.size_bytes + size > self._bytes_max else f"{self._messages_max} messages"
-        raise error(
-            "MAILBOX_FULL", name=mailbox.name, reason=f"{limit}. {advice or self._unused_note(mailbox) + self._advice(mailbox)}"
-        )
+        has_more = self._mailboxes.events.expire_now(mailbox.backend) or not is_searched
+        fill = self._room.of_mailbox(mailbox)
+        if (missing := fill.above(1) + size) > 0 and size <= self._bytes_max:
+            has_more |= self._mailboxes.events.pressure.make_room(mailbox, missing, fill)
+        if not has_room():
+            raise self._being_removed(mailbox) if has_more else self.full(mailbox, size, advice)
+
+    @staticmethod
+    def _being_removed(mailbox: Mailbox) -> Mq9Error:
+        mailbox.backend.crowded[mailbox] = None
+        return error("UNAVAILABLE", reason=f"mailbox {mailbox.name} is full, and old messages are being removed; retry")
+
+    def full(self, mailbox: Mailbox, size: int, advice: str = "") -> Mq9Error:
+        """MAILBOX_FULL for so many more bytes. Without `advice`, it says what uses the space."""
+        limit = f"{self._messages_max} messages"
+        if mailbox.size_bytes + size > self._bytes_max:
+            limit = f"{self._bytes_max} bytes"
+            advice = advice or self._mailboxes.events.pressure.explain(mailbox)
+        advice = advice or self._unused_note(mailbox) + self._advice(mailbox)
+        return error("MAILBOX_FULL", name=mailbox.name, reason=f"{limit}. {advice}")
 
     def check_share(self, mailbox: Mailbox, account: str, size: int) -> str | None:
         """`make_room` for more unused bytes of a user, and for what its share leaves. Returns the account for `count_unused`."""
@@ -119,11 +134,35 @@ class Retention:
                 break
 
     def replace(self, mailbox: Mailbox, size: int) -> bool:
-        """The disk or the account is full: remove at least `size` bytes of the mailbox, so that a message can replace them."""
+        """The disk or the account is full: remove at least `size` bytes of the mailbox, so that a message can replace them.
+
+        Raises UNAVAILABLE if a later call can succeed.
+        """
         wanted = mailbox.size_bytes - max(size, 1)
         average = mailbox.size_bytes // max(mailbox.messages, 1)
         self._sweep_until(mailbox, lambda: mailbox.size_bytes <= wanted, size // max(average, 1))
+        fill = self._room.fullest(mailbox, 1)
+        missing = max(mailbox.size_bytes - wanted, fill.above(1) + size)
+        if fill.above(1) + size <= 0:  # the disk is the limit
+            fill = Fill(mailbox.size_bytes, mailbox.size_bytes)
+        has_more = (missing > 0 or mailbox.keeps_tasks) and self._mailboxes.events.pressure.make_room(
+            mailbox, max(missing, 1), fill
+        )
+        if has_more and mailbox.size_bytes > wanted:
+            raise self._being_removed(mailbox)
+        if mailbox.keeps_tasks and self._mailboxes.events.pressure.explain(mailbox):  # each new task would stay too
+            return self._room.has_storage(mailbox, size) and self._room.fullest(mailbox, 1).above(1) < 0
         return mailbox.size_bytes <= wanted
+
+    def needed_bytes(self, mailbox: Mailbox) -> int:
+        """The bytes that cannot give way, as far as a mailbox near a limit knows them."""
+        evictable = self._mailboxes.events.pressure.evictable_bytes(mailbox)
+        if evictable is not None:
+            return max(mailbox.size_bytes - evictable, 0)
+        if not mailbox.groups_loaded:
+            self._groups.load(mailbox)
+        has_acks = any(map(_acknowledged, mailbox.groups.values())) and mailbox.sweep.found_none_at != mailbox.sweep.acks
+        return 0 if has_acks and not mailbox.keeps_all else mailbox.size_bytes
 
     def remove_acknowledged(self, mailbox: Mailbox, is_enough: Callable[[], bool]) -> None:
         """Remove acknowledged messages until `is_enough`, or there are no more."""
@@ -156,6 +195,8 @@ class Retention:
         """What the client or an operator can do."""
         if mailbox.keeps_all:
             return "It keeps all messages: delete some, or send them with a time to live"
+        if self._is_oldest_of_open_task(mailbox):
+            return _OPEN_TASKS
         if not mailbox.groups:
             return "No group reads it: delete messages, or read and acknowledge them with a group"
         slowest = min(mailbox.groups.values(), key=_acknowledged)
@@ -165,6 +206,19 @@ class Retention:
             "If nobody needs this group, remove it with GROUP.REMOVE or `mq9 mailbox rm-group`"
         )
 
+    def explain_tasks(self, mailbox: Mailbox) -> str:
+        """What tasks use of the mailbox, and why; empty if they are not the main problem."""
+        finished = self._mailboxes.events.pressure.explain(mailbox)
+        return finished or (_OPEN_TASKS if self._is_oldest_of_open_task(mailbox) else "")
+
+    def _is_oldest_of_open_task(self, mailbox: Mailbox) -> bool:
+        """Whether such a task holds the first message of the largest tier, and so no other group does."""
+        tier = max(range(TIERS), key=mailbox.counts.__getitem__)
+        for key, row in mailbox.backend.store.scan(Table.MESSAGE, *tier_range(mailbox.id, tier, 0, mailbox.last_id), 1):
+            task = task_in(unpack_head(key, row).header)
+            return bool(task) and self._mailboxes.events.is_needed(mailbox, task, int.from_bytes(key[-8:]))
+        return False
+
     # --- For the reclaimer ----------------------------------------------------------------------------------------
 
     @staticmethod
@@ -173,6 +227,16 @@ class Retention:
         mailbox.sweep.acks += 1
         if mailbox.definition.retention == UNTIL_ACKED:
             mailbox.backend.crowded[mailbox] = None
+
+    def shrink(self, mailbox: Mailbox, size_bytes: int) -> int:
+        """Remove acknowledged messages until the mailbox has this size, for one tick. Returns how many."""
+        removed = 0
+        while mailbox.size_bytes > size_bytes and removed < RECLAIM_PER_TICK and self._may_sweep(mailbox):
+            step = self.sweep(mailbox, _STEP)
+            removed += step
+            if not step:
+                break
+        return removed
 
     def relieve(self, backend: StorageBackend) -> Iterator[int]:
         """Make room where it will be needed soon. Yields how many rows each step has read or removed."""
@@ -242,7 +306,7 @@ class Retention:
                 kept = set(msg_ids)
                 rows_by_tier[tier] = [row for row in rows if int.from_bytes(row[0][-8:]) in kept]
             plain = self._remove_plain(mailbox, rows_by_tier[tier])
-            rest = self._removable(mailbox, rows_by_tier[tier][plain:])
+            rest = list(self._removable(mailbox, rows_by_tier[tier][plain:]))
             removed += plain + self._deleter.stage_rows(mailbox, rest, has_expiry=True)
         if removed:
             last_id = max(int.from_bytes(rows[-1][0][-8:]) for rows in rows_by_tier.values() if rows)
@@ -305,6 +369,7 @@ class Retention:
                 msg_id = int.from_bytes(row[0][-8:])
                 if self._mailboxes.events.is_needed(mailbox, task_in(head.header), msg_id):
                     continue
+                remember_task(self._mailboxes, mailbox, msg_id, head.header, head.create_ms)
             yield row, head
 
 

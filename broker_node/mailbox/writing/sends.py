@@ -21,8 +21,10 @@ from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.excerpts import only_permitted
 from broker_node.mailbox.context.session_turns import SessionTurns, Turn, TurnKey
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.tasks.overdraft import check_task_room
 from broker_node.mailbox.tasks.task_options import inherit
 from broker_node.mailbox.tasks.task_rights import is_by_grant
+from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import (
     BROKER,
@@ -35,6 +37,7 @@ from broker_node.mailbox.writing.admission import (
     stored_options,
 )
 from broker_node.mailbox.writing.delay_queue import delay_fields
+from broker_node.mailbox.writing.opened_tasks import remembered_task
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
 from broker_node.storage.layout import TIERS
@@ -101,7 +104,13 @@ class Sends:
             turn = Turn(self._bound(partial(self._on_turn, send)), partial(self._store, send), account, size)
             self._turns.add(send.turn_key, turn)
         else:
-            self._transfers.check(mailbox, (options.session,), partial(self._store, send), account=message.account)
+            self._check_session(send, partial(self._store, send))
+
+    def _check_session(self, send: _Send, done: Done) -> None:
+        message = send.message
+        is_for_open_task = message.options.task not in (b"", NEW_TASK)
+        sessions = (message.options.session,)
+        self._transfers.check(send.mailbox, sessions, done, account=message.account, is_accepted=is_for_open_task)
 
     def open_task(self, mailbox: Mailbox, message: NewMessage, done: TaskDone) -> bool:
         """A faster `send` for a message that only opens a task. False: it has other options, or is a duplicate.
@@ -165,8 +174,7 @@ class Sends:
         check = self._mailboxes.access.other_line(send.message.options.session, send.mailbox.address) if context else None
         send.context = context if check is None else only_permitted(context, check.permits)
         if failure is None and not self._transfers.is_closed:
-            session, account = send.message.options.session, send.message.account
-            self._transfers.check(send.mailbox, (session,), partial(self._end_turn, send), account=account)
+            self._check_session(send, partial(self._end_turn, send))
         else:
             self._end_turn(send, failure)
 
@@ -223,7 +231,7 @@ class Sends:
             task_id = named or self._task_of(send.mailbox, send.message.options.tier, msg_id)
             head = self._tasks.store.read_head(send.mailbox, task_id) if task_id else None
             fields["duplicate"] = True
-            if head is not None or "task" in fields:  # a task group knows its tasks that were deleted
+            if head is not None or (task_id and send.message.options.task == NEW_TASK):  # also if it is evicted or deleted
                 fields.update(task=task_id.decode(), generation=head.generation if head is not None else 0)
         send.done(failure, fields)
 
@@ -240,7 +248,7 @@ class Sends:
             header = with_context(header, send.context)
         if task_id:
             header = with_task(header, task_id)
-        msg_id = self._stage_message(send, replace(message, header=header), on_stored)
+        msg_id = self._stage_message(send, replace(message, header=header), task, on_stored)
         if not msg_id:
             return  # the same message with the same key exists
         lines = b"mq9-original-id: %d\r\n" % msg_id if msg_id > 0 else b""
@@ -274,8 +282,8 @@ class Sends:
             if send.refusal:
                 fields.update(state=TaskState.REJECTED, reason=send.refusal)
 
-    def _stage_message(self, send: _Send, message: NewMessage, on_stored: SendDone) -> int:
-        """Returns the msg_id for `Tasks.open`; 0 if nothing is stored."""
+    def _stage_message(self, send: _Send, message: NewMessage, task: Task | None, on_stored: SendDone) -> int:
+        """`task`: the open one that gets the message. Returns the msg_id for `Tasks.open`; 0 if nothing is stored."""
         mailbox, options, header = send.mailbox, message.options, message.header
         if options.task_group:  # to make room, the broker can delete a group that has expired
             self._writer.check_room(mailbox, len(header) + len(message.payload))
@@ -283,22 +291,26 @@ class Sends:
         if send.refusal:
             mailbox.backend.commit.then(on_stored, DELAYED_ID, False)
             return DELAYED_ID
-        return self.stage(mailbox, message, on_stored)
+        if task is not None:
+            check_task_room(self._writer, mailbox, task, len(header) + len(message.payload))
+        return self.stage(mailbox, message, on_stored, has_room=task is not None)
 
-    def stage(self, mailbox: Mailbox, message: NewMessage, done: SendDone) -> int:
+    def stage(self, mailbox: Mailbox, message: NewMessage, done: SendDone, *, has_room: bool = False) -> int:
         """Stage a message with its object, in an atomic block. Returns its msg_id or negative delay id; 0: a duplicate."""
         options = message.options
         if options.reference:
             if options.idempotency_id and self._tasks.delays.reply_if_duplicate(mailbox, options.idempotency_id, done):
                 return 0
             current = self._writer.current_for_key(mailbox, options.key) if options.key and not options.delay_ms else None
-            self._writer.check_room(mailbox, len(message.header) + len(message.payload), current)  # can delete an expired upload
+            if not has_room:  # first, because it can delete an expired upload
+                self._writer.check_room(mailbox, len(message.header) + len(message.payload), current)
             self._check_upload(mailbox, message.link)
         if options.delay_ms:
             msg_id = self._tasks.delays.send(mailbox, message, done)
         else:
             last_id = mailbox.last_id
-            self._writer.send(mailbox, message, done)
+            store = self._writer.accept if has_room else self._writer.send
+            store(mailbox, message, done)
             msg_id = mailbox.last_id if mailbox.last_id != last_id else 0
         if msg_id and message.link is not None:
             self._mailboxes.large_objects.attach(mailbox, message_link_key(mailbox.id, msg_id), message.link)
@@ -319,7 +331,7 @@ class Sends:
             message = self._writer.fetcher.reader.read(mailbox, tier, msg_id, self._writer.mailboxes.clock.wall_ms())
         except NotLoaded:  # messages of tasks are never archived
             return b""
-        return task_in(message.header) if message is not None else b""
+        return task_in(message.header) if message is not None else remembered_task(mailbox, msg_id)
 
     # --- ACK and TASK.UPDATE --------------------------------------------------------------------------------------
 
@@ -360,15 +372,24 @@ class Sends:
         return sends
 
     def commit_with(
-        self, mailbox: Mailbox, sends: tuple[Transfer, ...], request_id: bytes, change: Callable[[Done], None], done: Done
+        self,
+        mailbox: Mailbox,
+        sends: tuple[Transfer, ...],
+        request_id: bytes,
+        change: Callable[[Done], None],
+        done: Done,
+        *,
+        is_accepted: bool = False,
     ) -> None:
         """Commit a change and the messages that it sends together.
 
         `change` stages the change, or raises an error. A request with a known `request_id` succeeds without an effect.
+        `is_accepted`: an open task sends the messages, so they may use the overdraft.
         """
         if sends:
             run = partial(self._commit_with, mailbox, sends, request_id, change, done)
-            self._transfers.check(mailbox, dict.fromkeys(each.address for each in sends), run, account=sends[0].account)
+            addresses = dict.fromkeys(each.address for each in sends)
+            self._transfers.check(mailbox, addresses, run, account=sends[0].account, is_accepted=is_accepted)
         else:
             self._commit_with(mailbox, sends, request_id, change, done, None)
 

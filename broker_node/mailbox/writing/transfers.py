@@ -98,6 +98,7 @@ class Inquiry(msgspec.Struct, array_like=True, frozen=True):
     is_memory: bool  # the messages come from a mailbox in memory
     missing: Definition | None = None  # creates the mailboxes that do not exist
     about: ObjectInquiry | None = None  # then the reply is an ObjectReply
+    is_accepted: bool = False  # an open task sends the messages, so they may use the overdraft
 
 
 class TransferBatch(msgspec.Struct, array_like=True, frozen=True):
@@ -188,13 +189,20 @@ class Transfers:
     # --- For handlers ---------------------------------------------------------------------------------------------
 
     def check(
-        self, source: Mailbox, addresses: Iterable[bytes], done: Done, missing: Definition | None = None, account: str = ""
+        self,
+        source: Mailbox,
+        addresses: Iterable[bytes],
+        done: Done,
+        missing: Definition | None = None,
+        account: str = "",
+        *,
+        is_accepted: bool = False,
     ) -> None:
         """Find out whether `source` can send messages to these mailboxes, and call `done`.
 
         If all of them exist in this partition, `done` is called at once. `missing` is for dead letters: it creates mailboxes
         that do not exist, as the registration of an agent does, and full ones accept the message. After a success, `stage`
-        accepts messages for them, even if they become full. `account`: as in a `Transfer`.
+        accepts messages for them, even if they become full. `account`: as in a `Transfer`. `is_accepted`: see `Inquiry`.
         """
         if self._mailboxes.audit is not None:
             done = self._mailboxes.audit.bind(done)
@@ -210,9 +218,11 @@ class Transfers:
             pair = self._pair(source.backend, source.slot, address)
             (here if pair is None else others.setdefault(pair, [])).append(address)
 
+        inquiry = Inquiry(tuple(here), source.backend.is_memory, missing, is_accepted=is_accepted)
+
         def on_checked(failure: Mq9Error | None) -> None:
             if failure is None and others:
-                self._check_others(others, done, missing)
+                self._check_others(others, done, inquiry)
             else:
                 done(failure)
 
@@ -222,7 +232,7 @@ class Transfers:
         except Mq9Error as failure:
             done(failure)
         else:
-            self._check_here(source.backend, here, missing, on_checked)
+            self._check_here(source.backend, here, inquiry, on_checked)
 
     def stage(self, source: Mailbox, transfer: Transfer) -> None:
         """Store the message with the open batch of `source`. Call this inside an atomic block, after `check` and `hold`."""
@@ -317,25 +327,25 @@ class Transfers:
     def _slot_of(self, address: bytes) -> int:
         return slot_of(address, self._mailboxes.slots)
 
-    def _check_here(self, backend: StorageBackend, addresses: list[bytes], missing: Definition | None, done: Done) -> None:
+    def _check_here(self, backend: StorageBackend, addresses: list[bytes], inquiry: Inquiry, done: Done) -> None:
         """Check mailboxes of this partition. If one does not exist, ask the registry whether an agent has registered it."""
         for index, address in enumerate(addresses):
             try:
                 if self._mailboxes.lookup(address) is None:
-                    on_owner = partial(self._on_owner, backend, addresses[index:], missing, done)
+                    on_owner = partial(self._on_owner, backend, addresses[index:], inquiry, done)
                     self._owner.find_mailbox_owner(address.decode("utf-8", "replace"), on_owner)
                     return
-                self._check(backend, address, is_dead_letter=missing is not None)
+                self._check(backend, address, inquiry)
             except Mq9Error as failure:
                 done(failure)
                 return
         done(None)
 
     def _on_owner(
-        self, backend: StorageBackend, addresses: list[bytes], missing: Definition | None, done: Done, owner: MailboxOwner | None
+        self, backend: StorageBackend, addresses: list[bytes], inquiry: Inquiry, done: Done, owner: MailboxOwner | None
     ) -> None:
         """Create the first of these mailboxes, and check all of them."""
-        definition = self._mailboxes.definition_for(owner) if owner is not None else missing
+        definition = self._mailboxes.definition_for(owner) if owner is not None else inquiry.missing
         try:
             if self.is_closed:
                 raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
@@ -348,15 +358,18 @@ class Transfers:
         except Mq9Error as failure:
             done(failure)
         else:
-            self._check_here(backend, addresses, missing, done)
+            self._check_here(backend, addresses, inquiry, done)
 
-    def _check(self, backend: StorageBackend, address: bytes, *, is_dead_letter: bool) -> None:
+    def _check(self, backend: StorageBackend, address: bytes, inquiry: Inquiry) -> None:
         mailbox = self._mailboxes.lookup(address)
-        if mailbox is not None and mailbox.backend is not backend:
+        if mailbox is None:
+            return
+        if mailbox.backend is not backend:
             raise error("INVALID_REQUEST", reason="a mailbox in memory and a durable one cannot be combined")
-        if mailbox is not None:
-            mailbox.check_not_stream()
-        if mailbox is not None and not is_dead_letter:  # a dead letter leaves the room that it had in its old mailbox
+        mailbox.check_not_stream()
+        if inquiry.is_accepted and mailbox.rules is None:
+            self._writer.check_overdraft(mailbox, 0)
+        elif inquiry.missing is None:  # a dead letter leaves the room that it had in its old mailbox
             self._writer.check_room(mailbox, 0)
 
     def _would_divert(self, address: bytes, definition: Definition) -> bool:
@@ -364,7 +377,7 @@ class Transfers:
         is_chosen = definition.is_for_dead_letters and not address.endswith(b".dead")
         return is_chosen and self._owner.is_name_of_agent(address.decode())
 
-    def _check_others(self, others: dict[SlotPair, list[bytes]], done: Done, missing: Definition | None) -> None:
+    def _check_others(self, others: dict[SlotPair, list[bytes]], done: Done, inquiry: Inquiry) -> None:
         """Ask the leaders of the other slots. The first failure ends the check."""
         waiting = set(others)
 
@@ -380,7 +393,7 @@ class Transfers:
                 done(failure)
 
         for pair, addresses in others.items():
-            body = msgspec.msgpack.encode(Inquiry(tuple(addresses), pair.backend.is_memory, missing))
+            body = msgspec.msgpack.encode(msgspec.structs.replace(inquiry, addresses=tuple(addresses)))
             self._owner.request_slot(pair.target, CHECK, body, partial(on_reply, pair))
 
     def _check_queue(self, pair: SlotPair, account: str) -> None:
@@ -562,13 +575,14 @@ class Transfers:
             else:  # the mailbox itself may not be durable yet
                 backend.commit.then(lambda failure: done(failure, b""))
 
-        self._check_here(backend, list(inquiry.addresses), inquiry.missing, on_checked)
+        self._check_here(backend, list(inquiry.addresses), inquiry, on_checked)
 
     def on_store(self, body: bytes, done: ReplyDone) -> None:
         """Messages from another slot: store those that are new, and reply when they are durable."""
         batch = _batches.decode(body)
         backend = self._mailboxes.memory if batch.stream else self._mailboxes.durable
-        if not (backend.is_writable or all(each.hold_change or each.note for _, each in batch.transfers)):  # they can free space
+        has_space = backend.is_writable or self._mailboxes.room.has_storage_overdraft(backend, "", len(body))
+        if not (has_space or all(each.hold_change or each.note for _, each in batch.transfers)):  # they can free space
             raise error("STORAGE_FULL")
         if not batch.transfers:  # all rows were damaged
             done(None, b"")

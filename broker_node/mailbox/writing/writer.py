@@ -97,12 +97,12 @@ class MessageWriter:
         self.check_room(mailbox, len(message.payload) + len(message.header), current, len(message.payload))
         self._store(mailbox, message, current, done)
 
-    def accept(self, mailbox: Mailbox, message: NewMessage) -> None:
-        """Store the message of a transfer, even if the mailbox has become full."""
+    def accept(self, mailbox: Mailbox, message: NewMessage, done: SendDone = ignore_result) -> None:
+        """Store the message of a transfer or of an open task, even if the mailbox has become full."""
         options = message.options
-        if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, ignore_result):
+        if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, done):
             return
-        self._store(mailbox, message, self.current_for_key(mailbox, options.key) if options.key else None, ignore_result)
+        self._store(mailbox, message, self.current_for_key(mailbox, options.key) if options.key else None, done)
 
     def _store(self, mailbox: Mailbox, message: NewMessage, current: KeyedMessage | None, done: SendDone) -> None:
         """`current` is the message that has the key now."""
@@ -281,8 +281,8 @@ class MessageWriter:
         mailbox.check_not_stream()
         if mailbox.rules is not None and replaced is None:
             mailbox.rules.check_room(payload_bytes)
-        if not self.room.has_storage(mailbox, size):
-            self._check_full(mailbox, size)
+        if not (self.room.has_storage(mailbox, size) or self.retention.replace(mailbox, size)):
+            raise self._no_storage(mailbox)
         messages, size_bytes = (1, size) if replaced is None else (0, size - replaced.row.size)
         messages_left, bytes_left = self.room.left(mailbox)
         if (messages and messages_left <= 0) or size_bytes > bytes_left:
@@ -292,15 +292,28 @@ class MessageWriter:
         """`check_room` for bytes that are no new message."""
         self.check_room(mailbox, size, _NOTHING)
 
-    def _check_full(self, mailbox: Mailbox, size: int) -> None:
-        """The disk or the account is full: raise an error, unless the message can replace others of the mailbox."""
-        if self.retention.replace(mailbox, size):
+    def check_overdraft(self, mailbox: Mailbox, size: int, share: float = 1) -> None:
+        """`check_bytes` for the work of an accepted task, which may use this `share` of the overdraft."""
+        if self.room.fits_overdraft(mailbox, size, share) or self.retention.replace(mailbox, size):
+            self.count_overdraft(mailbox, size)
             return
-        if not mailbox.backend.is_writable:
-            raise error("STORAGE_FULL")
+        failure = self.retention.full(mailbox, size) if self.room.has_storage(mailbox, size) else self._no_storage(mailbox)
+        failure.text += ". The overdraft for accepted tasks is used up too"
+        raise failure
+
+    def count_overdraft(self, mailbox: Mailbox, size: int) -> None:
+        """An accepted task stores so many bytes."""
+        if size > self.room.left(mailbox)[1] or not self.room.has_storage(mailbox, size):
+            self.counters.overdraft_bytes += size
+
+    def _no_storage(self, mailbox: Mailbox) -> Mq9Error:
+        """The error for a full disk or account."""
         account = mailbox.definition.account
-        reason = f"bytes in all mailboxes of {account}; retry when messages are deleted or have expired"
-        raise error(self.mailboxes.full_accounts.get(account, "STORAGE_FULL"), reason=reason)
+        code = self.mailboxes.full_accounts.get(account, "STORAGE_FULL") if mailbox.backend.is_writable else "STORAGE_FULL"
+        failure = error(code, reason=f"bytes in all mailboxes of {account}; retry when messages are deleted or have expired")
+        if tasks := self.retention.explain_tasks(mailbox):
+            failure.text += f". This mailbox has {mailbox.size_bytes} bytes. {tasks}"
+        return failure
 
     # --- Idempotent sends -----------------------------------------------------------------------------------------
 

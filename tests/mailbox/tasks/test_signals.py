@@ -94,13 +94,13 @@ def test_sealed_task_accepts_only_sealed_signals(desk: Desk, delay: int) -> None
 
 
 def test_wrong_signal_is_refused_with_its_cause() -> None:
-    with Desk(max_mailbox_bytes=100_000) as desk:
+    with Desk() as desk:
         task, large = submit(desk), "x" * (TASK_EVENT_BYTES_MAX - 2)
         assert "`name`" in desk.call("SIGNAL", task)["error"]
         assert "1 to 256 bytes" in desk.signal(task, "")["error"]
         assert desk.signal(task | {"task": "unknown"}, "paid")["code"] == "TASK_NOT_FOUND"
-        codes = [desk.signal(task, "paid", value=value).get("code") for value in (large + "x", large, large)]
-        assert codes == ["PAYLOAD_TOO_LARGE", None, "MAILBOX_FULL"]
+        codes = [desk.signal(task, "paid", value=value).get("code") for value in (large + "x", large)]
+        assert codes == ["PAYLOAD_TOO_LARGE", None]
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker_node.storage.interface import Table
-from mq9.limits import DELAY_S_MAX, STEP_OVERDRAFT_BYTES, STEP_PAGE_BYTES, STEPS_MAX, TASK_STEPS_MAX
+from mq9.limits import DELAY_S_MAX, STEP_PAGE_BYTES, STEPS_MAX, TASK_STEPS_MAX
 from mq9.testing.broker import header_block
 from mq9.testing.work import WorkCounter
 from tests.mailbox.scenes import good
@@ -157,17 +157,6 @@ def test_failed_deletion_of_steps_leaves_the_size_of_the_mailbox() -> None:
         good(desk.call("DELETE", run, "boss"))
         with desk.system.full_disk():
             desk.wait(1)
-        desk.check_nothing_stays()
-
-
-def test_full_mailbox_accepts_finished_steps_up_to_a_bound() -> None:
-    with Desk(max_mailbox_bytes=100_000) as desk:
-        run, step = desk.start(), {"kind": "step", "name": "x", "value": "x" * 300_000}
-        stored = STEP_OVERDRAFT_BYTES // 300_000
-        assert [desk.store(run, step).get("code") for _ in range(stored + 1)] == [None] * stored + ["MAILBOX_FULL"]
-        desk.park_for(run, 1)
-        desk.wait(1)
-        good(desk.store(desk.take(), step, state="completed"))
         desk.check_nothing_stays()
 
 

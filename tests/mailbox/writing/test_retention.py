@@ -157,7 +157,7 @@ def test_retention_decides_when_acknowledged_messages_disappear(broker: InProces
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("retention", "forever"), ("storage", "archive"), ("ttl", 60), ("task_keep", 60), ("group_keep", 60), ("public", True)],
+    [("storage", "archive"), ("ttl", 60), ("group_keep", 60), ("public", True)],
 )
 def test_update_rejects_what_it_cannot_change(client: InProcessClient, name: str, value: Any) -> None:
     before = client.command("MAILBOX.INFO.box")
@@ -228,6 +228,17 @@ def test_two_deletions_of_a_message_count_once(broker: InProcessBroker, client: 
     assert (info["messages"], info["bytes"]) == (0, 0)
 
 
+def test_retention_can_change(broker: InProcessBroker, client: InProcessClient) -> None:
+    assert client.command("MAILBOX.UPDATE.box", {"retention": "forever"})["retention"] == "forever"
+    assert not send(client, "box", 100)
+    ack(client, "box", fetch(client, "box"))
+    assert send(client, "box") == "MAILBOX_FULL"
+    assert client.command("MAILBOX.UPDATE.box", {"retention": "sometimes"})["code"] == "INVALID_REQUEST"
+    assert client.command("MAILBOX.UPDATE.box", {"retention": "until_acked"})["retention"] == "until_acked"
+    broker.advance(1)
+    assert stored(client, "box") == []
+
+
 def test_queue_continues_on_a_full_disk() -> None:
     """The disk is full. A queue continues, because each message replaces others."""
     broker = InProcessBroker()
@@ -249,7 +260,7 @@ def test_end_of_a_task_is_stored_in_a_full_mailbox(client: InProcessClient) -> N
     messages = client.command("MSG.FETCH.box", {"group_name": "g", "config": config})["messages"]
     assert not send(client, "box", 97)
     fences = {message["task"]: message["fence"] for message in messages}
-    assert client.command(f"TASK.UPDATE.box.{tasks[0]}", {"fence": fences[tasks[0]], "event": 1})["code"] == "MAILBOX_FULL"
+    assert client.command(f"TASK.UPDATE.box.{tasks[0]}", {"fence": fences[tasks[0]], "event": 1})["error"] == ""
     body = {"if_generation": 0, "state": "completed", "result": "y"}
     assert client.command("TASK.UPDATE.box.invented", body)["code"] == "MAILBOX_FULL", "this task has no message"
     for task, state in zip(tasks, ("completed", "failed"), strict=False):

@@ -1,0 +1,172 @@
+"""Frees space in one mailbox by removing finished tasks, in the order of their ledger. pressure.py decides when, and how much.
+
+One call does a bounded amount of work, and the space is free when it returns. A completed task is first *trimmed*: it loses its
+steps, signals and live output. Later it is *evicted*, and only a tombstone stays.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final, NamedTuple
+
+from broker_node.base.callbacks import ignore_result
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.ledger import Rank, find_ledger, ledger_of, oldest_first, set_tombstone, update_ledger
+from broker_node.mailbox.tasks.step_log import trim_log
+from broker_node.mailbox.tasks.task_store import Task, keep_ms
+from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import mailbox_range, unpack_task_order_key
+from mq9.errors import StorageError
+from mq9.limits import RECLAIM_PER_TICK, RESULT_GRACE_S
+
+_TASK_ROWS: Final = 8  # the work for one task, as the reclaimer counts it
+_SMALL_SHARE: Final = 16  # of the limit: for results in their grace period, and for tombstones
+
+
+class Goal(NamedTuple):
+    """What one call should achieve."""
+
+    size_bytes: int  # to free
+    limit_bytes: int  # the limit that is near
+    last: Rank  # later ranks stay
+    unread_bytes_min: int = 0  # so much of the rank UNREAD stays
+
+
+class Eviction:
+    """For one partition."""
+
+    def __init__(self, mailboxes: Mailboxes, tasks: Tasks) -> None:
+        self._mailboxes = mailboxes
+        self._tasks = tasks
+        self._store = tasks.store
+
+    def free(self, mailbox: Mailbox, goal: Goal) -> int:
+        """Returns the work, in rows. From RECLAIM_PER_TICK on, another call can free more."""
+        size_before = mailbox.size_bytes
+        target = size_before - goal.size_bytes
+        with mailbox.backend.commit.atomic():
+            work = _run(self._scan(mailbox), mailbox, target)
+            is_scan_fruitful = work >= RECLAIM_PER_TICK and mailbox.size_bytes < size_before
+            if mailbox.keeps_tasks or is_scan_fruitful or mailbox.size_bytes <= target:
+                return work
+            ranks = [rank for rank in (Rank.READ, Rank.UNREAD) if rank <= goal.last]
+            steps = chain(self._trim_all(mailbox), *(self._evict_all(mailbox, rank, goal) for rank in ranks))
+            work += _run(steps, mailbox, target)
+            return work + _run(self._drop_tombstones(mailbox, goal), mailbox, -1) // _TASK_ROWS
+
+    def _find(self, mailbox: Mailbox, task_id: bytes) -> Task | None:
+        """None also for a damaged task, which must not keep the others from giving way."""
+        try:
+            return self._store.find(mailbox, task_id)
+        except StorageError as failure:
+            self._mailboxes.report_damage(mailbox, failure)
+            return None
+
+    def _is_settled(self, mailbox: Mailbox, task: Task) -> bool:
+        """Whether the store has all its rows, and no caller waits for its turn to get them."""
+        stored = self._store.read_head(mailbox, task.id) if task.staged else task.head
+        is_durable = stored is not None and stored.generation == task.head.generation
+        return is_durable and task.id not in mailbox.waiters.task_watches
+
+    # --- Building the ledger --------------------------------------------------------------------------------------
+
+    def _scan(self, mailbox: Mailbox) -> Iterator[int]:
+        """Enter the tasks that have finished before the ledger existed, oldest first, and trim them."""
+        if find_ledger(mailbox) is None:
+            update_ledger(mailbox)
+            for staged in [each for each in mailbox.staged.tasks.values() if not each.is_deleted]:
+                self._enter(mailbox, staged)  # the store may not have its end yet
+        start = mailbox_range(mailbox.id)[0]
+        while (position := ledger_of(mailbox).position) is not None:
+            row = mailbox.backend.store.last(Table.TASK_ORDER, start, start + position)
+            task = self._find(mailbox, unpack_task_order_key(row[0])[1]) if row is not None else None
+            if task is not None:
+                self._enter(mailbox, task)
+                yield from () if mailbox.keeps_tasks else self._trim(mailbox, task)
+            update_ledger(mailbox, position=None if row is None else row[0].removeprefix(start))
+            yield _TASK_ROWS if task is not None and task.head.has_ended else 2
+
+    def _enter(self, mailbox: Mailbox, task: Task) -> None:
+        if task.head.has_ended and task.head.entry is None:
+            self._store.stage(mailbox, task, None)
+
+    # --- Removing -------------------------------------------------------------------------------------------------
+
+    def _trim_all(self, mailbox: Mailbox) -> Iterator[int]:
+        for task in self._oldest_first(mailbox, Rank.STEPS):
+            yield from self._trim(mailbox, task)
+
+    def _trim(self, mailbox: Mailbox, task: Task) -> Iterator[int]:
+        while task.head.entry is not None and task.head.entry.rank is Rank.STEPS and self._is_settled(mailbox, task):
+            self._mailboxes.counters.tasks_trimmed += not task.head.is_trimmed
+            rows = self._trim_next(mailbox, task)
+            self._store.stage(mailbox, task, None)
+            yield _TASK_ROWS + rows
+
+    def _trim_next(self, mailbox: Mailbox, task: Task) -> int:
+        """Remove the output, and one page of steps or signals. Returns the work."""
+        head = task.head
+        if head.output_size and not head.has_parent:
+            self._store.evict_output(mailbox, task)
+        return trim_log(self._mailboxes, mailbox, head.log) if head.log is not None and head.log.has_rows else 0
+
+    def _oldest_first(self, mailbox: Mailbox, rank: Rank) -> Iterator[Task]:
+        for task_id in oldest_first(mailbox, rank) if ledger_of(mailbox).tasks[rank] else ():
+            task = self._find(mailbox, task_id)
+            if task is not None and self._is_settled(mailbox, task):
+                yield task
+
+    def _evict_all(self, mailbox: Mailbox, rank: Rank, goal: Goal) -> Iterator[int]:
+        for task in self._oldest_first(mailbox, rank):
+            if self._is_protected(mailbox, task, goal):
+                return
+            if self._tasks.ranking.rank(mailbox, task) is not rank:  # its clean-up runs again
+                self._store.stage(mailbox, task, None)
+                continue
+            rows = self._trim_next(mailbox, task)
+            while task.head.can_trim:
+                self._store.stage(mailbox, task, None)
+                yield _TASK_ROWS + rows
+                rows = self._trim_next(mailbox, task)
+            yield _TASK_ROWS + rows + self._evict(mailbox, task)
+
+    def _is_protected(self, mailbox: Mailbox, task: Task, goal: Goal) -> bool:
+        """Whether this task stays, and so all later ones of its rank."""
+        entry = task.head.entry
+        assert entry is not None
+        rank_bytes = ledger_of(mailbox).sizes[entry.rank]
+        if entry.rank is Rank.UNREAD and rank_bytes <= goal.unread_bytes_min:
+            return True
+        is_recent = self._mailboxes.clock.wall_ms() < entry.time_ms + RESULT_GRACE_S * 1000
+        return is_recent and rank_bytes - entry.size_bytes < goal.limit_bytes // _SMALL_SHARE
+
+    def _evict(self, mailbox: Mailbox, task: Task) -> int:
+        head, counters = task.head, self._mailboxes.counters
+        counters.tasks_evicted += 1
+        counters.unread_tasks_evicted += head.entry is not None and head.entry.rank is Rank.UNREAD
+        set_tombstone(mailbox, task.id, self._mailboxes.clock.wall_ms() + keep_ms(mailbox))
+        if head.task_group:
+            self._tasks.groups.on_evicted(mailbox, task)
+        return self._store.delete(mailbox, task, ignore_result)
+
+    @staticmethod
+    def _drop_tombstones(mailbox: Mailbox, goal: Goal) -> Iterator[int]:
+        tasks = oldest_first(mailbox, Rank.TOMBSTONE)
+        while ledger_of(mailbox).sizes[Rank.TOMBSTONE] > goal.limit_bytes // _SMALL_SHARE and (task := next(tasks, None)):
+            if not ledger_of(mailbox).has_lost_tombstones:
+                update_ledger(mailbox, has_lost_tombstones=True)
+            set_tombstone(mailbox, task, 0)
+            yield 3
+
+
+def _run(steps: Iterator[int], mailbox: Mailbox, target_bytes: int) -> int:
+    """Take steps until the mailbox has this size, or other requests need their turn. Returns the work."""
+    work = 0
+    for rows in steps:
+        work += rows
+        if mailbox.size_bytes <= target_bytes or work >= RECLAIM_PER_TICK:
+            break
+    return work

@@ -1,0 +1,35 @@
+"""Applies a new `task_keep` to the tasks that have finished before. An EXPIRY row has the position, so a failover continues."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import ExpiryKind, mailbox_range, pack_u64, unpack_task_order_key
+from mq9.limits import RECLAIM_PER_TICK
+
+_STEP_TASKS: Final = 100  # so many changes delay other requests for some milliseconds
+
+
+def begin_keep_change(mailbox: Mailbox, now_ms: int) -> None:
+    """Call this in the atomic block that changes the definition."""
+    mailbox.backend.put_expiry(now_ms + 1, ExpiryKind.KEEP_CHANGE, pack_u64(mailbox.id))
+
+
+def continue_keep_change(tasks: Tasks, mailbox: Mailbox, start: bytes, now_ms: int) -> int:
+    """Reschedule the tasks from this TASK_ORDER key on. Returns the work for the reclaimer, in rows."""
+    keys = mailbox.backend.store.keys(Table.TASK_ORDER, start, mailbox_range(mailbox.id)[1], _STEP_TASKS + 1)
+    with mailbox.backend.commit.atomic():
+        for key in keys[_STEP_TASKS:]:
+            mailbox.backend.put_expiry(now_ms + 1, ExpiryKind.KEEP_CHANGE, key)
+        for key in keys[:_STEP_TASKS]:
+            task = tasks.store.find(mailbox, unpack_task_order_key(key)[1])
+            if task is None or not task.head.has_ended:
+                continue
+            if task.head.task_group:
+                tasks.groups.reschedule(mailbox, task)
+            else:
+                tasks.store.stage(mailbox, task, None)
+    return RECLAIM_PER_TICK if len(keys) > _STEP_TASKS else len(keys)

@@ -1,0 +1,205 @@
+"""Decides when finished tasks give way, and how many bytes of them. eviction.py removes them. Decision 0135 has the reasons.
+
+    use of the mailbox or the quota    what gives way, after acknowledged messages
+    above TRIM_FRACTION                steps, signals and live output of completed tasks
+    above EVICT_FRACTION               tasks whose result was read
+    a request has no room              unread results and failed tasks, down to UNREAD_FRACTION of the limit
+
+A disk has no such watermarks: only a full one causes evictions.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox, StorageBackend
+from broker_node.mailbox.quota_use import Fill, Use
+from broker_node.mailbox.tasks.eviction import Eviction, Goal
+from broker_node.mailbox.tasks.ledger import Rank, find_ledger, ledger_of
+from broker_node.mailbox.writing.retention import Retention
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import mailbox_range, shard_range, unpack_task_order_key, unpack_u64
+from mq9.access.principal import Principal
+from mq9.errors import Mq9Error
+from mq9.features import EVICTED_TASKS
+from mq9.limits import BALLAST_BYTES, EVICT_FRACTION, RECLAIM_PER_TICK, TRIM_FRACTION, UNREAD_FRACTION
+
+_WATERMARKS: Final = ((Rank.STEPS, TRIM_FRACTION), (Rank.READ, EVICT_FRACTION))
+_SPARE: Final = 16  # a round frees a sixteenth of each mailbox on a full disk, and keeps as much of a quota free
+_AHEAD: Final = 1024  # a request frees this part of the limit more than it needs, so that the next ones find room
+_ROUND_S: Final = 1.0  # between two visits of all mailboxes with tasks
+_MAILBOXES_PER_TURN: Final = 32
+_MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many rows
+
+
+class Pressure:
+    """For one partition. Its owner calls `close` once."""
+
+    def __init__(self, mailboxes: Mailboxes, retention: Retention, eviction: Eviction) -> None:
+        self._mailboxes = mailboxes
+        self._room = mailboxes.room
+        self._retention = retention
+        self._eviction = eviction
+        self._planned: set[Mailbox] = set()  # by `on_finished`
+        self._position = b""  # of the round: the next TASK_ORDER row; empty: between two rounds
+        self._next_round_s = 0.0
+        self._has_more = False  # a mailbox of this round has not freed all that it should
+        self._unread: Counter[str] = Counter()  # by account: the bytes of the rank UNREAD in this round
+        self._reported: Counter[str] = Counter()  # the same of the last round, as the quotas have it
+
+    def close(self) -> None:
+        """The tasks of this partition do not count for the quotas any more."""
+        self._unread.clear()
+        self._end_round()
+
+    def _has_tasks(self, mailbox: Mailbox) -> bool:
+        if mailbox.is_removed or self._mailboxes.owner.feature_level < EVICTED_TASKS:
+            return False
+        if find_ledger(mailbox) is not None:
+            return True
+        for key in mailbox.backend.store.keys(Table.TASK_ORDER, *mailbox_range(mailbox.id), 1):
+            latest = mailbox.staged.tasks.get(unpack_task_order_key(key)[1])
+            return latest is None or not latest.is_deleted  # without a task, nothing would remove a new ledger
+        return False
+
+    def _free(self, mailbox: Mailbox, goal: Goal) -> int:
+        work = self._eviction.free(mailbox, goal)
+        mailbox.backend.count_bytes(mailbox)  # or the next mailbox of the account would free the same bytes again
+        return work
+
+    # --- For a request without room -------------------------------------------------------------------------------
+
+    def make_room(self, mailbox: Mailbox, size: int, fill: Fill) -> bool:
+        """Free so many bytes, because this limit is reached. Returns whether a later call can free more."""
+        if not self._has_tasks(mailbox):
+            return False
+        unread_min = int(fill.limit_bytes * UNREAD_FRACTION)
+        of_others = max(fill.unread_bytes - ledger_of(mailbox).sizes[Rank.UNREAD], 0)
+        unread_min = max(unread_min - of_others, int(min(mailbox.size_bytes, fill.limit_bytes) * UNREAD_FRACTION))
+        work = self._free(mailbox, Goal(size + fill.limit_bytes // _AHEAD, fill.limit_bytes, Rank.UNREAD, unread_min))
+        return work >= RECLAIM_PER_TICK and not mailbox.keeps_tasks
+
+    def evictable_bytes(self, mailbox: Mailbox) -> int | None:
+        """What `make_room` could free; None without tasks."""
+        if not self._has_tasks(mailbox):
+            return None
+        sizes = ledger_of(mailbox).sizes
+        unread = max(sizes[Rank.UNREAD] - int(mailbox.size_bytes * UNREAD_FRACTION), 0)
+        return 0 if mailbox.keeps_tasks else sizes[Rank.STEPS] + sizes[Rank.READ] + unread
+
+    def explain(self, mailbox: Mailbox) -> str:
+        """What finished tasks use, and why they stay. Empty if they are not the main problem."""
+        ledger = ledger_of(mailbox)
+        size = sum(ledger.sizes[: Rank.TOMBSTONE])
+        is_partial = ledger.position is not None
+        if not size or (size <= mailbox.size_bytes // 2 and not (is_partial and mailbox.keeps_tasks)):
+            return ""
+        use = f"{'At least ' if is_partial else ''}{sum(ledger.tasks[: Rank.TOMBSTONE])} finished tasks use about {size} bytes"
+        purge = "remove them with `mq9 mailbox purge --what tasks`"
+        if keep_s := mailbox.definition.task_keep_s:
+            return f"{use}, and task_keep holds them for {keep_s} s. Shorten it with `mq9 mailbox update --task-keep`, or {purge}"
+        if mailbox.keeps_all:
+            return f"{use}, and a mailbox that keeps all messages evicts no tasks. Set a short task_keep, or {purge}"
+        if ledger.sizes[Rank.NEEDED] > size // 2:
+            return f"{use}. Their parents or clean-up tasks still need them: let these complete, or delete them"
+        return f"{use}, and the latest results stay for their callers. Retry later, or {purge}"
+
+    # --- For a task that ends -------------------------------------------------------------------------------------
+
+    def on_finished(self, mailbox: Mailbox) -> None:
+        """A busy agent can fill a small quota between two rounds. Then the other mailboxes of its account would refuse work."""
+        if mailbox.definition.account in self._mailboxes.quotas.crowded and mailbox not in self._planned:
+            self._planned.add(mailbox)
+            mailbox.backend.commit.then(self._on_committed, mailbox)
+
+    def _on_committed(self, _: Mq9Error | None, mailbox: Mailbox) -> None:
+        self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._relieve_planned, mailbox)
+
+    def _relieve_planned(self, mailbox: Mailbox) -> None:
+        self._planned.remove(mailbox)
+        if self._mailboxes.by_id.get(mailbox.id) is mailbox and self._has_tasks(mailbox):
+            self._relieve(mailbox)
+            self._relieve_unread(mailbox)
+
+    # --- For the reclaimer ----------------------------------------------------------------------------------------
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the quotas need a round."""
+        return bool(self._mailboxes.quotas.crowded or self._reported)
+
+    def relieve(self, backend: StorageBackend) -> Iterator[int]:
+        """Make room where it will be needed soon. Yields how many rows each step has read or removed."""
+        for mailbox in list(backend.crowded):
+            if self._has_tasks(mailbox):
+                yield self._relieve(mailbox)
+        is_short = self.has_work or not backend.is_writable or self._mailboxes.full_accounts
+        if is_short and not backend.is_memory and self._mailboxes.clock.monotonic_s() >= self._next_round_s:
+            yield from self._continue_round(backend)
+
+    def _relieve(self, mailbox: Mailbox) -> int:
+        """Bring the mailbox and its quota back to the watermarks. Returns the work."""
+        work = 0
+        for rank, fraction in _WATERMARKS:
+            fill = self._room.fullest(mailbox, fraction)
+            work += self._shrink(mailbox, Goal(fill.above(fraction), fill.limit_bytes, rank))
+        return work
+
+    def _shrink(self, mailbox: Mailbox, goal: Goal) -> int:
+        if goal.size_bytes <= 0:
+            return 0
+        target = mailbox.size_bytes - goal.size_bytes
+        work = self._retention.shrink(mailbox, target)
+        if mailbox.size_bytes > target and work < RECLAIM_PER_TICK:
+            work += self._free(mailbox, goal._replace(size_bytes=mailbox.size_bytes - target))
+        if work >= RECLAIM_PER_TICK:
+            mailbox.resize(0)  # so a crowded mailbox has another turn after this commit
+        return work
+
+    def _continue_round(self, backend: StorageBackend) -> Iterator[int]:
+        """A quota or the disk needs room: visit the next mailboxes with tasks."""
+        start, stop = shard_range(backend.shard)
+        for _ in range(_MAILBOXES_PER_TURN):
+            keys = backend.store.keys(Table.TASK_ORDER, max(start, self._position, b"\0"), stop, 1)
+            if not keys:
+                self._end_round()
+                return
+            number = unpack_u64(keys[0][:8])
+            self._position = mailbox_range(number)[1]
+            mailbox = self._mailboxes.by_mailbox_id(backend, number)
+            work = self._visit(mailbox) if mailbox is not None and self._has_tasks(mailbox) else 0
+            self._has_more |= work >= RECLAIM_PER_TICK
+            yield _MAILBOX_ROWS + work
+
+    def _visit(self, mailbox: Mailbox) -> int:
+        account, work = mailbox.definition.account, 0
+        if account in self._mailboxes.quotas.crowded:
+            work += self._relieve(mailbox)
+            if not mailbox.keeps_tasks:
+                work += self._relieve_unread(mailbox)
+                self._unread[account] += ledger_of(mailbox).sizes[Rank.UNREAD]
+        is_disk_full = not mailbox.backend.is_writable or self._mailboxes.full_accounts.get(account) == "STORAGE_FULL"
+        if is_disk_full and mailbox.backend.store.stat().disk_free_bytes > BALLAST_BYTES:  # the ledger needs space first
+            work += self._shrink(mailbox, Goal(mailbox.size_bytes // _SPARE, mailbox.size_bytes, Rank.READ))
+        return work
+
+    def _relieve_unread(self, mailbox: Mailbox) -> int:
+        """If unread results fill a quota, each mailbox frees its part of them: a request to another one could not."""
+        fill, ledger = self._room.of_quota(mailbox), ledger_of(mailbox)
+        own = ledger.sizes[Rank.UNREAD]
+        if fill is None or max(fill.unread_bytes, own) <= fill.limit_bytes * (1 - UNREAD_FRACTION):
+            return 0
+        part = fill.above(1 - 1 / _SPARE) * own // max(fill.unread_bytes, own)
+        is_less_than_a_task = part * ledger.tasks[Rank.UNREAD] < own // 2
+        return 0 if is_less_than_a_task else self._shrink(mailbox, Goal(part, fill.limit_bytes, Rank.UNREAD))
+
+    def _end_round(self) -> None:
+        for account in self._unread.keys() | self._reported.keys():
+            if change := self._unread[account] - self._reported[account]:
+                self._mailboxes.quotas.add(Principal(account), Use(unread_bytes=change))
+        self._reported, self._unread = +self._unread, Counter()
+        self._next_round_s = self._mailboxes.clock.monotonic_s() + (0 if self._has_more else _ROUND_S)
+        self._position, self._has_more = b"", False

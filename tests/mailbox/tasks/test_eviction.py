@@ -1,0 +1,257 @@
+"""Finished tasks make room for new ones, in a known order, and a caller learns what is gone."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from mq9.features import EVICTED_TASKS
+from tests.mailbox.scenes import good
+from tests.mailbox.tasks.desk import Reply
+from tests.mailbox.tasks.test_task_groups import create, fill, status
+from tests.mailbox.tasks.test_tasks import send
+from tests.mailbox.tasks.tight_desk import SPACE, TightDesk, step
+from tests.mailbox.writing.test_large_objects import File
+
+EVICTED = "TASK_EVICTED"
+_ORDER = (EVICTED, "trimmed", "all")
+_SLOW = [("quota", False), ("mailbox", True), ("quota", True)]
+
+
+@pytest.fixture(params=[("mailbox", False), *(pytest.param(each, marks=pytest.mark.slow) for each in _SLOW)], ids=str)
+def desk(request: pytest.FixtureRequest) -> Iterator[TightDesk]:
+    with TightDesk(*request.param) as desk:
+        yield desk
+
+
+def stages(desk: TightDesk, tasks: list[Reply]) -> list[str]:
+    """What is left of these tasks. An older one never has more than a newer one."""
+    left = [desk.left_of(each) for each in tasks]
+    assert left == sorted(left, key=_ORDER.index)
+    return list(dict.fromkeys(left))
+
+
+def refusal(desk: TightDesk) -> str:
+    with pytest.raises(AssertionError, match=desk.refusal):
+        desk.flood(steps=20_000)
+    return send(desk.boss)["error"]
+
+
+def test_nothing_gives_way_without_pressure(desk: TightDesk) -> None:
+    tasks = desk.flood(9, steps=20_000)
+    desk.wait(86_400)
+    assert stages(desk, tasks) == ["all"]
+
+
+def test_steps_go_first_then_read_results_and_last_the_others(desk: TightDesk) -> None:
+    failed = desk.finish(desk.begin(), steps=20_000, state="failed")
+    unread = desk.finish(desk.begin(), steps=20_000, is_read=False)
+    tasks = desk.flood(20, steps=20_000)
+    assert stages(desk, tasks) == ["trimmed", "all"]
+    assert (desk.status(tasks[0])["result"], desk.call("STEPS", tasks[0])["code"]) == ("r", EVICTED)
+    if desk.refusal == "MAILBOX_FULL":  # a crash loses the latest MiB in the sum of an account
+        desk.restart()
+    tasks += desk.flood(20, result=20_000)
+    assert stages(desk, tasks) == [EVICTED, "all"]
+    assert (desk.steps(failed)["count"], desk.left_of(unread)) == (1, "trimmed")
+    desk.wait(60)
+    last = desk.flood(20, result=20_000, is_read=False)
+    assert stages(desk, [*tasks, failed, unread, *last]) == [EVICTED, "all"]
+    assert {desk.call(verb, failed, "boss")["code"] for verb in ("GET", "RETRY", "STREAM", "TREE", "CANCEL")} == {EVICTED}
+    assert desk.status(failed | {"task": "unknown"})["error"] == "task unknown does not exist"
+    assert desk.info()["bytes"] < SPACE + 21_000
+    desk.check_nothing_stays()
+
+
+def test_output_signals_and_files_give_way(desk: TightDesk) -> None:
+    run, file = desk.begin(), File().put(desk.boss)
+    good(desk.call("EMIT", run, "boss", fence=run["fence"], number=1, parts=["text"]))
+    good(desk.signal(run, "paid", "once"))
+    good(file.complete(desk.boss, run))
+    desk.flood(15, steps=20_000)
+    desk.wait(60)
+    assert [desk.call(verb, run).get("code") for verb in ("STREAM", "SIGNALS", "GET")] == [EVICTED, EVICTED, None]
+    assert file.exists(desk.eve)
+    desk.flood(15, result=20_000)
+    assert not file.exists(desk.eve)
+    desk.check_nothing_stays()
+
+
+def test_result_stays_while_its_caller_may_download_it(desk: TightDesk) -> None:
+    run = desk.finish(desk.begin(), result=SPACE - 10_000)
+    desk.wait(30)
+    assert desk.left_of(run) == "all"
+    desk.wait(30)
+    desk.flood(2, result=20_000)
+    assert desk.left_of(run) == EVICTED
+
+
+def test_backlog_does_not_push_out_unread_results(desk: TightDesk) -> None:
+    tasks = desk.flood(5, result=10_000, is_read=False)
+    desk.wait(3600)
+    reply = desk.fill()
+    assert stages(desk, tasks) == ["all"]
+    assert "Open tasks use the space" in reply["error"]
+
+
+@pytest.mark.parametrize("state", ["completed", "dead"])
+def test_repeated_submit_finds_its_evicted_task(desk: TightDesk, state: str) -> None:
+    run = desk.begin(msg_id="order-1")
+    good(desk.ack(run, "dead") if state == "dead" else desk.update(run, state))
+    desk.flood(15, result=20_000, is_read=False)
+    desk.restart()
+    again = good(send(desk.boss, msg_id="order-1"))
+    assert (again["task"], again["duplicate"], desk.left_of(run), desk.ready()) == (run["task"], True, EVICTED, [])
+    desk.check_nothing_stays()
+
+
+def test_subtask_stays_until_its_parent_has_completed(desk: TightDesk) -> None:
+    parent = desk.begin("talk")
+    child = desk.finish(desk.child(parent, "box"), steps=20_000, result=20_000)
+    desk.flood(15, result=20_000, is_read=False)
+    desk.wait(60)
+    assert desk.left_of(child) == "trimmed"
+    desk.finish(parent)
+    desk.wait(60)
+    desk.flood(2, result=20_000, is_read=False)
+    assert desk.left_of(child) == EVICTED
+    desk.check_nothing_stays()
+
+
+def test_failed_task_stays_until_its_compensation_has_ended(desk: TightDesk) -> None:
+    run = desk.begin()
+    good(desk.store(run, step(20_000, "cleanup"), state="failed"))
+    cleanup = desk.take()
+    desk.flood(15, result=20_000, is_read=False)
+    assert desk.steps(run)["count"] == 1
+    desk.finish(cleanup)
+    desk.wait(1)
+    desk.flood(2, result=20_000, is_read=False)
+    assert desk.left_of(run) == EVICTED
+    desk.check_nothing_stays()
+
+
+def test_latest_turn_of_a_conversation_keeps_its_history(desk: TightDesk) -> None:
+    turns = []
+    for count in (2, 1):  # before the mailbox has a ledger, and afterwards
+        for _ in range(count):
+            turns.append(desk.begin(session="talk"))
+            good(desk.store(turns[-1], step(5000, "checkpoint")))
+            desk.finish(turns[-1])
+        desk.flood(15, result=20_000)
+        assert [desk.left_of(each) for each in turns] == [EVICTED] * (len(turns) - 1) + ["all"]
+    desk.check_nothing_stays()
+
+
+def test_batch_outlives_its_evicted_tasks_for_the_deduplication_window(desk: TightDesk) -> None:
+    group = fill(desk.boss, 5)
+    members = [desk.finish(run, result=20_000) for run in desk.ready()]
+    desk.flood(15, result=20_000)
+    desk.wait(3600)
+    assert stages(desk, members) == [EVICTED]
+    assert (create(desk.boss, 5)["group"], status(desk.boss, group)["states"]) == (group, {"completed": 5})
+    desk.wait(86_400)
+    assert status(desk.boss, group)["code"] == "TASK_NOT_FOUND"
+    desk.check_nothing_stays()
+
+
+@pytest.mark.parametrize("remedy", ["shorten", "default", "purge"])
+def test_explicit_task_keep_holds_until_the_owner_acts(desk: TightDesk, remedy: str) -> None:
+    assert desk.keep(3600)["task_keep"] == 3600
+    first, running = desk.finish(desk.begin(), steps=20_000), desk.begin()
+    text = refusal(desk)
+    assert "finished tasks use about" in text
+    assert "task_keep holds them for 3600 s" in text
+    assert desk.left_of(first) == "all"
+    if remedy == "purge":
+        assert good(desk.boss.command("MAILBOX.PURGE.box", {"what": "tasks"}))["removed"] > 10
+    else:
+        desk.keep(1 if remedy == "shorten" else -1)
+    desk.wait(1)
+    desk.flood(10, steps=20_000)
+    assert desk.left_of(first) == ("trimmed" if remedy == "default" else "TASK_NOT_FOUND")
+    desk.finish(running)
+    desk.check_nothing_stays()
+
+
+def test_new_task_keep_applies_to_finished_tasks_and_batches(desk: TightDesk) -> None:
+    desk.keep(100)
+    group = fill(desk.boss, 2)
+    tasks = [*map(desk.finish, desk.ready()), *desk.flood(101)]
+    desk.keep(1000)
+    desk.wait(500)
+    assert stages(desk, tasks) == ["all"]
+    desk.keep(100)
+    desk.restart()
+    desk.wait(1)
+    assert {desk.left_of(each) for each in tasks} == {status(desk.boss, group)["code"]} == {"TASK_NOT_FOUND"}
+
+
+@pytest.mark.parametrize("sizes", [{"steps": 10_000}, {"result": 10_000}, {"result": 10_000, "is_read": False}], ids=str)
+def test_idle_agent_leaves_room_in_the_quota_for_another_one(sizes: Reply) -> None:
+    with TightDesk("quota") as desk:
+        desk.flood(30, "other", **sizes)
+        desk.wait(1)
+        for _ in range(3):
+            good(send(desk.boss, b"t" * 4000))
+        for run in desk.ready():
+            desk.finish(run)
+        desk.check_nothing_stays()
+        assert not desk.host.broker.partition.pressure.has_work
+
+
+def test_agent_continues_on_a_full_disk() -> None:
+    with TightDesk("disk") as desk:
+        for _ in range(60):
+            desk.flood(1, steps=20_000)
+            desk.tick()
+        assert desk.info()["bytes"] < 2 * SPACE
+
+
+def test_nothing_is_evicted_while_an_older_broker_could_retry_without_steps() -> None:
+    with TightDesk(is_cluster=True) as desk:
+        for broker in desk.brokers:
+            broker.feature_level = EVICTED_TASKS - 1
+        assert "is full" in refusal(desk)
+        for broker in desk.brokers:
+            broker.feature_level = EVICTED_TASKS
+        desk.flood(3, steps=20_000)
+
+
+@pytest.mark.slow
+def test_tombstones_are_bounded_and_turns_stay_short() -> None:
+    with TightDesk() as desk:
+        tasks = desk.flood(400)
+        with desk.short_turns():
+            desk.flood(2, result=50_000)
+            desk.wait(1)
+        desk.flood(600, is_read=False)
+        assert "evicted more tasks than it remembers" in desk.status(tasks[0])["error"]
+        assert desk.info()["bytes"] < SPACE + 1000
+        desk.check_nothing_stays()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_random_work_with_failed_commits_gives_the_whole_answer_or_an_error(seed: int) -> None:
+    rng = random.Random(seed)
+    with TightDesk(rng.choice(["mailbox", "quota"])) as desk:
+        tasks = []
+        for _ in range(80):
+            run, count = desk.begin(msg_id=str(rng.random())), rng.choice([0, 1, 1, 2, 3])
+            for _ in range(count):
+                good(desk.store(run, step(rng.choice([10, 3000, 3000, 30_000]))))
+            state, size = rng.choice(["completed", "completed", "failed"]), rng.choice([1, 9000])
+            tasks.append((desk.finish(run, result=size, state=state, is_read=rng.random() < 0.5), count, size))
+            if rng.random() < 0.2:
+                with desk.system.full_disk():
+                    send(desk.boss, b"t" * 30_000)
+                    desk.tick(1)
+            rng.choice([desk.restart, desk.tick, desk.tick, list, list, list])()
+            task, count, size = rng.choice(tasks)
+            found, steps = desk.status(task), desk.call("STEPS", task)
+            assert found.get("code") == EVICTED or found["result"] == "r" * size
+            assert steps.get("code") == EVICTED or len(steps["steps"]) == count
+        desk.check_nothing_stays()
