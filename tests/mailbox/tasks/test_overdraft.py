@@ -10,6 +10,7 @@ import pytest
 from broker_node.commands.table import COMMANDS
 from mq9.limits import OVERDRAFT_BYTES_MIN, STEP_OVERDRAFT_BYTES
 from mq9.testing.broker import header_block
+from tests.access.test_finding_agents import call
 from tests.mailbox.leaps import leap
 from tests.mailbox.scenes import good
 from tests.mailbox.tasks.desk import Reply
@@ -137,7 +138,7 @@ def start_of_the_agent(desk: TightDesk, run: Reply) -> None:
     good(desk.boss.command("MAILBOX.CREATE", {"name": "box", "exist_ok": True, "agent": "reader"}))
     desk.keep(60)
     card = {"name": "reader", "mailbox": "box", "instance": "1"}
-    good(desk.boss.command("AGENT.REGISTER", card | {"description": "reads " * 1000}))
+    assert call(desk, desk.boss, "AGENT.REGISTER", card | {"description": "reads " * 1000}) == {"error": "", "mailbox": "box"}
     good(desk.boss.command("AGENT.REPORT", card))
     desk.finish(run)
 
