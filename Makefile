@@ -11,13 +11,12 @@
 VENV ?= .venv
 ARGS ?=
 BIN := $(VENV)/bin
-PYTEST := $(BIN)/python -m pytest
+# With STRICT_SKIPS=1, as in CI, a skip fails the run unless tests/support/skips.py lists it.
+PYTEST := $(BIN)/python -m pytest -p tests.support.skips $(if $(STRICT_SKIPS),--strict-skips)
 # Tests run in several processes at the same time, because many of them wait for servers.
 PARALLEL := --processes auto
 NOT_IN_CHECKS := long or bench or containers
 SLOW := -m "(slow or heavy) and not ($(NOT_IN_CHECKS))" --timeout 600
-# The seed of `make sample` is a checksum of the product. So a commit that only repairs a test runs this test again.
-SEED ?= $(shell find mq9 broker_node meta_service -name '*.py' | LC_ALL=C sort | xargs cat | cksum | cut -d ' ' -f 1)
 # `make check-changed` compares with this branch or commit.
 BASE ?= origin/main
 # Tests start hundreds of processes. Without this, they compile the source each time if the environment sets the variable.
@@ -31,13 +30,17 @@ test slow sample check-changed: export OPENBLAS_NUM_THREADS := 1
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
 
+# An environment is created again if its Python is gone or is not that of PYTHON=..., or if its installation has not ended.
+UNUSABLE := $(shell PYTHON='$(PYTHON)' scripts/venv $(VENV) --check || echo unusable)
+.PHONY: unusable
+
 # Stamp files: a second `make run` installs nothing. mq9 itself is installed in editable mode, so changes need
 # no new installation.
-$(VENV)/.installed: pyproject.toml broker_node/base/_loops.c scripts/venv
+$(VENV)/.installed: pyproject.toml broker_node/base/_loops.c scripts/venv $(UNUSABLE)
 	@scripts/venv $(VENV)
 	@touch $@
 
-$(VENV)/.installed-dev: pyproject.toml broker_node/base/_loops.c scripts/venv
+$(VENV)/.installed-dev: pyproject.toml broker_node/base/_loops.c scripts/venv $(UNUSABLE)
 	@scripts/venv $(VENV) dev
 	@touch $@ $(VENV)/.installed
 
@@ -47,7 +50,7 @@ $(VENV)/.installed-slow: $(VENV)/.installed-dev models/pyproject.toml scripts/mo
 	@scripts/models $(VENV) || true
 	@touch $@
 
-$(VENV)/.installed-site: pyproject.toml scripts/venv
+$(VENV)/.installed-site: pyproject.toml scripts/venv $(UNUSABLE)
 	@scripts/venv $(VENV) site
 	@touch $@
 
@@ -69,8 +72,8 @@ programs: $(VENV)/.installed-dev ## build the clients and tools of other languag
 slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out because they take longer
 	$(PYTEST) $(PARALLEL) $(SLOW) $(ARGS)
 
-sample: $(VENV)/.installed-slow ## run the part of `make slow` that CI runs for this commit; SEED=... names another one
-	$(PYTEST) $(PARALLEL) $(SLOW) --sample $(SEED) $(ARGS)
+sample: $(VENV)/.installed-slow ## run the fixed part of `make slow` that CI runs: every test function, with fewer combinations
+	$(PYTEST) --sample $(PARALLEL) $(SLOW) $(ARGS)
 
 check: lint types site test slow ## run lint and type checks, build the site, and run all fast and slow tests
 

@@ -16,9 +16,9 @@ from sdk.conformance import sdks
 from tests.deploy.rendering import CHECK, HELMS
 from tests.interop.programs import NATS_CLI, PROGRAMS, Program, prepare
 
-# Each sample of CI needs these. It seldom needs the others, and then the test builds its program.
-COMMON = (CHECK, *sdks.PROGRAMS.values(), *HELMS)
-ALL = (sdks.RUST_PACKAGE, *COMMON, sdks.JAVA_PACKAGE, NATS_CLI, *PROGRAMS)
+# The tools for the chart are first, because in CI the tests with real clusters need them while the others are built.
+COMMON = (CHECK, *HELMS, *sdks.PROGRAMS.values())
+ALL = (*COMMON, sdks.RUST_PACKAGE, sdks.JAVA_PACKAGE, NATS_CLI, *PROGRAMS)
 
 
 def build(program: Program) -> str:
@@ -33,7 +33,7 @@ def build(program: Program) -> str:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--common", action="store_true", help="build only what each `make sample` needs")
+    parser.add_argument("--common", action="store_true", help="build only the clients of mq9, and the tools for the chart")
     programs = COMMON if parser.parse_args().common else ALL
     with ThreadPoolExecutor(os.cpu_count()) as threads:
         print(*threads.map(build, programs), sep="\n")

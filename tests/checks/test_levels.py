@@ -1,55 +1,16 @@
-"""The sample of CI, and the tests that a change selects."""
+"""The tests that a change selects."""
 
 from __future__ import annotations
 
 import shutil
 import subprocess
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from tests.support.changes import Change, changed_files
 from tests.support.folders import FOLDERS
-from tests.support.levels import SAMPLE_SHARE, Candidate, sample
 from tests.support.server import ROOT
-
-
-def candidates(path: str, count: int, language: str = "") -> list[Candidate]:
-    return [Candidate(f"{path}::test[{language}{number}]", language) for number in range(count)]
-
-
-ALWAYS = [
-    *candidates("tests/storage/test_a.py", 20),
-    *candidates("tests/cluster/new/test_a.py", 20),
-    *candidates("tests/access/test_a.py", 20),
-    *candidates("sdk/conformance/test_a.py", 20, "python"),
-]
-GROUPS = [
-    candidates("sdk/conformance/test_a.py", 100, "go"),
-    candidates("sdk/conformance/test_a.py", 2, "rust"),
-    candidates("tests/protocols/mqtt/test_a.py", 100),
-    candidates("tests/protocols/new/test_a.py", 1),
-]
-SELDOM = candidates("tests/new/test_a.py", 1)
-ALL = [*ALWAYS, *SELDOM, *(test for group in GROUPS for test in group)]
-
-
-def test_sample_has_each_language_and_protocol() -> None:
-    for seed in "abcdef":
-        selected = sample(ALL, seed)
-        assert selected >= set(ALWAYS)
-        assert [len(selected & set(group)) for group in GROUPS] == [100 * SAMPLE_SHARE, 1, 100 * SAMPLE_SHARE, 1]
-
-
-def test_only_the_seed_decides_the_sample() -> None:
-    assert sample(ALL, "a") == sample(reversed(ALL), "a") != sample(ALL, "b")
-
-
-def test_each_test_is_in_some_samples() -> None:
-    counts = Counter(test for seed in range(100) for test in sample(ALL, str(seed)))
-    assert counts.keys() == set(ALL)
-    assert counts[SELDOM[0]] < 30
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")

@@ -1,7 +1,6 @@
 """One address for three brokers: runs real load balancers with the configurations in deploy/.
 
-The clients know only the address of the load balancer. scripts/system-packages installs haproxy. The tests
-use nginx if it is installed.
+The clients know only the address of the load balancer. scripts/system-packages installs HAProxy and nginx.
 """
 
 from __future__ import annotations

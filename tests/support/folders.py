@@ -1,4 +1,4 @@
-"""The one table of folders: which tests a change in each one can affect, and whose slow tests CI always runs.
+"""The one table of folders: which tests a change in each one can affect.
 
 A path belongs to the longest name in the table that it begins with. A change outside the table, such as one of the Makefile,
 affects all tests. changes.py adds the tests that import a changed file, or contain its name.
@@ -16,14 +16,10 @@ class Folder:
     affects: tuple[str, ...] = ()  # folders and files of tests; a folder of tests also affects itself
     word: str = ""  # a change also affects each file of tests that contains this word, in any case
     language: str = ""  # of the conformance suite, it affects only the tests for this language, and those for none
-    is_always_in_ci: bool = False  # otherwise CI runs a sample of its slow tests
-    is_in_each_sample: bool = False  # the sample has at least one test from this folder, and from each one below it
 
 
 EVERYTHING: Final = Folder(affects=("tests", "sdk/conformance"))
 _TESTS: Final = Folder()
-_GUARANTEES: Final = Folder(is_always_in_ci=True)
-_PROTOCOLS: Final = Folder(is_in_each_sample=True)
 _MANUAL: Final = ("tests/docs", "tests/examples")
 _DOCUMENT: Final = Folder(affects=_MANUAL)
 _DEPLOYMENT: Final = Folder(affects=("tests/deploy",), word="tests.deploy")
@@ -75,8 +71,8 @@ FOLDERS: Final[dict[str, Folder]] = {
     "helm": _DEPLOYMENT,
     "scripts": Folder(affects=("tests/docs",), word="scripts"),
     # Tests
-    "sdk/conformance": _TESTS,  # CI always runs its tests for Python
-    "tests/access": _GUARANTEES,
+    "sdk/conformance": _TESTS,
+    "tests/access": _TESTS,
     "tests/base": _TESTS,
     "tests/bench": _TESTS,
     "tests/broker": _TESTS,
@@ -85,29 +81,29 @@ FOLDERS: Final[dict[str, Folder]] = {
     "tests/checks": _TESTS,
     "tests/cli": _TESTS,
     "tests/client": _TESTS,
-    "tests/cluster": _GUARANTEES,
+    "tests/cluster": _TESTS,
     "tests/containers": _TESTS,
     "tests/deploy": _TESTS,
     "tests/docs": _TESTS,
     "tests/examples": _TESTS,
-    "tests/features": _PROTOCOLS,
+    "tests/features": _TESTS,
     "tests/files": _TESTS,
     "tests/fuzz": _TESTS,
     "tests/integrations": _TESTS,
-    "tests/interop": _PROTOCOLS,
+    "tests/interop": _TESTS,
     "tests/mailbox": _TESTS,
     "tests/meta": _TESTS,
     "tests/mixed": _TESTS,
-    "tests/nats": _PROTOCOLS,
+    "tests/nats": _TESTS,
     "tests/options": _TESTS,
     "tests/policy": _TESTS,
-    "tests/protocols": _PROTOCOLS,
+    "tests/protocols": _TESTS,
     "tests/registry": _TESTS,
-    "tests/storage": _GUARANTEES,
+    "tests/storage": _TESTS,
     "tests/support": EVERYTHING,
     "tests/tidy": _TESTS,
     "tests/transcripts": Folder(word="transcripts"),
-    "tests/v1": _PROTOCOLS,
+    "tests/v1": _TESTS,
 }
 
 

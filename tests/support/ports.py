@@ -7,22 +7,22 @@ run. So a port that is free now is still free when the server starts, also after
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Iterator
 from itertools import cycle, islice
 from pathlib import Path
 from random import SystemRandom
-from typing import Final
 
 from mq9.cli.cluster_files import ClusterFiles, broker_names
 
-FIRST: Final = 10_000
-COUNT: Final = 10_000
+# Runs at the same time, such as those of CI, each get a part of the range.
+FIRST, LAST = map(int, os.environ.get("MQ9_TEST_PORTS", "10000-19999").split("-"))
 
 
 def _share(number: int, processes: int) -> Iterator[int]:
     """The first port is random, because several runs may use one machine."""
-    ports = range(FIRST + number, FIRST + COUNT, processes)
+    ports = range(FIRST + number, LAST + 1, processes)
     return islice(cycle(ports), SystemRandom().randrange(len(ports)), None)
 
 
