@@ -24,6 +24,7 @@ from mq9.client.inputs import as_file, converter, itself
 from mq9.client.running_task import RunningTask
 from mq9.client.sync_running_task import SyncRunningTask
 from mq9.client.threads import FunctionThreads
+from mq9.client.type_hints import IMPORT_ADVICE, MISSING_NAME, resolve, signature_of
 from mq9.client.waits import Suspended
 from mq9.errors import error
 from mq9.protocol.reason import describe
@@ -156,10 +157,7 @@ def _parameters(function: Callable[..., Any]) -> tuple[Any, bool]:
     """The annotation of the first parameter, and whether there is a second one for the task."""
     if not callable(function):
         raise error("INVALID_REQUEST", reason=f"this {type(function).__name__} is not a function: {_HINT}")
-    try:
-        parameters = inspect.signature(function, eval_str=True).parameters.values()
-    except NameError as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read the annotations of {function!r}: {failure}") from None
+    parameters = signature_of(function).parameters.values()
     positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL]
     required = [parameter for parameter in positional if parameter.default is inspect.Parameter.empty]
     takes_any = any(parameter.kind is inspect.Parameter.VAR_POSITIONAL for parameter in parameters)
@@ -167,4 +165,9 @@ def _parameters(function: Callable[..., Any]) -> tuple[Any, bool]:
         name = getattr(function, "__name__", repr(function))
         reason = f"{name} needs one parameter for the payload, and may have a second one for the task; it has {len(required)}"
         raise error("INVALID_REQUEST", reason=reason)
-    return positional[0].annotation if positional else Any, len(required) > 1
+    try:
+        kind = resolve(positional[0].annotation, function) if positional else Any
+    except MISSING_NAME as failure:
+        reason = f"cannot read the type of `{positional[0].name}` in the annotations of {function!r}: {failure}; {IMPORT_ADVICE}"
+        raise error("INVALID_REQUEST", reason=reason) from None
+    return kind, len(required) > 1

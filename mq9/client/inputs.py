@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from types import UnionType
 from typing import Annotated, Any, Final, TypeVar, Union, get_args, get_origin
@@ -24,6 +24,7 @@ import msgspec
 from mq9.client.files import File
 from mq9.client.message import Message
 from mq9.client.task import TaskFailed
+from mq9.client.type_hints import IMPORT_ADVICE
 from mq9.errors import error
 
 Convert = Callable[[Message], Any]
@@ -109,7 +110,7 @@ def _members(kind: Any) -> Iterator[Any]:
         elif hasattr(kind, "__supertype__"):  # NewType
             kind = kind.__supertype__
         elif type(kind).__name__ == "TypeAliasType":  # `type City = str`, from Python 3.12
-            kind = kind.__value__
+            kind = _value_of(kind)
         else:
             break
     if get_origin(kind) in (Union, UnionType):
@@ -117,6 +118,20 @@ def _members(kind: Any) -> Iterator[Any]:
             yield from _members(each)
     else:
         yield kind
+
+
+@contextmanager
+def _evaluating(kind: Any) -> Iterator[None]:
+    """Python evaluates the fields of a class and the value of an alias when they are first needed."""
+    try:
+        yield
+    except NameError as failure:
+        raise error("INVALID_REQUEST", reason=f"cannot read a type in {kind}: {failure}; {IMPORT_ADVICE}") from None
+
+
+def _value_of(alias: Any) -> Any:
+    with _evaluating(alias):
+        return alias.__value__
 
 
 def _text(message: Message) -> str:
@@ -142,7 +157,8 @@ class _Typed:
             adapter = TypeAdapter(kind)
             self.from_json, self.from_value = adapter.validate_json, adapter.validate_python
             return
-        self.from_json = msgspec.json.Decoder(kind, dec_hook=_validate).decode
+        with _evaluating(kind):
+            self.from_json = msgspec.json.Decoder(kind, dec_hook=_validate).decode
         self.from_value = lambda value: msgspec.convert(value, kind, dec_hook=_validate)
 
     def __call__(self, message: Message) -> Any:
@@ -185,7 +201,7 @@ def _is_pydantic(kind: Any) -> bool:
     if hasattr(kind, "__get_pydantic_core_schema__") or hasattr(kind, "__pydantic_validator__"):
         return True
     if type(kind).__name__ == "TypeAliasType":
-        return _is_pydantic(kind.__value__)
+        return _is_pydantic(_value_of(kind))
     if hasattr(kind, "__supertype__"):
         return _is_pydantic(kind.__supertype__)
     metadata = getattr(kind, "__metadata__", ())

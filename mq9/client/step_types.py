@@ -5,10 +5,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache
-from types import CodeType, SimpleNamespace
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from types import CodeType
+from typing import Any, Final, get_args, get_origin
 
 from mq9.client.inputs import json_converter
+from mq9.client.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
 from mq9.errors import error
 
 Convert = Callable[[bytes], Any]
@@ -21,22 +22,23 @@ _cached_converter: Final = lru_cache(maxsize=1024)(json_converter)
 def declared_type(function: Callable[..., Any]) -> Any:
     """What the function returns, or its coroutine. Raises INVALID_REQUEST."""
     function = inspect.unwrap(function)
-    kind = getattr(function, "__annotations__", {}).get("return", Any)
+    kind = annotations_of(function).get("return", Any)
     if isinstance(kind, str):
         key = function.__code__.co_filename, function.__code__
         if key not in _resolved:
             _resolved[key] = _resolve(function, kind)
         kind = _resolved[key]
+    else:
+        kind = _resolve(function, kind)
     return get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
 
 
-def _resolve(function: Callable[..., Any], annotation: str) -> Any:
-    """Only this annotation: those of the parameters often need names that exist only for type checkers."""
-    holder = SimpleNamespace(__annotations__={"return": annotation})
+def _resolve(function: Callable[..., Any], annotation: Any) -> Any:
     try:
-        return get_type_hints(holder, function.__globals__, include_extras=True)["return"]
-    except NameError as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read the result type of {function!r}: {failure}; pass `type=`") from None
+        return resolve(annotation, function)
+    except MISSING_NAME as failure:
+        reason = f"cannot read the result type of {function!r}: {failure}; {IMPORT_ADVICE}, or pass `type=`"
+        raise error("INVALID_REQUEST", reason=reason) from None
 
 
 def result_converter(kind: Any) -> Convert | None:
