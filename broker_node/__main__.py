@@ -11,6 +11,7 @@ from broker_node.base.event_loop import new_event_loop
 from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merge
 from broker_node.growing_server import GrowingServer
 from broker_node.ready import ready_line
+from broker_node.registry import model_runtime
 from mq9 import logs, program
 from mq9.clock import SystemClock
 from mq9.file_systems import warn_if_remote
@@ -20,7 +21,10 @@ from mq9.settings import FIELDS, Settings, resolve
 def run(settings: Settings, merge_workers: MergeWorkers = cannot_merge) -> int:
     """Run a broker with these settings; return the exit code."""
     logs.configure(settings.log_level, settings.log_format)
-    c_functions.warn_if_missing(logging.getLogger("mq9.server").warning)
+    warn = logging.getLogger("mq9.server").warning
+    c_functions.warn_if_missing(warn)
+    if settings.embedding in model_runtime.EMBEDDINGS:
+        model_runtime.warn_if_missing(warn)
     if settings.uses_disk:
         warn_if_remote(settings.data_dir)
     make_server = partial(GrowingServer, settings, SystemClock(), merge_workers, program.stop_on_signals)

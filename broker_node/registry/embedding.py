@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from broker_node.registry import hub
+from broker_node.registry import hub, model_runtime
 from broker_node.registry.language import is_english
 from broker_node.registry.tokenizer import WordPiece
 
@@ -94,6 +94,8 @@ class MiniLm:
     def _load(self) -> tuple[Any, WordPiece]:
         with self._lock:
             if self._session is None or self._tokenizer is None:
+                if not model_runtime.is_installed():  # a download would be useless
+                    raise EmbeddingFailed(model_runtime.MISSING)
                 path = self._download.path()
                 if path is None:
                     kind = EmbeddingFailed if self._download.has_failed else NotReady

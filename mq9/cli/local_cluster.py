@@ -25,6 +25,7 @@ import anyio
 
 from broker_node.base import c_functions
 from broker_node.cluster.replication.stored_view import load_view
+from broker_node.registry import model_runtime
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9.backoff import next_pause
 from mq9.certificates import Files, cluster_tls
@@ -156,6 +157,7 @@ async def run(
     those of each broker, by its name. `on_ready` may add and remove brokers; `on_meta_ready` runs before the brokers start.
     """
     c_functions.warn_if_missing(output.note)
+    model_runtime.warn_if_missing(output.note)
     metas = [SupervisedProcess(plan, restart=restart) for plan in meta_plans(files, meta_flags)]
     brokers = {plan.name: SupervisedProcess(plan, restart=restart) for plan in broker_plans(files, HOST, broker_flags)}
     with anyio.CancelScope() as scope:

@@ -1,0 +1,21 @@
+"""Tells the operator if onnxruntime, which runs the local models, is missing. It has no wheels for the newest Python."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib.util import find_spec
+from typing import Final
+
+MISSING: Final = "onnxruntime is not installed (mq9[server] includes it with Python 3.11 to 3.14)"
+EMBEDDINGS: Final = ("minilm", "blend")  # the values of the setting that need it
+
+
+def is_installed() -> bool:
+    """This does not import it, which would slow down the start."""
+    return find_spec("onnxruntime") is not None
+
+
+def warn_if_missing(warn: Callable[[str], None]) -> None:
+    """For the start of a broker, or of the program that starts several ones and keeps their logs in files."""
+    if not is_installed():
+        warn(f"{MISSING}: keyword search replaces the built-in model, and no message gets a score for prompt injection")
