@@ -17,7 +17,7 @@ from click.core import ParameterSource
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.mailbox import AttemptTimeout, KeyLimit, RateLimit, RetryDelay
+from mq9.cli.mailbox import AttemptTimeout, KeyLimit, RateLimit, Retention, RetryDelay, TaskKeep
 from mq9.cli.parameters import argument, option
 
 if TYPE_CHECKING:
@@ -52,6 +52,8 @@ def work(
     attempt_timeout: AttemptTimeout = None,
     key_limit: KeyLimit = None,
     rate_limit: RateLimit = None,
+    retention: Retention = None,
+    task_keep: TaskKeep = None,
 ) -> None:
     """Run a Python function as an agent. After Ctrl-C or SIGTERM, running tasks have 20 seconds to finish."""
     import asyncio  # noqa: PLC0415  # --help needs neither
@@ -67,6 +69,7 @@ def work(
         async with session.client() as client, client.agent(
             name or source.short_name, text, mailbox=mailbox, max_deliver=max_deliver, retry_delay_s=list(retry_delay) or None,
             attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit,
+            retention=retention, task_keep_s=task_keep,
         ) as me:  # fmt: skip
             worker = me.work(loaded, concurrency=concurrency, until_empty=until_empty)
             ready = f"agent {me.name} ready at {me.address}"

@@ -242,6 +242,7 @@ class LagReporter:
         self._served = served
         self.is_disk_full = not self._store.stat().writable
         self._unread.step(served)
+        self._fullness.step()
         now_s = self._clock.monotonic_s()
         if self._walk is None and now_s >= self._next_round_s:
             self._next_round_s, self._worked_s = now_s + ROUND_S, 0.0
