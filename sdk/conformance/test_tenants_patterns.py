@@ -119,13 +119,16 @@ async def test_loop_over_a_pattern(client: Any) -> None:
 async def test_mailboxes_take_turns(client: Any) -> None:
     """K19: a mailbox that always has messages does not hold another one back."""
     base = token_hex(6)
-    busy = await fill(client, f"{base}.busy", 5)
+    turns = dict.fromkeys((f"{base}.a", f"{base}.b"), 0)
+    for address in turns:
+        await fill(client, address, 10)
     loop = await client.consume(f"{base}.*")
-    await loop.next()
-    await fill(client, f"{base}.quiet", 1)
-    while (await loop.next()).mail_address == f"{base}.busy":
-        await client.send(busy, "more")
+    for _ in range(80):
+        address = (await loop.next()).mail_address
+        turns[address] += 1
+        await client.send(address, "more")
     await loop.leave()
+    assert min(turns.values()) >= 16, turns  # not half: a mailbox misses its turn while its next messages are on their way
 
 
 async def test_loop_over_a_pattern_ends(client: Any) -> None:

@@ -241,8 +241,11 @@ async def test_agent_register_report_discover_unregister(client: mq9.Client) -> 
 
 
 async def test_agent_register_by_mailbox(client: mq9.Client, box: mq9.Mailbox) -> None:
-    await client.agent_register({"name": "client.by.mailbox", "mailbox": box})
+    await client.agent_register({"name": "client.by.mailbox", "mailbox": box, "tags": ["by-mailbox"]})
+    found = await client.agent_discover(tags=["by-mailbox"])
+    assert [(agent["name"], agent["mailbox"]) for agent in found] == [("client.by.mailbox", box.send_address)]
     await client.agent_unregister(box)
+    assert list(await client.agent_discover(tags=["by-mailbox"])) == []
 
 
 async def test_client_drain_finishes_calls_and_rejects_new_ones(shared_server: ServerProcess) -> None:
