@@ -75,6 +75,7 @@ type storedSnapshot struct {
 	interrupted *askedQuestion // another wait has ended before the answer has come
 	isRecord    bool           // at the start of the run
 	stepCount   int
+	sharesKeys  bool // an earlier release has begun the task: see storedTry
 }
 
 // snapshotChange says why a run stores a snapshot.
@@ -150,11 +151,13 @@ func (t *RunningTask) readSnapshot(ctx context.Context) (err error) {
 		Snapshot json.RawMessage `json:"snapshot"`
 		IsObject bool            `json:"snapshot_object"`
 		Steps    int             `json:"steps"`
+		IsShared bool            `json:"shared_keys"`
 	}
 	if err = t.command(ctx, 0, nil, fields{"limit": 0, "objects": true}, &reply, "TASK.GET"); err == nil && reply.IsObject {
 		reply.Snapshot, err = t.downloadJSON(ctx, reply.Snapshot)
 	}
 	t.Snapshot, t.stored.stepCount = nullable(reply.Snapshot), reply.Steps
+	t.stored.sharesKeys = reply.IsShared
 	return err
 }
 

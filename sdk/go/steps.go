@@ -159,7 +159,7 @@ func (t *RunningTask) runStep(ctx context.Context, plan *stepPlan) (rowValue, er
 		return rowValue{}, err
 	}
 	run := t.openRun()
-	step := &runningStep{stepPlan: plan, task: t, run: run}
+	step := &runningStep{stepPlan: plan, task: t, run: run, sharesKey: t.stored.sharesKeys}
 	if t.ID == "" || outer != nil {
 		return step.tryWithoutRows(ctx, outer)
 	}
@@ -235,7 +235,7 @@ func (s *runningStep) try(ctx context.Context, number int) (*row, error) {
 }
 
 func (s *runningStep) onFailure(failure error, number int, extras rowExtras) (*row, error) {
-	added := s.call.newRow(kindFailure, rowValue{HasNestedKeys: true})
+	added := s.call.newRow(kindFailure, rowValue{HasNestedKeys: !s.sharesKey})
 	added.Error = shortReason(publicText(s.task, failure))
 	final := s.finalFailure(failure, number)
 	if final == nil && s.Attempts > 0 {
@@ -245,7 +245,7 @@ func (s *runningStep) onFailure(failure error, number int, extras rowExtras) (*r
 	}
 	if final != nil { // later runs know only this error, so the first one gets no more
 		added.Ref, *added.own, failure = lastTry, failureValue(final), final
-		added.own.HasNestedKeys = true
+		added.own.HasNestedKeys = !s.sharesKey
 	}
 	return nil, orDefault(s.run.record(added, extras), failure)
 }

@@ -228,7 +228,9 @@ def test_dead_letter_resumes_its_task_or_stays(tab: Browser, boss: RawClient) ->
     tab.wait_for(_click("Return all"))
     tab.run(_confirm())
     tab.wait_for("document.querySelector('dialog').innerText.includes('1 not returned: the task cannot be resumed')")
-    assert _take(boss)["task"] == task
+    resumed = _take(boss)
+    assert resumed["task"] == task
+    _update(boss, resumed, "completed")
     tab.run(f"{_fill('allow_new', 'yes')}; {_confirm()}")
     assert _take(boss)["task"] not in (gone, task)
 

@@ -123,7 +123,9 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         fields |= _snapshot(request.partition, mailbox, task, reads_objects=bool(body.objects))
         head = store.get_durable(mailbox, task)
         fields |= _counts(head)
-        if head.log is not None and head.log.round:  # a worker reads the round, which its keys contain, only if there are steps
+        if not head.has_new_keys:
+            fields["shared_keys"] = True
+        elif head.log is not None and head.log.round:  # a worker reads the round, which its keys contain, only if there are steps
             fields.setdefault("steps", 1)
     store.get_durable(mailbox, task)  # it can be evicted while this scan waits, and must not seem to have no result
     _respond(request, mailbox, task, fields, is_read=not (body.why or body.details))

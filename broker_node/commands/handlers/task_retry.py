@@ -132,6 +132,7 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
         objects.attach(mailbox, message_link_key(mailbox.id, mailbox.last_id), objects.hold(mailbox, link))
     if dropped and request.partition.feature_level >= STEPS:  # without steps, it still needs new keys and subtasks
         drop_steps(mailbox, task.head.ensure_log(), dropped, request.partition.clock.wall_ms())
+        task.head.has_new_keys = True
     task.head.cleanup = b""
     tasks.reruns.begin(mailbox, task, first.tier, mailbox.last_id, options.ttl_ms)
     mailbox.backend.commit.then(done)

@@ -114,6 +114,7 @@ class Cleanups:
         if head.cleanup and head.log is not None:
             with mailbox.backend.commit.atomic():
                 drop_steps(mailbox, head.log, 1, now_ms)
+                head.has_new_keys = True
                 head.cleanup = b""
                 self._store.stage(mailbox, task, None)
         return max(head.not_before_ms - now_ms, 0)

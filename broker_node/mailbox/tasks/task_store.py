@@ -178,6 +178,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     read_ms: int = 0  # when a caller first got its result; 0: not yet
     entry: Entry | None = None  # in the ledger of its mailbox
     has_lost_output: bool = False  # it was trimmed
+    has_new_keys: bool = False  # its first attempt or its round has begun after release 0.6; see decision 0136
 
     def ensure_log(self) -> StepLog:
         """`log`, which is new if the task had none."""

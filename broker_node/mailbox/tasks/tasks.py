@@ -342,6 +342,7 @@ class Tasks:
             stored.is_ahead = delivery.msg_id > group.tiers[delivery.tier].last_delivered_id
             self._fetcher.leases.store(mailbox, group, delivery, fence=lease.fence)
             head.group = group.name
+            head.has_new_keys |= not head.attempt
             head.attempt += 1
             head.attempts = (*head.attempts[1 - TASK_ATTEMPTS_KEPT :], Attempt(head.attempt, lease.worker))
             head.start_by_ms = 0

@@ -51,6 +51,8 @@ export class StepKeys {
 export class Run {
   /** The run does nothing new: it only finds the clean-up of a task that has ended. */
   isCollecting = false;
+  /** An earlier release has begun the task, so nested steps have the key of the outer one. */
+  hasSharedKeys = false;
   /** What aborts the functions of the running steps. */
   readonly tries = new Set<AbortController>();
   #unstored: Row[];

@@ -540,6 +540,7 @@ export class RunningTask {
       },
     });
     const run: Run = new Run(link, store, history, waits);
+    run.hasSharedKeys = this.#stored.hasSharedKeys;
     if (rows.length) run.becomeDurable();
     if (link.stoppedBy) waits.stop(link.stoppedBy);
     return run;

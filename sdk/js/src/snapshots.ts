@@ -53,6 +53,7 @@ export class Snapshot {
   /** At the start of the run. */
   isRecord = false;
   stepCount = 0;
+  hasSharedKeys = false;
 
   /** The next snapshot for the broker. With `floor`, the function saves. With `asked`, it asks. */
   stored(value: unknown, { first, asked, floor }: { first?: Message; asked?: Asked; floor?: number } = {}): unknown {
@@ -116,6 +117,7 @@ export async function loadSnapshot(link: TaskLink): Promise<Snapshot> {
   snapshot.value = record ? record.snapshot : stored;
   snapshot.copy = jsonCopy(snapshot.value, "snapshot");
   snapshot.stepCount = reply.steps ?? 0;
+  snapshot.hasSharedKeys = reply.shared_keys === true;
   if (!record) return snapshot;
   snapshot.isRecord = true;
   snapshot.floor = record.steps ?? 0;

@@ -125,7 +125,7 @@ export class Step {
     const row = run.history.take("step", call);
     const failures = run.history.takeAll("failure", call, row);
     if (!row) {
-      if (failures[0]) this.#sharesKey = !(await run.value(failures[0])).nested_keys;
+      this.#sharesKey = failures[0] ? !(await run.value(failures[0])).nested_keys : run.hasSharedKeys;
       const sinceRetry = failures.filter((each) => each.number > run.store.retriedAt);
       return resultIn(await this.#tryUntilStored(call, sinceRetry));
     }
@@ -169,7 +169,8 @@ export class Step {
       step.state = "failed";
       if (step.source.parts().length) this.output().withdraw(step.source);
       if (hasCode(failure, "RETRY_LATER") || run.link.stoppedBy) throw failure;
-      return this.#onFailure(newRow("failure", call, { value: { nested_keys: true } }), { failure, number, measured: measured() });
+      const row = newRow("failure", call, { value: { nested_keys: !this.#sharesKey } });
+      return this.#onFailure(row, { failure, number, measured: measured() });
     }
     step.state = "returned";
     const parts = step.source.parts();

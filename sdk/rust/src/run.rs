@@ -69,7 +69,7 @@ impl Run {
             state = Box::pin(load_state(link, &mut store)).await?; // in a box, because each run moves this future
         }
         let waits = Arc::new(Waits::default());
-        if state.snapshot.has_rows {
+        if state.history.rows.iter().any(|row| row.number > 0) {
             waits.become_durable();
         }
         let (link, id) = (link.clone(), link.current.task.clone());

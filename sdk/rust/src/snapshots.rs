@@ -50,6 +50,8 @@ pub(crate) struct Snapshot {
     /// The delivered message is an answer, so the record must keep the first one.
     pub has_message: bool,
     pub has_rows: bool,
+    /// An earlier release has begun the task, so nested steps have the key of the outer one.
+    pub has_shared_keys: bool,
 }
 
 /// Why a run writes the snapshot.
@@ -121,6 +123,7 @@ pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
         stored = link.download_json(&stored).await?;
     }
     let (is_continued, has_rows) = (header(&current.headers, CONTINUED).is_some(), integer(&reply["steps"]) > 0);
+    let has_shared_keys = reply["shared_keys"] == true;
     let (stored, first_id) = open(link, stored, is_continued)?;
     if is_continued {
         let mut first = current.clone();
@@ -129,7 +132,7 @@ pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
     }
     let record = &stored[RECORD];
     if !record.is_object() {
-        return Ok(Snapshot { value: stored, has_rows, ..Snapshot::default() });
+        return Ok(Snapshot { value: stored, has_rows, has_shared_keys, ..Snapshot::default() });
     }
     let has_message = record.get("message").is_some() && !is_continued;
     if has_message {
@@ -149,7 +152,7 @@ pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
     }
     let (value, floor) = (record["snapshot"].clone(), integer(&record["steps"]));
     let answers = questions.into_iter().map(|asked| asked.row).collect();
-    Ok(Snapshot { value, floor, answers, interrupted, is_record: true, has_message, has_rows })
+    Ok(Snapshot { value, floor, answers, interrupted, is_record: true, has_message, has_rows, has_shared_keys })
 }
 
 fn questions_in(record: &Value, secret: &str) -> Vec<Asked> {

@@ -177,7 +177,8 @@ pub(crate) fn begin_step(scope: Scope, plan: Plan<'_>) -> Pending<'_, Decoded> {
     }
     run.waits.become_durable();
     let call = run.state().history.call(STEP, &plan.name, &plan.input);
-    Box::pin(Tries { run, plan, shares_key: false }.result(call))
+    let shares_key = run.state().snapshot.has_shared_keys;
+    Box::pin(Tries { run, plan, shares_key }.result(call))
 }
 
 /// The tries of one step in one run.
@@ -260,10 +261,12 @@ impl Tries<'_> {
 
     async fn on_failure(&mut self, mut row: Row, number: usize, failure: Error, extras: Extras) -> Result<Row, Error> {
         row.error = if self.run.link.head().is_some() { failure.code() } else { short_reason(failure.text()) }.into();
-        row.value = json!({NESTED_KEYS: true});
+        row.value = json!({NESTED_KEYS: !self.shares_key});
         let failure = self.after_try(failure, number);
         if let Error::TaskFailed { reason, state } = &failure {
-            (row.reference, row.value) = (LAST_TRY, json!({"reason": short_reason(reason), "state": state, NESTED_KEYS: true}));
+            row.reference = LAST_TRY;
+            row.value["reason"] = json!(short_reason(reason));
+            row.value["state"] = json!(state);
         } else if self.plan.attempts.is_some() {
             warn!("try {number} of the step {} has failed: {}", row.name, row.error);
             let delay_ms = Some(milliseconds(self.plan.delay(number)) as i64);

@@ -159,10 +159,16 @@ internal sealed class Subtasks(Run run)
         return await StartAsync(input, KeyInRound(key, input.Options), call, cancellation).ConfigureAwait(false);
     }
 
-    /// <summary>After a retry from a step, the task has forgotten the steps from which the earlier children have come.</summary>
+    /// <summary>After a retry from a step, a child is new unless the task has kept the row of its submission.</summary>
     private string KeyInRound(string first, SendOptions options)
     {
-        var key = run.Store.Round == 0 ? first : $"{first}.r{run.Store.Round}";
+        var round = run.Store.Round;
+        if (round != 0)
+        {
+            var kept = run.History.All(Kind.Subtask).FirstOrDefault(row => first == $"{row.Call.Name}.{row.Ref}");
+            round = kept?.Stored?.Round ?? round;
+        }
+        var key = round == 0 ? first : $"{first}.r{round}";
         var isTooLong = Encoding.UTF8.GetByteCount(key) > History.NameBytesMax && key != options.MsgId;
         return isTooLong ? Convert.ToHexStringLower(SHA256.HashData(Encoding.UTF8.GetBytes(key))) : key;
     }

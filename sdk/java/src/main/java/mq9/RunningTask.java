@@ -29,7 +29,7 @@ public final class RunningTask {
 
     final TaskLink link;
     final RunOutput output; // null without a task
-    private final Snapshot snapshot;
+    final Snapshot snapshot;
     private final FunctionCall call;
     private final FutureTask<Void> watcher = new FutureTask<>(this::waitForEnd, null);
     private final Object lock = new Object(); // the function may use the monitor of its task

@@ -68,6 +68,7 @@ final class Snapshot {
 
     boolean isRecord; // at the start of the run
     long stepCount;
+    boolean hasSharedKeys; // an earlier release has begun the task: see Scope.Try
     private final TaskLink link;
     private final List<Asked> answered = new ArrayList<>(); // only loading changes it
     private Asked interrupted; // another wait has ended before the answer has come
@@ -178,6 +179,7 @@ final class Snapshot {
             value = reply.map().get("snapshot");
             value = reply.flag("snapshot_object") ? link.downloadJson(value) : value;
             stepCount = reply.number("steps");
+            hasSharedKeys = reply.flag("shared_keys");
         }
         if (!link.isSealed() && Sealer.isSealedValue(value)) {
             throw new Mq9Exception.NotSealed("a message of a sealed task is plain");

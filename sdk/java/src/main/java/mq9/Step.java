@@ -95,7 +95,9 @@ final class Step {
         Row row = run.history.take(Row.STEP, call);
         List<Row> failures = run.history.takeAll(Row.FAILURE, call, row);
         if (row == null) {
-            sharesKey = !failures.isEmpty() && !run.value(failures.get(0)).flag(NESTED_KEYS);
+            sharesKey = failures.isEmpty()
+                    ? run.task.snapshot.hasSharedKeys
+                    : !run.value(failures.get(0)).flag(NESTED_KEYS);
             return tryUntilStored(
                     call,
                     failures.stream()
@@ -161,7 +163,7 @@ final class Step {
 
     private Row onFailure(Call call, int number, Throwable failure, long durationMs) {
         Throwable reason = Failures.unwrapped(failure);
-        Row row = call.row(Row.FAILURE, Map.of(NESTED_KEYS, true));
+        Row row = call.row(Row.FAILURE, Map.of(NESTED_KEYS, !sharesKey));
         row.error = run.link.isSealed() ? reason.getClass().getName() : Wire.shortReason(Wire.describe(reason));
         TaskFailed last = finalFailure(reason, number);
         if (last == null && plan.attempts != 0) {
@@ -171,7 +173,7 @@ final class Step {
         }
         if (last != null) {
             row.ref = LAST_TRY;
-            row.value = Map.of("reason", Wire.shortReason(last.text()), "state", last.state(), NESTED_KEYS, true);
+            row.value = Map.of("reason", Wire.shortReason(last.text()), "state", last.state(), NESTED_KEYS, !sharesKey);
         }
         run.record(row, Map.of("duration_ms", durationMs), List.of());
         throw Failures.<RuntimeException>rethrow(last == null ? failure : last);
