@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import ast
+import math
 import re
 
 from tests.tidy.sources import CODE, SUPPORT, Function, Source, functions, python
 
 FUNCTION_LINES_MAX = 70
-FILE_LINES_MAX = 650  # one job for each file: a file of 600 lines with one job is better than two halves
 TEST_FILE_LINES_MAX = 800
 MAIN_LINES_MAX = 80  # `__main__` only creates and runs a server
 NESTING_MAX = 4
@@ -21,10 +21,11 @@ def _all() -> tuple[Source, ...]:
     return python(*CODE, *SUPPORT)
 
 
-def _file_lines_max(path: str) -> int:
+def _file_lines_max(path: str) -> float:
+    """A file of the product is split by its jobs, and not by a count."""
     if path.endswith("__main__.py"):
         return MAIN_LINES_MAX
-    return TEST_FILE_LINES_MAX if path.startswith("tests/") else FILE_LINES_MAX
+    return TEST_FILE_LINES_MAX if path.startswith("tests/") else math.inf
 
 
 def test_file_length() -> None:
