@@ -131,7 +131,12 @@ class Eviction:
                 self._store.stage(mailbox, task, None)
                 yield _TASK_ROWS + rows
                 rows = self._trim_next(mailbox, task)
-            yield _TASK_ROWS + rows + self._evict(mailbox, task)
+            self._mailboxes.counters.unread_tasks_evicted += rank is Rank.UNREAD
+            if self._tasks.ranking.rank(mailbox, task) is Rank.NEEDED:  # the latest turn of a conversation
+                self._store.stage(mailbox, task, None)
+            else:
+                rows += self._evict(mailbox, task)
+            yield _TASK_ROWS + rows
 
     def _is_protected(self, mailbox: Mailbox, task: Task, goal: Goal) -> bool:
         """Whether this task stays, and so all later ones of its rank."""
@@ -144,11 +149,9 @@ class Eviction:
         return is_recent and rank_bytes - entry.size_bytes < goal.limit_bytes // _SMALL_SHARE
 
     def _evict(self, mailbox: Mailbox, task: Task) -> int:
-        head, counters = task.head, self._mailboxes.counters
-        counters.tasks_evicted += 1
-        counters.unread_tasks_evicted += head.entry is not None and head.entry.rank is Rank.UNREAD
+        self._mailboxes.counters.tasks_evicted += 1
         set_tombstone(mailbox, task.id, self._mailboxes.clock.wall_ms() + keep_ms(mailbox))
-        if head.task_group:
+        if task.head.task_group:
             self._tasks.groups.on_evicted(mailbox, task)
         return self._store.delete(mailbox, task, ignore_result)
 

@@ -34,7 +34,7 @@ class Rank(IntEnum):
     STEPS = 0  # it has completed, and has steps, signals or live output
     READ = 1  # its caller has read the result
     UNREAD = 2  # also a task that can be retried, and the latest turn of a conversation
-    NEEDED = 3  # by its parent or its clean-up, or as the way to its next agent. It stays
+    NEEDED = 3  # by its parent, its clean-up or its conversation, or as the way to its next agent. It stays
     TOMBSTONE = 4  # it is evicted
 
 

@@ -104,7 +104,7 @@ class Pressure:
         if mailbox.keeps_all:
             return f"{use}, and a mailbox that keeps all messages evicts no tasks. Set a short task_keep, or {purge}"
         if ledger.sizes[Rank.NEEDED] > size // 2:
-            return f"{use}. Their parents or clean-up tasks still need them: let these complete, or delete them"
+            return f"{use}. Parents, clean-up tasks or conversations still need them: let these end, or {purge}"
         return f"{use}, and the latest results stay for their callers. Retry later, or {purge}"
 
     # --- For a task that ends -------------------------------------------------------------------------------------

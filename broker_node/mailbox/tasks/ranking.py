@@ -53,7 +53,8 @@ class Ranking:
         is_done = head.state is TaskState.COMPLETED and not _is_latest_turn(mailbox, task)
         if is_done and head.can_trim:
             return Rank.STEPS
-        if self.is_needed(mailbox, task):
+        is_lost_history = _is_latest_turn(mailbox, task) and not head.can_trim  # the next turn must learn of the loss
+        if is_lost_history or self.is_needed(mailbox, task):
             return Rank.NEEDED
         return Rank.READ if is_done and (head.read_ms or head.is_released) else Rank.UNREAD
 
@@ -69,7 +70,7 @@ class Ranking:
     def _next_check_ms(self, head: TaskHead) -> int:
         """The intervals grow with the age of the task."""
         now_ms, entry = self._mailboxes.clock.wall_ms(), head.entry
-        if head.moved_to:
+        if not (head.has_parent or head.cleanup):  # the other reasons end with a change of this task
             return 0
         if entry is None or entry.rank is not Rank.NEEDED:
             return max(now_ms + 1, head.updated_ms + _CHECK_MS_MIN)

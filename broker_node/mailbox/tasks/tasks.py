@@ -305,12 +305,7 @@ class Tasks:
             _skip(mailbox, group, delivery)
             return None
         head = task.head
-        if head.task_group:
-            self.groups.stop_if_canceled(mailbox, task)
-        if head.cleanup:
-            self.cleanups.stop_if_failed(mailbox, task)
-        if head.dismissal and not head.has_ended:
-            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
+        self._stop_if_unwanted(mailbox, task)
         if head.group not in mailbox.groups:
             head.group = None  # its group was removed, and another one can continue
         is_own = head.group in (None, group.name)
@@ -332,6 +327,16 @@ class Tasks:
             create_ms, expires_ms, header, key, tags, reply, payload = shown
             return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
         return None
+
+    def _stop_if_unwanted(self, mailbox: Mailbox, task: Task) -> None:
+        """End a task that must not reach a worker, because of its group, its clean-up or an ancestor."""
+        head = task.head
+        if head.task_group:
+            self.groups.stop_if_canceled(mailbox, task)
+        if head.cleanup:
+            self.cleanups.stop_if_failed(mailbox, task)
+        if head.dismissal and not head.has_ended:
+            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
 
     def _begin_attempt(self, mailbox: Mailbox, task: Task, *, group: Group, delivery: Delivery, lease: Lease) -> None:
         head = task.head

@@ -142,6 +142,8 @@ def test_latest_turn_of_a_conversation_keeps_its_history(desk: TightDesk) -> Non
             desk.finish(turns[-1])
         desk.flood(15, result=20_000)
         assert [desk.left_of(each) for each in turns] == [EVICTED] * (len(turns) - 1) + ["all"]
+    desk.flood(15, result=20_000, is_read=False)
+    assert desk.left_of(turns[-1]) == "trimmed", "the next turn finds it, and so knows that the history is lost"
     desk.check_nothing_stays()
 
 
