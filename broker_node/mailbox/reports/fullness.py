@@ -23,8 +23,7 @@ if TYPE_CHECKING:
     from broker_node.mailbox.reports.waiting import Partition
     from mq9.clock import Clock
 
-BYTES_PERCENT: Final = 85  # of a limit
-MESSAGES_PERCENT: Final = 95  # the reclaimer keeps a mailbox below this while it has acknowledged messages
+ALERT_PERCENT: Final = 85  # of a limit
 MAILBOXES_MAX: Final = 1000  # that are reported
 ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
 REST: Final = 100  # after a round, the walk rests so many times as long as it has worked
@@ -83,7 +82,7 @@ class Fullness:
         for partition in partitions:
             yield from self._find_mailboxes(partition, found)
         self.mailboxes = found
-        quotas = list(partitions[0].mailboxes.quotas.used_above(BYTES_PERCENT / 100)) if partitions else []
+        quotas = list(partitions[0].mailboxes.quotas.used_above(ALERT_PERCENT / 100)) if partitions else []
         needed = Counter({account: 0 for quota in quotas for account in quota.accounts})
         for partition in partitions if needed else ():
             yield from _count_needed(partition, needed)
@@ -106,10 +105,13 @@ def _alarming_percent(partition: Partition, mailbox: Mailbox) -> int:
         return 0
     room = partition.mailboxes.room
     of_bytes = 100 * mailbox.size_bytes // room.bytes_max
-    if of_bytes >= BYTES_PERCENT:
+    if of_bytes >= ALERT_PERCENT:
         of_bytes = 100 * partition.retention.needed_bytes(mailbox) // room.bytes_max
     of_messages = 100 * mailbox.limited_messages // room.messages_max
-    return max(of_bytes if of_bytes >= BYTES_PERCENT else 0, of_messages if of_messages >= MESSAGES_PERCENT else 0)
+    if of_messages >= ALERT_PERCENT:
+        of_messages = 100 * partition.retention.needed_messages(mailbox) // room.messages_max
+    percent = max(of_bytes, of_messages)
+    return percent if percent >= ALERT_PERCENT else 0
 
 
 def _count_needed(partition: Partition, needed: Counter[str]) -> Iterator[int]:

@@ -25,7 +25,7 @@ import msgspec
 from broker_node.mailbox.model import HIDDEN_PREFIX, STREAM_PREFIX, Definition, GroupRow
 from broker_node.mailbox.reading.delivery import StoredDelivery
 from broker_node.mailbox.reports.deadlocks import Holding
-from broker_node.mailbox.reports.fullness import BYTES_PERCENT, Fullness, QuotaNeed
+from broker_node.mailbox.reports.fullness import ALERT_PERCENT, Fullness, QuotaNeed
 from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
 from broker_node.mailbox.tasks.task_store import TaskHead
@@ -144,7 +144,7 @@ class Backlog(msgspec.Struct):
     @property
     def almost_full_quotas(self) -> dict[str, QuotaNeed]:
         """Meaningful only in the result of `total_backlog`."""
-        return {owner: need for owner, need in self.quotas.items() if need.percent >= BYTES_PERCENT}
+        return {owner: need for owner, need in self.quotas.items() if need.percent >= ALERT_PERCENT}
 
     def add(self, lag: int, oldest_ms: int) -> None:
         """Add one group."""

@@ -159,10 +159,20 @@ class Retention:
         evictable = self._mailboxes.events.pressure.evictable_bytes(mailbox)
         if evictable is not None:
             return max(mailbox.size_bytes - evictable, 0)
+        if not mailbox.limited_messages:
+            return mailbox.size_bytes
+        return mailbox.size_bytes * self.needed_messages(mailbox) // mailbox.limited_messages
+
+    def needed_messages(self, mailbox: Mailbox) -> int:
+        """The same for messages. Until a search has examined all, it is an estimate: those that a group has not got."""
         if not mailbox.groups_loaded:
             self._groups.load(mailbox)
         has_acks = any(map(_acknowledged, mailbox.groups.values())) and mailbox.sweep.found_none_at != mailbox.sweep.acks
-        return 0 if has_acks and not mailbox.keeps_all else mailbox.size_bytes
+        if mailbox.keeps_all or not has_acks:
+            return mailbox.limited_messages
+        tier = max(range(TIERS), key=mailbox.counts.__getitem__)
+        delivered_id = min(group.tiers[tier].last_delivered_id for group in mailbox.groups.values())
+        return min(mailbox.last_id - delivered_id + mailbox.delayed, mailbox.limited_messages)
 
     def remove_acknowledged(self, mailbox: Mailbox, is_enough: Callable[[], bool]) -> None:
         """Remove acknowledged messages until `is_enough`, or there are no more."""
