@@ -1,4 +1,4 @@
-"""`make run` with the newest Python, after an installation with another one has failed. All tests share the installation."""
+"""`make run` with the newest Python, after an installation with another one has failed."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ def run(clone: Path, *command: str, code: int = 0, **variables: str) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.fixture(scope="module")
-def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    clone = tmp_path_factory.mktemp("clone")
+@pytest.fixture
+def clone(tmp_path: Path) -> Path:
+    clone = tmp_path / "clone"
     for folder in FOLDERS:
         shutil.copytree(ROOT / folder, clone / folder, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     for file in FILES:
@@ -49,7 +49,15 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.anyio
-async def test_server_without_onnxruntime_searches_by_keywords_and_says_so(clone: Path, tmp_path: Path) -> None:
+async def test_installation_works_with_the_newest_python(clone: Path, tmp_path: Path) -> None:
+    """One test, because tests in several processes would each need an installation."""
+    await check_keyword_search(clone, tmp_path)
+    check_lazy_annotations(clone)
+    check_only_an_unusable_environment_is_replaced(clone)
+    check_wrong_python_leaves_the_environment(clone)
+
+
+async def check_keyword_search(clone: Path, tmp_path: Path) -> None:
     variables = {"PYTHONPATH": "", "PYTHONWARNINGS": "error", "HF_HUB_CACHE": str(tmp_path / "models"), "HF_HUB_OFFLINE": "1"}
     server = ServerProcess(tmp_path, command=[str(clone / ".venv/bin/mq9"), "server"], environment=variables, monitor_port=0)
     server.start()
@@ -66,13 +74,14 @@ async def test_server_without_onnxruntime_searches_by_keywords_and_says_so(clone
     assert "download" not in server.log
 
 
-def test_client_reads_lazy_annotations(clone: Path) -> None:
-    run(clone, ".venv/bin/python", "-m", "pip", "install", "--no-compile", f"pytest=={pytest.__version__}")
-    options = ("--config-file", os.devnull, "--rootdir", str(clone), "-W", "error", "--verbose")
-    assert "[lazy-plain] PASSED" in run(clone, ".venv/bin/python", "-m", "pytest", *options, "test_type_hints.py")
+def check_lazy_annotations(clone: Path) -> None:
+    """pytest is pure Python, so that of this environment saves an installation."""
+    program = f"import sys; sys.path.append({str(Path(pytest.__file__).parents[1])!r}); import pytest; sys.exit(pytest.main())"
+    options = ("--disable-plugin-autoload", "--config-file", os.devnull, "--rootdir", str(clone), "-W", "error", "--verbose")
+    assert "[lazy-plain] PASSED" in run(clone, ".venv/bin/python", "-c", program, *options, "test_type_hints.py")
 
 
-def test_make_installs_again_only_if_the_environment_is_unusable(clone: Path) -> None:
+def check_only_an_unusable_environment_is_replaced(clone: Path) -> None:
     is_current = ("make", "--question", STAMP)
     run(clone, *is_current)
     run(clone, *is_current, f"PYTHON={NEWEST}")
@@ -91,6 +100,6 @@ def test_make_installs_again_only_if_the_environment_is_unusable(clone: Path) ->
     removed.rename(python)
 
 
-def test_wrong_python_leaves_the_environment(clone: Path) -> None:
+def check_wrong_python_leaves_the_environment(clone: Path) -> None:
     assert "missing or older: python3.1." in run(clone, "make", STAMP, "PYTHON=python3.1", code=2)
     run(clone, "make", "--question", STAMP)
