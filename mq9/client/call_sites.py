@@ -14,10 +14,11 @@ from types import CodeType
 from typing import Final
 
 from mq9.client.answer_use import AnswerUse
-from mq9.protocol.consent import consent_in
+from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _PARSERS: Final = ("int", "float", "loads", "fromisoformat", "model_validate", "model_validate_json")
+_LOG_CALLS: Final = ("print", "debug", "info", "warning", "error", "exception", "critical", "log")
 _FILES_MAX: Final = 16  # parsed files in memory; few files of a program ask questions
 
 
@@ -39,8 +40,7 @@ class CallSite:
         uses = list(self._uses(self._node)) if self._node is not None and _called_name(self._node) == self._asks else []
         if not uses:
             return AnswerUse()
-        others = [each for each in uses if not self._is_condition(each, boolean_keys)]
-        if not others:
+        if self._are_tests(uses, boolean_keys):
             return AnswerUse(is_condition=True)
         comparisons = [self._compared_words(each) for each in uses]
         words = tuple(word for each in comparisons for word in each)
@@ -49,7 +49,7 @@ class CallSite:
         fields = [field for each in uses if (field := self._field_of(each))]
         if len(fields) == len(uses):
             return AnswerUse(is_object=True, flags=self._flags_among(fields, boolean_keys), is_inspected=True)
-        return AnswerUse(is_inspected=any(map(self._is_inspected, others)))
+        return AnswerUse(is_inspected=any(map(self._is_inspected, uses)))
 
     def reads_answer(self) -> bool:
         """Whether the instruction takes the latest answer apart, or parses it."""
@@ -64,7 +64,7 @@ class CallSite:
         return self._node in parts
 
     def _uses(self, node: ast.AST, followed: tuple[str, ...] = ()) -> Iterator[ast.AST]:
-        """The expressions that have the value of this one, and do not only put it into a local variable."""
+        """The expressions that have the value of this one, and do not only log it or put it into a local variable."""
         parent = self._parents[node]
         match parent:
             case ast.Await():
@@ -78,8 +78,15 @@ class CallSite:
                     yield from self._uses(each, (*followed, name))
                 if isinstance(parent, ast.NamedExpr):
                     yield from self._uses(parent, followed)
-            case _:
+            case _ if not self._is_logged(node):
                 yield node
+
+    def _is_logged(self, node: ast.AST) -> bool:
+        parent = self._parents[node]
+        is_formatting = isinstance(parent, ast.FormattedValue | ast.JoinedStr | ast.BinOp | ast.keyword | ast.Tuple | ast.Dict)
+        if is_formatting or _called_name(parent) in ("str", "repr", "format"):
+            return self._is_logged(parent)
+        return _called_name(parent) in _LOG_CALLS and isinstance(self._parents[parent], ast.Expr)
 
     def _is_local(self, name: str) -> bool:
         """Whether only this function reads the variable, and puts nothing else into it."""
@@ -96,6 +103,11 @@ class CallSite:
 
     def _variables(self, name: str, access: type[ast.expr_context]) -> list[ast.Name]:
         return [each for each in self._scope if isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, access)]
+
+    def _are_tests(self, uses: list[ast.AST], boolean_keys: frozenset[str]) -> bool:
+        """Beside a test, `{"approved": answer}` only records its outcome."""
+        is_tested = any(self._is_condition(each, boolean_keys) for each in uses)
+        return is_tested and all(self._is_condition(each, boolean_keys.union(CONSENT_FIELDS)) for each in uses)
 
     def _is_condition(self, node: ast.AST, boolean_keys: frozenset[str]) -> bool:
         match parent := self._parents[node]:
@@ -140,14 +152,17 @@ class CallSite:
         return None
 
     def _flags_among(self, fields: list[tuple[str, ast.AST]], boolean_keys: frozenset[str]) -> tuple[str, ...]:
-        uses = [(name, each) for name, node in fields for each in self._uses(node)]
-        values = {name for name, each in uses if not self._is_condition(each, boolean_keys)}
-        return tuple(sorted({name for name, _ in uses} - values))
+        uses: dict[str, list[ast.AST]] = {}
+        for name, node in fields:
+            uses.setdefault(name, []).extend(self._uses(node))
+        return tuple(name for name in uses if self._are_tests(uses[name], boolean_keys))
 
     def _is_inspected(self, node: ast.AST) -> bool:
         parent = self._parents[node]
+        if self._is_condition(node, frozenset()):
+            return False
         if isinstance(parent, ast.Call):
-            return not isinstance(self._parents[parent], ast.Expr)  # such as `print`, whose result decides nothing
+            return not isinstance(self._parents[parent], ast.Expr)  # a result that is dropped decides nothing
         return isinstance(parent, ast.Attribute | ast.Subscript | ast.Compare | ast.Match)
 
     def _is_taken_apart(self, node: ast.AST) -> bool:

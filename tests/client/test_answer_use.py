@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 import pytest
@@ -29,6 +30,14 @@ def variable_without_async(text: str, task: Any) -> str:
     return "paid" if text and is_approved else "kept"
 
 
+async def logged(_: str, task: mq9.RunningTask) -> str:
+    answer = await task.ask("Pay?")
+    print(f"the answer is {answer!r}")  # noqa: T201  # the use under test
+    logging.getLogger("shop").debug("the answer is %s", answer)
+    await task.progress({"approved": answer})
+    return "paid" if answer else "kept"
+
+
 async def field(_: str, task: mq9.RunningTask) -> str:
     return "paid" if (reply := await task.ask("Pay?"))["approved"] else reply.get("note", "kept")
 
@@ -46,13 +55,13 @@ async def outcome_of(function: Any, *answers: Any) -> tuple[Any, int]:
     return outcome.result, len(outcome.questions)
 
 
-@pytest.mark.parametrize("function", [condition, variable_without_async, field, looks_for_no, looks_for_yes])
+@pytest.mark.parametrize("function", [condition, variable_without_async, logged, field, looks_for_no, looks_for_yes])
 async def test_each_spelling_decides(function: Any) -> None:
     for answer in YES + NO:
         assert await outcome_of(function, answer) == ("paid" if answer in YES else "kept", 1), answer
 
 
-@pytest.mark.parametrize("function", [condition, variable_without_async, field, looks_for_no])
+@pytest.mark.parametrize("function", [condition, variable_without_async, logged, field, looks_for_no])
 async def test_unusable_answer_reopens_the_question(function: Any) -> None:
     assert await outcome_of(function, *UNUSABLE, "no") == ("kept", len(UNUSABLE) + 1)
 

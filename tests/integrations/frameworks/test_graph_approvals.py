@@ -106,7 +106,7 @@ async def test_each_spelling_acts_like_the_clean_answer(name: str) -> None:
     for clean, spellings, paid in ((way.yes, YES, [7]), (way.no, NO, [])):
         expected = await without_mq9(way.graph, clean)
         assert expected[1] == paid
-        for answer in spellings[list(WAYS).index(name) % 2 :: 2]:  # two ways share the spellings
+        for answer in spellings[list(WAYS).index(name) % 3 :: 3]:  # three ways share the spellings
             assert await with_mq9(way.graph, answer) == expected, answer
         assert await with_mq9(way.graph, *UNUSABLE, spellings[0]) == expected
 
