@@ -404,7 +404,12 @@ export class CommandClient {
   }
 
   /** Upload the files of a payload. @internal */
-  async storeFiles(mailAddress: Address | Capability, parcel: Parcel, options: SendOptions, parent?: Uploader): Promise<Stored> {
+  async storeFiles(
+    mailAddress: Address | Capability,
+    parcel: Parcel,
+    options: SendOptions,
+    parent?: Uploader,
+  ): Promise<Stored> {
     // Wrong options must not cost an upload.
     checkSealOptions(options, "sealFor");
     sendHeaders(options);
