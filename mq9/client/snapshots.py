@@ -112,6 +112,7 @@ async def load_snapshot(link: TaskLink) -> Snapshot:
     current, reply = link.current, {}
     if current.task and current.attempt != 1:
         reply = await link.command("TASK.GET", {"limit": 0, "objects": True})
+        link.has_shared_keys = bool(reply.get("shared_keys"))
     stored = await link.download_json(reply["snapshot"]) if reply.get("snapshot_object") else reply.get("snapshot")
     is_continued, first_id = header(current.headers, CONTINUED) is not None, ""
     if link.head is not None:

@@ -41,7 +41,7 @@ log = logging.getLogger("mq9.client")
 
 RETRY_DELAYS_S: Final = (1, 2, 5, 10, 30, 60)  # those of the attempts of an agent
 _LAST_TRY: Final = 1  # `ref` of a failure
-_NESTED_KEYS: Final = "nested_keys"  # in the value of a failure; without it, the try has given its own key to nested steps
+_NESTED_KEYS: Final = "nested_keys"  # in the value of a failure; unless true, the try has given its own key to nested steps
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]  # calls a function without `async`
 
@@ -113,7 +113,7 @@ class Step:
         self._call = call
         self._output = output
         self._in_thread = in_thread
-        self._shares_key = False
+        self._shares_key = run.link.has_shared_keys
         self._outer = outer = run.step
         self._nested_key = outer.nested.next_key(plan.name, plan.input) if outer and outer.nested else ""
 
@@ -126,7 +126,8 @@ class Step:
         row = run.history.take(STEP, call)
         failures = run.history.take_all(FAILURE, call, row)
         if row is None:
-            self._shares_key = bool(failures) and _NESTED_KEYS not in await run.value(failures[0])
+            if failures:
+                self._shares_key = not (await run.value(failures[0])).get(_NESTED_KEYS)
             since_retry = [each for each in failures if each.number > run.store.retried_at]
             return self._converted(await self._try_until_stored(call, since_retry))
         value = await run.value(row)
@@ -175,7 +176,7 @@ class Step:
 
     async def _on_failure(self, call: Call, number: int, failure: Exception, measured: dict[str, Any]) -> Row:
         run, plan = self._run, self._plan
-        row = call.row(FAILURE, {_NESTED_KEYS: True})
+        row = call.row(FAILURE, {_NESTED_KEYS: not self._shares_key})
         row.error = type(failure).__name__ if run.link.head is not None else short_reason(describe(failure))
         final = self._final_failure(failure, number)
         if final is None and plan.attempts is not None:

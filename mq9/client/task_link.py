@@ -46,6 +46,7 @@ class TaskLink:
         self.lease = lease
         self.loop = asyncio.get_running_loop()
         self.function = asyncio.current_task()  # runs the function, or waits for its thread
+        self.has_shared_keys = False  # an earlier release has begun the task, so nested steps have the key of the outer one
         self.function_thread = 0
         self.function_call: asyncio.Task[Any] | None = None  # the call for which this thread waits
         self.has_ended = False  # the function

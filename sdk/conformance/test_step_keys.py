@@ -110,12 +110,23 @@ async def test_nested_steps_have_their_own_keys(client: Any, failure: dict[str, 
     await run.finish(None)
 
 
-async def test_step_that_an_earlier_release_has_tried_keeps_its_shared_key(clocked: MemoryServer, client: Any) -> None:
+@pytest.mark.parametrize("older", ["worker", "broker"])
+async def test_step_of_an_earlier_release_keeps_its_shared_key(clocked: MemoryServer, client: Any, older: str) -> None:
     """S30: with new keys, its nested steps would repeat their effects."""
     box = await new_box(client)
     task = await client.submit(box, "go")
 
+    def remove_mark() -> None:
+        (partition,) = clocked.server.broker._partitions()
+        for mailbox in partition.mailboxes.by_id.values():
+            if (stored := partition.tasks.store.find(mailbox, task.id.rpartition("/")[2].encode())) is not None:
+                stored.head.has_new_keys = False
+                partition.tasks.store.change(mailbox, stored, None)
+
     async def earlier_release(_: str, task: mq9.RunningTask) -> None:
+        if older == "broker":
+            clocked.on_loop(remove_mark)
+            raise mq9.TaskFailed
         await task.update(state="failed", steps=[{"kind": "failure", "name": "pay", "key": FIRST_CALL, "error": "busy"}])
 
     async with mq9.connect(clocked.url) as earlier:

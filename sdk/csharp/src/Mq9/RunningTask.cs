@@ -44,6 +44,9 @@ public sealed class RunningTask
 
     internal TaskLink Link { get; }
 
+    /// <summary>An earlier release has begun the task, so nested steps have the key of the outer one.</summary>
+    internal bool HasSharedKeys => _snapshot.HasSharedKeys;
+
     /// <summary>Null for an ordinary message.</summary>
     internal RunOutput? Output { get; }
 

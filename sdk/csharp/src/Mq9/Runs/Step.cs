@@ -74,7 +74,9 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
         var failures = run.History.TakeAll(Kind.Failure, call, row);
         if (row is null)
         {
-            _sharesKey = failures is [var first, ..] && !(await run.ValueAsync(first).ConfigureAwait(false)).NestedKeys;
+            _sharesKey = failures is [var first, ..]
+                ? !(await run.ValueAsync(first).ConfigureAwait(false)).NestedKeys
+                : run.Owner.HasSharedKeys;
             var sinceRetry = failures.FindAll(each => each.Number > run.Store.RetriedAt);
             return await TryUntilStoredAsync(call, sinceRetry).ConfigureAwait(false);
         }
@@ -153,7 +155,7 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
             Link.Client.Log.Warning($"try {number} of the step {call.Name} has failed: {row.Error}");
             times = times with { DelayMs = Wire.Milliseconds(plan.Delay(number)) };
         }
-        row.Value = (row.Value ?? new()) with { NestedKeys = true };
+        row.Value = (row.Value ?? new()) with { NestedKeys = !_sharesKey };
         return run.RecordAsync(row, times);
     }
 

@@ -38,7 +38,7 @@ internal interface IWorkplace
 /// <summary>The reply to a TASK.GET, a TASK.UPDATE or a TASK.SUBMIT of a worker.</summary>
 internal sealed record RunReply(
     JsonElement? Snapshot, bool SnapshotObject, long Steps, bool Backlog, bool Blocked, long? LastStep, long NowMs, string? Task,
-    string? Node, bool Duplicate) : Reply;
+    string? Node, bool Duplicate, bool SharedKeys) : Reply;
 
 /// <summary>The requests of one run about its task, with the fencing token. Their values are sealed if the task is.</summary>
 /// <remarks>While the broker is not available, all methods wait and retry. They give up only when the lease has ended.</remarks>

@@ -61,6 +61,8 @@ internal sealed class TaskSnapshot(TaskLink link)
 
     public bool HasRows { get; private set; }
 
+    public bool HasSharedKeys { get; private set; }
+
     public long NextRef => _answered.Select(each => each.Row.Ref).DefaultIfEmpty().Max() + 1;
 
     public static TaskRecord? RecordIn(JsonElement? snapshot) =>
@@ -124,6 +126,7 @@ internal sealed class TaskSnapshot(TaskLink link)
             var reply = await link.CommandAsync(command, link.Stopping).ConfigureAwait(false);
             Value = reply.SnapshotObject ? await link.DownloadJsonAsync(reply.Snapshot).ConfigureAwait(false) : reply.Snapshot;
             HasRows = reply.Steps > 0;
+            HasSharedKeys = reply.SharedKeys;
         }
         var firstId = Open(isContinued);
         if (RecordIn(Value) is { } record)
