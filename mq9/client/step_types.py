@@ -30,7 +30,8 @@ def declared_type(function: Callable[..., Any]) -> Any:
         kind = _resolved[key]
     else:
         kind = _resolve(function, kind)
-    return get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
+    origin: Any = get_origin(kind)
+    return get_args(kind)[-1] if origin in (Awaitable, Coroutine) else kind
 
 
 def _resolve(function: Callable[..., Any], annotation: Any) -> Any:

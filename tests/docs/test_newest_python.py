@@ -57,6 +57,13 @@ async def test_installation_works_with_the_newest_python(clone: Path, tmp_path: 
     check_wrong_python_leaves_the_environment(clone)
 
 
+def test_environment_of_the_user_is_never_removed(tmp_path: Path) -> None:
+    run(tmp_path, sys.executable, "-m", "venv", "--without-pip", "mine")
+    before = sorted(tmp_path.rglob("*"))
+    assert "Remove it" in run(ROOT, "scripts/venv", str(tmp_path / "mine"), code=1, PYTHON=NEWEST)
+    assert sorted(tmp_path.rglob("*")) == before
+
+
 async def check_keyword_search(clone: Path, tmp_path: Path) -> None:
     variables = {"PYTHONPATH": "", "PYTHONWARNINGS": "error", "HF_HUB_CACHE": str(tmp_path / "models"), "HF_HUB_OFFLINE": "1"}
     server = ServerProcess(tmp_path, command=[str(clone / ".venv/bin/mq9"), "server"], environment=variables, monitor_port=0)

@@ -22,7 +22,7 @@ LAYERS: Final = {
     "mq9.monitor": "aiohttp prometheus_client",
     "mq9.meta": "google grpc",
     "mq9.cards": "jwt yaml",
-    "mq9.client mq9.__init__": "anyio cryptography opentelemetry pydantic pydantic_core websockets",
+    "mq9.client mq9.__init__": "annotationlib anyio cryptography opentelemetry pydantic pydantic_core websockets",
     "mq9.integrations": "a2a agents amqp celery google kombu langchain_core langgraph mcp openai opentelemetry pydantic "
     "pydantic_ai pydantic_core starlette uvicorn",
     "meta_service": "aiohttp anyio google grpc lmdb prometheus_client pysyncobj",

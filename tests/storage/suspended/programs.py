@@ -100,7 +100,7 @@ class Shop:
         return await task.wait_for("paid", timeout_s=HOUR_S, default="unpaid")
 
     async def early_signal(self, task: mq9.RunningTask) -> Any:
-        await self.sleep(task)
+        await task.sleep("pause", HOUR_S)
         return await self.signal(task)
 
     async def question(self, task: mq9.RunningTask) -> Any:
@@ -139,7 +139,7 @@ class Shop:
     async def handled_failure(self, task: mq9.RunningTask) -> None:
         with suppress(mq9.TaskFailed):
             await task.step("card", self._declining)
-        await self.sleep(task)
+        await task.sleep("pause", HOUR_S)
 
     async def retry_later(self, task: mq9.RunningTask) -> Any:
         return await task.step("charge", self._postponing)
@@ -148,7 +148,7 @@ class Shop:
         if task.snapshot is None:
             await task.save(await self._step(task, "count"))
         counted = await self._step(task, "count again")
-        await self.sleep(task)
+        await task.sleep("pause", HOUR_S)
         return counted
 
     async def compensation(self, task: mq9.RunningTask) -> Any:

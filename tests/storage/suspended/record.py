@@ -24,6 +24,7 @@ import mq9
 from tests.cli.conftest import environment
 from tests.integrations.frameworks.conftest import Kill, Stage, _kill, _start_node
 from tests.integrations.frameworks.model_server import ModelServer, plan
+from tests.meta.cluster import until
 from tests.storage.suspended.programs import Shop
 from tests.storage.suspended.recording import NOTES, credentials, settings
 from tests.storage.test_formats import FIXTURES
@@ -44,36 +45,44 @@ PROGRAMS: Final = {
     "working": ("interrupted", "interrupted_nested", "interrupted_restart"),
 }
 TIMEOUT_S: Final = 120
-SETTLE_S: Final = 5  # a worker keeps a waiting task for a second
 
 
-async def until(task: mq9.Task, expected: str) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            status = await task.status()
-            if expected == (status.waiting_code or status.state):
-                return
-            await asyncio.sleep(0.05)
+async def until_state(task: mq9.Task, expected: str) -> None:
+    async def has_state() -> bool:
+        status = await task.status()
+        return expected == (status.waiting_code or status.state)
+
+    await until(f"{task} to reach {expected}", has_state, TIMEOUT_S)
+
+
+async def is_at_rest(client: mq9.Client, shop: Shop) -> bool:
+    """A worker keeps a waiting task for a second, and its message with it."""
+    for agent in (shop.helper, shop.program):
+        for task in (await client.task_list(agent)).tasks:
+            attempts = await client.task(task.id).attempts()
+            if not attempts or not attempts[-1].ended_ms:
+                return shop.is_hanging
+    return True
 
 
 async def suspend(client: mq9.Client, shop: Shop, waiting: str) -> Notes:
     notes = {"waiting": waiting, "keys": shop.keys}
     if shop.program == "batch":
         notes["group"] = (await client.submit_many(shop.program, ["quick", "tea"])).id
-        await asyncio.sleep(SETTLE_S)
+        await until("the batch to rest", partial(is_at_rest, client, shop), TIMEOUT_S)
         (task,) = (client.task(each.id) for each in (await client.task_list(shop.program)).tasks if not each.has_ended)
     else:
         task = await client.submit(shop.program, "tea")
     if shop.program == "early_signal":
         await task.signal("paid", "early")
     elif shop.program == "second_question":
-        await until(task, "answer")
+        await until_state(task, "answer")
         await task.answer("green")
     elif shop.program == "interrupted_restart":
-        await until(task, "failed")
+        await until_state(task, "failed")
         await task.retry(from_step="")
-    await asyncio.sleep(SETTLE_S)
-    await until(task, waiting)
+    await until_state(task, waiting)
+    await until(f"{shop.program} to rest", partial(is_at_rest, client, shop), TIMEOUT_S)
     assert shop.is_hanging == (waiting == "working")
     return notes | {"task": task.id}
 
@@ -102,7 +111,7 @@ async def converse(stage: Stage) -> Notes:
     first = await stage.submit(plan([("search", "first")]), session=session, context=1024)
     await first.result(timeout_s=TIMEOUT_S)
     second = await stage.submit(plan([("search", "second")], [("send", "mail")]), session=session, context=1024)
-    await until(second, "answer")
+    await until_state(second, "answer")
     return {"session": str(session), "task": second.id, "request": stage.models.requests[-1]}
 
 
