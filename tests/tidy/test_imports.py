@@ -22,7 +22,7 @@ LAYERS: Final = {
     "mq9.monitor": "aiohttp prometheus_client",
     "mq9.meta": "google grpc",
     "mq9.cards": "jwt yaml",
-    "mq9.client mq9.__init__": "annotationlib anyio cryptography opentelemetry pydantic pydantic_core websockets",
+    "mq9.client mq9.__init__": "anyio cryptography opentelemetry pydantic pydantic_core websockets",
     "mq9.integrations": "a2a agents amqp celery google kombu langchain_core langgraph mcp openai opentelemetry pydantic "
     "pydantic_ai pydantic_core starlette uvicorn",
     "meta_service": "aiohttp anyio google grpc lmdb prometheus_client pysyncobj",
@@ -227,7 +227,7 @@ def test_libraries_are_those_of_the_layer() -> None:
         (source, top)
         for source, module in _imports()
         if (top := module.partition(".")[0]) not in (*CODE, *LIBRARIES[RANKS[_rule(source)]])
-        and top not in sys.stdlib_module_names
+        and top not in (*sys.stdlib_module_names, "annotationlib")  # from Python 3.14 on
     ]
     assert not wrong
 

@@ -166,9 +166,10 @@ class Shop:
         return await task.step("pay", pay)
 
     async def interrupted_restart(self, task: mq9.RunningTask) -> Any:
-        """The old release retries it from the start."""
+        """The old release retries it from the start. 0.6 changes its keys after the first run of such a retry, so it has two."""
         if self.is_old and len(self.calls) == 1:
             raise mq9.TaskFailed("out of stock")
+        await self.question(task)
         return await self.interrupted(task)
 
     batch = sleep

@@ -81,6 +81,8 @@ async def suspend(client: mq9.Client, shop: Shop, waiting: str) -> Notes:
     elif shop.program == "interrupted_restart":
         await until_state(task, "failed")
         await task.retry(from_step="")
+        await until_state(task, "answer")
+        await task.answer(1)
     await until_state(task, waiting)
     await until(f"{shop.program} to rest", partial(is_at_rest, client, shop), TIMEOUT_S)
     assert shop.is_hanging == (waiting == "working")
