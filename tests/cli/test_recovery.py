@@ -136,7 +136,7 @@ async def test_one_bad_item_does_not_stop_the_others(clocked: MemoryServer) -> N
 
 
 @pytest.mark.parametrize("is_group", [False, True])
-async def test_answer_that_does_not_fit_one_question_reaches_the_others(clocked: MemoryServer, is_group: bool) -> None:
+async def test_answer_passes_a_question_that_refuses_it(clocked: MemoryServer, is_group: bool) -> None:
     async def ask(choices: list[str], task: mq9.RunningTask) -> object:
         return await task.ask("Colour?", choices=choices)
 

@@ -58,7 +58,7 @@ def test_group_lists_the_latest_end_of_each_task(desk: Desk) -> None:
 
 
 @pytest.mark.slow
-def test_group_stays_while_a_task_runs_again_and_leaves_no_end_behind() -> None:
+def test_many_retries_leave_no_row_of_a_group() -> None:
     with Desk() as desk:
         group = fill(desk.eve, 1)
         for _ in range(410):  # more than one step of the deletion
@@ -70,7 +70,7 @@ def test_group_stays_while_a_task_runs_again_and_leaves_no_end_behind() -> None:
         check_no_group_stays(desk)
 
 
-def test_retry_from_the_start_begins_a_round_also_without_steps(desk: Desk) -> None:
+def test_restart_begins_a_round_also_without_steps(desk: Desk) -> None:
     good(desk.update(run := desk.start(), "failed"))
     good(desk.call("RETRY", run, from_step=""))
     run = desk.take()
@@ -109,7 +109,7 @@ def test_subtask_does_not_start_over_after_a_failed_cleanup(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("work", ["step", "subtask", None])
-def test_letter_of_a_task_with_stored_work_returns_as_a_new_task_only_on_demand(desk: Desk, work: str | None) -> None:
+def test_letter_with_stored_work_needs_allow_new(desk: Desk, work: str | None) -> None:
     run = desk.start()
     if work:
         good(desk.store(run, "charge") if work == "step" else desk.submit(run))
