@@ -82,7 +82,7 @@ def test_console(small: ServerProcess, ids: dict[str, str], chromium: Browser) -
 
 
 def metrics_of(url: str) -> str:
-    with urlopen(f"{url}/metrics") as page:
+    with urlopen(f"{url}/metrics") as page:  # noqa: S310  # the server of the test
         return str(page.read().decode())
 
 
