@@ -122,7 +122,8 @@ async def redrive(
     async with session.open(address, dead_letters=True) as client:
         from mq9.cli.redrive import Redrive  # noqa: PLC0415  # --help does not need it
 
-        letters, origins = Redrive(client, address, allows_new=allow_new), await _origins(session, client, from_)
+        source = client.own_mailboxes.pop(address, address)  # as the origin of a letter, this name means the agent again
+        letters, origins = Redrive(client, source, allows_new=allow_new), await _origins(session, client, from_)
         async for message in letters.read(BATCH):
             if PREFIX + "from" in message.headers:
                 missing.discard(message.msg_id)

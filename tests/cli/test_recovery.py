@@ -69,6 +69,17 @@ async def test_redrive_resumes_tasks(cli: Cli, shared_server: ServerProcess) -> 
         await check_redrive(cli, client)
 
 
+@pytest.mark.parametrize("words", ["shop --agent", "shop", "shop.dead --agent"])
+async def test_redrive_takes_the_name_of_an_agent(clocked: MemoryServer, words: str) -> None:
+    async with mq9.connect(clocked.url) as client, client.agent("shop", max_deliver=1):
+        shop, task = Shop(client), await client.submit("shop", "tea")
+        await shop.work(is_down=True)
+        assert await client.fetch("shop.dead", deliver="earliest", max_wait_s=20)
+        assert Cli(clocked.url).ok("dlq", "redrive", *words.split(), "--all", "--allow-new").out == "1\n"
+        await shop.work()
+        assert (await task.result(), shop.charges) == ("tea", ["tea"])
+
+
 @pytest.mark.parametrize("line", ["tenant acme", "tenant acme prefix=always"])
 async def test_redrive_resumes_tasks_in_a_tenant(tmp_path: Path, line: str) -> None:
     (key, user), access = new_api_key("ada"), tmp_path / "access"
