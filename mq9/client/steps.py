@@ -42,6 +42,7 @@ log = logging.getLogger("mq9.client")
 RETRY_DELAYS_S: Final = (1, 2, 5, 10, 30, 60)  # those of the attempts of an agent
 _LAST_TRY: Final = 1  # `ref` of a failure
 _NESTED_KEYS: Final = "nested_keys"  # in the value of a failure; unless true, the try has given its own key to nested steps
+_POSITIONS: Final = "nested_positions"  # in the same value: those of the nested calls in all tries so far
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]  # calls a function without `async`
 
@@ -115,6 +116,7 @@ class Step:
         self._in_thread = in_thread
         self._shares_key = run.link.has_shared_keys
         self._outer = outer = run.step
+        self._positions = outer.nested.positions if outer and outer.nested else {}
         self._nested_key = outer.nested.next_key(plan.name, plan.input) if outer and outer.nested else ""
 
     async def result(self) -> Any:
@@ -128,6 +130,7 @@ class Step:
         if row is None:
             if failures:
                 self._shares_key = not (await run.value(failures[0])).get(_NESTED_KEYS)
+                self._positions.update((await run.value(failures[-1])).get(_POSITIONS, {}))
             since_retry = [each for each in failures if each.number > run.store.retried_at]
             return self._converted(await self._try_until_stored(call, since_retry))
         value = await run.value(row)
@@ -155,7 +158,7 @@ class Step:
         """Call the function once, and store its row. Raises the failure unless there is a further try."""
         run, source, started_s = self._run, Source(), time.monotonic()
         key = run.stable_key(call)
-        nested = None if self._shares_key else NestedKeys(key)
+        nested = None if self._shares_key else NestedKeys(key, self._positions)
         scope = StepScope(run.link, key, sends=[], subtasks=set(), model_calls=[], stored_key=key, nested=nested)
         token = current_step.set(scope)
         try:
@@ -177,6 +180,8 @@ class Step:
     async def _on_failure(self, call: Call, number: int, failure: Exception, measured: dict[str, Any]) -> Row:
         run, plan = self._run, self._plan
         row = call.row(FAILURE, {_NESTED_KEYS: not self._shares_key})
+        if self._positions:
+            row.value[_POSITIONS] = dict(self._positions)
         row.error = type(failure).__name__ if run.link.head is not None else short_reason(describe(failure))
         final = self._final_failure(failure, number)
         if final is None and plan.attempts is not None:
@@ -215,7 +220,8 @@ class Step:
     async def _call_with_own_key(self) -> Any:
         if self._outer is None or not self._nested_key:
             return await self._call_function()
-        token = current_step.set(self._outer._replace(key=self._nested_key, nested=NestedKeys(self._nested_key)))
+        nested = NestedKeys(self._nested_key, self._positions)
+        token = current_step.set(self._outer._replace(key=self._nested_key, nested=nested))
         try:
             return await self._call_function()
         finally:

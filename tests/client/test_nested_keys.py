@@ -49,3 +49,24 @@ async def test_nested_step_has_its_own_key_in_each_try(style: str) -> None:
     await simulate(order)
     assert sorted(calls[:3]) == sorted(calls[3:])
     assert len({key for _, key in calls}) == 3
+
+
+@pytest.mark.parametrize("second_try", ["bc", "bac"])
+@pytest.mark.parametrize("retry_delay_s", [0, 3600])
+async def test_try_that_skips_or_reorders_items_keeps_their_keys(second_try: str, retry_delay_s: int) -> None:
+    tries, charged = ["ab", second_try], {}
+
+    async def charge(item: str) -> None:
+        charged.setdefault(mq9.current_task().step_key, set()).add(item)
+
+    async def pay() -> None:
+        for item in tries.pop(0):
+            await mq9.current_task().step("charge", charge, item)
+        if tries:
+            raise ConnectionError
+
+    async def order(_: None, task: mq9.RunningTask) -> None:
+        await task.step("pay", pay, attempts=2, retry_delay_s=retry_delay_s)
+
+    await simulate(order)
+    assert list(charged.values()) == [{"a"}, {"b"}, {"c"}]
