@@ -19,14 +19,22 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
     is_object: bool = False  # it only reads fields
     flags: tuple[str, ...] = ()  # the fields that it only tests
     is_inspected: bool = False  # it looks at more than the truth of the answer
+    is_shown: bool = False  # it tests the answer and shows it, so this can be an approval or an optional text
 
     def fit(self, answer: Any) -> Any:
         """The answer in the form that the function understands. Raises ValueError if there is none."""
         if self.is_condition:
             return required_consent(answer)
+        if self.is_shown:
+            return self.false_if_no(answer)
         if self.words:
             return self._as_word(answer)
         return self._as_object(answer) if self.is_object else answer
+
+    def false_if_no(self, value: Any) -> Any:
+        """For a value that must not be refused, such as a choice or a default: a no fails the tests of the function."""
+        is_tested = self.is_condition or self.is_shown
+        return False if is_tested and consent_in(parsed(value)) is False else value
 
     def _as_word(self, answer: Any) -> Any:
         if answer in self.words:

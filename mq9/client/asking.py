@@ -24,8 +24,8 @@ _REF_BITS: Final = 48  # JSON keeps such a number exactly in every language
 
 
 def with_inferred_type(options: AskOptions) -> AskOptions:
-    """For a method `ask`: without a type or choices, the use of the answer in the function that has called it is the type."""
-    if options.get("type") is not None or options.get("choices") is not None:
+    """For a method `ask`: without a type, the use of the answer in the function that has called it is the type."""
+    if options.get("type") is not None:
         return options
     caller = sys._getframe(2)  # noqa: SLF001  # documented
     return {**options, "type": use_of_ask(caller.f_code, caller.f_lasti)}
@@ -48,7 +48,7 @@ async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, opt
         value = await run.value(row)
         await run.flush()
         if value.get("default"):
-            return options.get("default", value["result"])
+            return rules.use.false_if_no(options.get("default", value["result"]))
         with suppress(ValueError):  # then the caller gets the question again
             return rules.accepted(result_in(value))
     await asyncio.sleep(0)  # a branch beside this one may begin with a step

@@ -19,6 +19,7 @@ from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _PARSERS: Final = ("int", "float", "loads", "fromisoformat", "model_validate", "model_validate_json")
 _LOG_CALLS: Final = ("print", "debug", "info", "warning", "error", "exception", "critical", "log")
+_OUTPUT_CALLS: Final = ("progress", "emit")
 _FILES_MAX: Final = 16  # parsed files in memory; few files of a program ask questions
 
 
@@ -30,18 +31,17 @@ class CallSite:
         self._parents, by_end = _syntax_of("".join(linecache.getlines(code.co_filename)))
         self._node = by_end.get((line, column))
         self._asks = asks
-        function: ast.AST | None = self._node
-        while function is not None and not isinstance(function, _FUNCTIONS):
-            function = self._parents.get(function)
+        function = self._function_of(self._node)
         self._scope = list(ast.walk(function)) if function is not None else []
 
     def answer_use(self, boolean_keys: frozenset[str] = frozenset()) -> AnswerUse:
-        """For the call that asks. A value that the function puts into a dict under one of `boolean_keys` is a condition."""
-        uses = list(self._uses(self._node)) if self._node is not None and _called_name(self._node) == self._asks else []
-        if not uses:
+        """For the call that asks. A value that the function stores under one of `boolean_keys` is a condition."""
+        if self._node is None or _called_name(self._node) != self._asks or not (uses := self._uses(self._node)):
             return AnswerUse()
-        if self._are_tests(uses, boolean_keys):
+        if self._are_tests(uses, boolean_keys) and not self._is_logged_after(self._node, uses):
             return AnswerUse(is_condition=True)
+        if self._are_tests([each for each in uses if not self._is_shown(each, _OUTPUT_CALLS)], boolean_keys):
+            return AnswerUse(is_shown=True)
         comparisons = [self._compared_words(each) for each in uses]
         words = tuple(word for each in comparisons for word in each)
         if all(comparisons) and any(consent_in(word) is not None for word in words):
@@ -63,30 +63,45 @@ class CallSite:
             parts.extend(readers.difference(parts))
         return self._node in parts
 
-    def _uses(self, node: ast.AST, followed: tuple[str, ...] = ()) -> Iterator[ast.AST]:
-        """The expressions that have the value of this one, and do not only log it or put it into a local variable."""
+    def _function_of(self, node: ast.AST | None) -> ast.AST | None:
+        while node is not None and not isinstance(node, _FUNCTIONS):
+            node = self._parents.get(node)
+        return node
+
+    def _uses(self, node: ast.AST) -> list[ast.AST]:
+        return [each for each in self._values(node) if not self._is_shown(each, _LOG_CALLS)]
+
+    def _values(self, node: ast.AST, followed: tuple[str, ...] = ()) -> Iterator[ast.AST]:
+        """The expressions that have the value of this one, and do not only put it into a local variable."""
         parent = self._parents[node]
         match parent:
             case ast.Await():
-                yield from self._uses(parent, followed)
+                yield from self._values(parent, followed)
+            case ast.BoolOp(values=[*_, last]) if last is node:
+                yield from self._values(parent, followed)
             case ast.AnnAssign(annotation=ast.Name("bool")):
                 yield node
             case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)) | ast.NamedExpr(ast.Name(name)) if (
                 name not in followed and self._is_local(name)
             ):
                 for each in self._variables(name, ast.Load):
-                    yield from self._uses(each, (*followed, name))
+                    yield from self._values(each, (*followed, name))
                 if isinstance(parent, ast.NamedExpr):
-                    yield from self._uses(parent, followed)
-            case _ if not self._is_logged(node):
+                    yield from self._values(parent, followed)
+            case _:
                 yield node
 
-    def _is_logged(self, node: ast.AST) -> bool:
+    def _is_logged_after(self, node: ast.AST, tests: list[ast.AST]) -> bool:
+        """As in `if note: print(note)`."""
+        values = [each for each in self._values(node) if isinstance(each, ast.expr)]
+        return max(values, key=_end_of) not in tests
+
+    def _is_shown(self, node: ast.AST, calls: tuple[str, ...]) -> bool:
         parent = self._parents[node]
         is_formatting = isinstance(parent, ast.FormattedValue | ast.JoinedStr | ast.BinOp | ast.keyword | ast.Tuple | ast.Dict)
         if is_formatting or _called_name(parent) in ("str", "repr", "format"):
-            return self._is_logged(parent)
-        return _called_name(parent) in _LOG_CALLS and isinstance(self._parents[parent], ast.Expr)
+            return self._is_shown(parent, calls)
+        return _called_name(parent) in calls and isinstance(self._parents[parent], ast.Expr | ast.Await)
 
     def _is_local(self, name: str) -> bool:
         """Whether only this function reads the variable, and puts nothing else into it."""
@@ -117,6 +132,11 @@ class CallSite:
                 return node in tests
             case ast.BoolOp():
                 return self._is_condition(parent, boolean_keys)
+            case ast.keyword(name) | ast.Assign([ast.Subscript(slice=ast.Constant(str(name))) | ast.Attribute(attr=name)]):
+                return name in boolean_keys
+            case ast.Return():
+                returned = getattr(self._function_of(node), "returns", None)
+                return isinstance(returned, ast.Name) and returned.id == "bool"
             case ast.Dict(keys, values):
                 pairs = zip(keys, values, strict=True)
                 return any(value is node and _text_in(key) in boolean_keys for key, value in pairs)

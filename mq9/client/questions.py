@@ -43,6 +43,7 @@ class AnswerRules:
         check_options(options, AskOptions)
         _check_default(options, is_sealed=is_sealed)
         kind = _class_of(options.get("type"))
+        self.use = kind if isinstance(kind, AnswerUse) else AnswerUse()
         self._choices = _choices_of(options.get("choices"), kind)
         self._convert = _converter_for(kind)
         self.fields: dict[str, Any] = {}
@@ -61,7 +62,7 @@ class AnswerRules:
         """The answer as the function expects it. Raises ValueError if it does not fit."""
         for choice, plain in self._choices:
             if plain == answer and isinstance(plain, bool) == isinstance(answer, bool):  # in Python, True == 1
-                return choice
+                return self.use.false_if_no(choice)
         if self._choices:
             raise ValueError("the answer is none of the choices")
         return answer if self._convert is None else self._convert(answer)

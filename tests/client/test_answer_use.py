@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.testing import InOrder, simulate
+from mq9.testing import After, InOrder, simulate
 
 pytestmark = pytest.mark.anyio
 
@@ -38,6 +38,24 @@ async def logged(_: str, task: mq9.RunningTask) -> str:
     return "paid" if answer else "kept"
 
 
+async def unless_small(text: str, task: mq9.RunningTask) -> str:
+    is_approved = text == "small" or await task.ask("Pay?")
+    return "paid" if is_approved else "kept"
+
+
+async def with_a_helper(_: str, task: mq9.RunningTask) -> str:
+    async def confirm() -> bool:
+        return await task.ask("Pay?")
+
+    return "paid" if await confirm() else "kept"
+
+
+async def reported(_: str, task: mq9.RunningTask) -> str:
+    answer = await task.ask("Pay?")
+    await task.progress(f"the answer is {answer}")
+    return "paid" if answer else "kept"
+
+
 async def field(_: str, task: mq9.RunningTask) -> str:
     return "paid" if (reply := await task.ask("Pay?"))["approved"] else reply.get("note", "kept")
 
@@ -55,19 +73,40 @@ async def outcome_of(function: Any, *answers: Any) -> tuple[Any, int]:
     return outcome.result, len(outcome.questions)
 
 
-@pytest.mark.parametrize("function", [condition, variable_without_async, logged, field, looks_for_no, looks_for_yes])
+APPROVALS = [condition, variable_without_async, logged, unless_small, with_a_helper, field, looks_for_no]
+
+
+@pytest.mark.parametrize("function", [*APPROVALS, reported, looks_for_yes])
 async def test_each_spelling_decides(function: Any) -> None:
     for answer in YES + NO:
         assert await outcome_of(function, answer) == ("paid" if answer in YES else "kept", 1), answer
 
 
-@pytest.mark.parametrize("function", [condition, variable_without_async, logged, field, looks_for_no])
+@pytest.mark.parametrize("function", APPROVALS)
 async def test_unusable_answer_reopens_the_question(function: Any) -> None:
     assert await outcome_of(function, *UNUSABLE, "no") == ("kept", len(UNUSABLE) + 1)
 
 
 async def test_comparison_gets_other_text_unchanged() -> None:
     assert [await outcome_of(looks_for_yes, each) for each in ("Sure", "maybe")] == [("paid", 1), ("kept", 1)]
+
+
+async def test_no_as_a_choice_or_a_default_does_not_approve() -> None:
+    async def choose(_: str, task: mq9.RunningTask) -> str:
+        return "paid" if await task.ask("Pay?", choices=["Yes", "No"], timeout_s=60, default="No") else "kept"
+
+    assert [await outcome_of(choose, each) for each in ("Yes", "No")] == [("paid", 1), ("kept", 1)]
+    assert await outcome_of(choose, After(3600, "Yes")) == ("kept", 1)
+
+
+async def test_optional_text_reaches_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    async def take_note(_: str, task: mq9.RunningTask) -> None:
+        if note := await task.ask("Pay?"):
+            logging.getLogger("shop").warning(note)
+
+    for answer in ("next week", "no"):
+        assert await outcome_of(take_note, answer) == (None, 1)
+    assert set(caplog.messages) == {"next week"}
 
 
 async def with_fallback(_: str, task: mq9.RunningTask) -> Any:

@@ -145,8 +145,23 @@ def graph_of(*nodes: Any, **options: Any) -> Any:
     return StateGraph(State).add_sequence(named).add_edge(START, "node0").compile(**options)
 
 
-async def test_state_gets_a_boolean_only_in_a_boolean_field(caplog: pytest.LogCaptureFixture) -> None:
-    graph = graph_of(lambda _: {"approved": interrupt("Pay?"), "value": interrupt("Country?")})
+def returns_a_dict(_: State) -> State:
+    return {"approved": interrupt("Pay?"), "value": interrupt("Country?")}
+
+
+def returns_a_state(_: State) -> State:
+    return State(approved=interrupt("Pay?"), value=interrupt("Country?"))
+
+
+def changes_the_state(state: State) -> State:
+    state["approved"] = interrupt("Pay?")
+    state["value"] = interrupt("Country?")
+    return state
+
+
+@pytest.mark.parametrize("node", [returns_a_dict, returns_a_state, changes_the_state])
+async def test_state_gets_a_boolean_only_in_a_boolean_field(node: Any, caplog: pytest.LogCaptureFixture) -> None:
+    graph = graph_of(node)
     assert await result_of(graph, {}, ["no", "no"]) == {"approved": False, "value": "no"}
     assert not caplog.messages
 
