@@ -16,7 +16,7 @@ from mq9.limits import OBJECT_BYTES_MAX, OBJECT_PART_BYTES_MAX, OBJECT_PARTS_MAX
 from mq9.protocol.headers import header_dict, object_in
 from mq9.protocol.options import is_task_id
 
-_UNVERIFIED_SHARE: Final = 0.5  # of the mailbox and of its overdraft, for uploads of others than its workers
+_UNVERIFIED_SHARE: Final = 0.5  # of the mailbox and of its overdraft, for uploads that name a task of another mailbox
 
 
 def handle(request: Request) -> None:
@@ -79,7 +79,7 @@ def _check_room(request: Request, mailbox: Mailbox) -> str | None:
     is_accepted = is_task_id(task_id) and partition.feature_level >= COUNTED_USERS
     task = partition.tasks.store.find(mailbox, task_id) if is_accepted else None
     unused_max = max(partition.settings.max_mailbox_bytes, OVERDRAFT_BYTES_MIN) * _UNVERIFIED_SHARE
-    if task is not None and not task.head.has_ended and request.is_receiver(mailbox):
+    if task is not None and not task.head.has_ended:  # its id is the proof, as for a signal: uploads have no owner token
         check_task_room(partition.writer, mailbox, task, size)
         if task.head.overdraft_bytes:
             partition.tasks.store.stage(mailbox, task, None)

@@ -176,9 +176,9 @@ def test_overdraft_is_bounded_and_other_tasks_still_finish(limit: str) -> None:
                 break
         assert (reply["code"], "overdraft" in reply["error"]) == (desk.refusal, True)
         assert 0 < desk.info()["bytes"] - OVERDRAFT_BYTES_MIN < SPACE + 2 * STEP_OVERDRAFT_BYTES
-        forged = header_block(object=File().id, part=0, for_task=modest["task"])
+        forged = header_block(object=File().id, part=0, for_task=modest["task"][::-1])
         assert desk.eve.command("OBJECT.PUT.box", b"x", forged)["code"] == desk.refusal
-        upload(desk, modest)
+        upload(desk, modest, user="eve")  # clients upload with the rights of a sender
         good(desk.store(modest, step(500_000)))
         desk.finish(modest)
         desk.finish(greedy)
