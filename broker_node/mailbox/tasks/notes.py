@@ -24,6 +24,7 @@ class Report(Note, frozen=True, tag=1):
 
     node: Node
     is_child: bool
+    is_crowded: bool = False  # it has finished in a mailbox that needs space
 
 
 class Cancel(Note, frozen=True, tag=2):

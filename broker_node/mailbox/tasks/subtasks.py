@@ -55,7 +55,8 @@ def has_submitted_subtask(mailbox: Mailbox) -> bool:
 
 
 def _releases_children(head: TaskHead) -> bool:
-    return head.state is TaskState.COMPLETED and head.entry is not None
+    is_space_short = head.entry is not None or (head.family is not None and head.family.has_crowded_child)
+    return head.state is TaskState.COMPLETED and is_space_short
 
 
 class Subtasks:
@@ -139,6 +140,7 @@ class Subtasks:
                     usage=node.usage or old.usage,
                 )
             if node != old:
+                task.head.family.has_crowded_child |= report.is_child and report.is_crowded
                 self._put(mailbox, task, old, node)
             if report.is_child and node.state in ENDED and task.head.state is TaskState.COMPLETED:
                 reply = Dismiss(node.task, "", is_released=True)
@@ -235,7 +237,8 @@ class Subtasks:
     def _report(self, mailbox: Mailbox, task: Task, node: Node) -> None:
         for level, (address, ancestor) in enumerate(reversed(task.head.opening.ancestors)):
             shown = node if self._may_show(task.head.opening, node, address) else replace(node, reason="", question=b"", ask=None)
-            self._transfers.send_note(mailbox.backend, mailbox.address, address, Report(ancestor, shown, is_child=not level))
+            report = Report(ancestor, shown, is_child=not level, is_crowded=task.head.entry is not None)
+            self._transfers.send_note(mailbox.backend, mailbox.address, address, report)
 
     def _may_show(self, opening: TaskOpening, node: Node, address: bytes) -> bool:
         """Whether the worker that has submitted the task may still read it, and its texts may enter the other mailbox."""

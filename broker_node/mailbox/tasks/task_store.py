@@ -116,6 +116,7 @@ class Family(msgspec.Struct, array_like=True):
     asked: dict[int, int] = {}  # the numbers of the open ones by node, the oldest first
     listed: dict[int, int] = {}  # by node: the numbers that the open questions of descendants have in its task group
     usage: Usage | None = None  # the sum of all descendants
+    has_crowded_child: bool = False  # the mailbox of a finished child needs space
 
     def set_question(self, node: int, *, is_open: bool) -> None:
         """The earlier question of a node is closed, and it may have a new one."""

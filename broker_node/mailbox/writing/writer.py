@@ -47,6 +47,7 @@ DELAYED_ID: Final = -1
 ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # messages in one commit
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 _NOTHING: Final = KeyedMessage(MessageRef(NORMAL, 0, 0), b"", b"", staged=False)
+_OTHER_MAILBOXES: Final = "See `mq9 mailbox ls` for the others: dead letters and the messages of sessions are never evicted"
 _names_storage_or_key: Final = lines("mq9-storage", "mq9-fair-key").search  # one search in place of two
 is_plain: Final = has_only_trait(Trait.PLAIN)
 
@@ -311,7 +312,10 @@ class MessageWriter:
         account = mailbox.definition.account
         code = self.mailboxes.full_accounts.get(account, "STORAGE_FULL") if mailbox.backend.is_writable else "STORAGE_FULL"
         failure = error(code, reason=f"bytes in all mailboxes of {account}; retry when messages are deleted or have expired")
-        if tasks := self.retention.explain_tasks(mailbox):
+        quota = self.room.of_quota(mailbox)
+        if code != "STORAGE_FULL" and quota is not None and mailbox.size_bytes < quota.used_bytes // 2:
+            failure.text += f". This mailbox has {mailbox.size_bytes} of {quota.used_bytes} bytes. {_OTHER_MAILBOXES}"
+        elif tasks := self.retention.explain_tasks(mailbox):
             failure.text += f". This mailbox has {mailbox.size_bytes} bytes. {tasks}"
         return failure
 

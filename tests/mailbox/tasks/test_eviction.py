@@ -120,6 +120,28 @@ def test_subtask_stays_until_its_parent_has_completed(desk: TightDesk) -> None:
     desk.check_nothing_stays()
 
 
+def test_completed_parent_frees_a_full_mailbox_at_once(desk: TightDesk) -> None:
+    parent = desk.begin("talk")
+    for number in range(15):
+        desk.finish(desk.child(parent, "box", key=f"part{number}"), result=20_000)
+        desk.tick()
+    desk.wait(20)
+    assert "parents that have failed" in send(desk.boss, b"work")["error"]
+    desk.finish(parent)
+    desk.tick()
+    desk.flood(1)
+    desk.check_nothing_stays()
+
+
+def test_full_quota_does_not_blame_a_small_mailbox() -> None:
+    with TightDesk("quota") as desk:
+        desk.flood(1, result=5000)
+        desk.fill("other")
+        text = send(desk.boss, b"t" * 20_000)["error"]
+        assert "for the others" in text
+        assert "finished tasks" not in text
+
+
 def test_failed_task_stays_until_its_compensation_has_ended(desk: TightDesk) -> None:
     run = desk.begin()
     good(desk.store(run, step(20_000, "cleanup"), state="failed"))
