@@ -169,7 +169,7 @@ def test_latest_turn_of_a_conversation_keeps_its_history(desk: TightDesk) -> Non
     desk.check_nothing_stays()
 
 
-def test_batch_outlives_its_evicted_tasks_for_the_deduplication_window(desk: TightDesk) -> None:
+def test_batch_deduplicates_after_its_tasks_are_evicted(desk: TightDesk) -> None:
     group = fill(desk.boss, 5)
     members = [desk.finish(run, result=20_000) for run in desk.ready()]
     desk.flood(15, result=20_000)
@@ -234,7 +234,7 @@ def test_agent_continues_on_a_full_disk() -> None:
         assert desk.info()["bytes"] < 2 * SPACE
 
 
-def test_nothing_is_evicted_while_an_older_broker_could_retry_without_steps() -> None:
+def test_nothing_is_evicted_beside_an_older_broker() -> None:
     with TightDesk(is_cluster=True) as desk:
         for broker in desk.brokers:
             broker.feature_level = EVICTED_TASKS - 1
@@ -259,7 +259,7 @@ def test_tombstones_are_bounded_and_turns_stay_short() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_random_work_with_failed_commits_gives_the_whole_answer_or_an_error(seed: int) -> None:
+def test_failed_commits_give_the_whole_answer_or_an_error(seed: int) -> None:
     rng = random.Random(seed)
     with TightDesk(rng.choice(["mailbox", "quota"])) as desk:
         tasks = []
