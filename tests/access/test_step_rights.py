@@ -68,13 +68,13 @@ def test_values_in_a_private_mailbox_need_its_owner_token() -> None:
 
 def test_steps_and_signals_count_for_the_quota_of_the_owner(desk: Desk) -> None:
     desk.grant("eve may send box", "limit boss bytes=1MiB")
-    run, step = desk.start(), {"kind": "step", "name": "x", "value": "x" * 700_000}
-    codes = []
-    for _ in range(4):
-        codes.append(desk.store(run, step).get("code"))
-        desk.wait(1)
-    assert codes == [None, None, None, "LIMIT_EXCEEDED"]
-    assert desk.signal(run, "paid")["code"] == "LIMIT_EXCEEDED"
+    good(desk.store(run := desk.start(), {"kind": "step", "name": "x", "value": "x" * 900_000}))
+    desk.wait(1)
+    good(send(desk.eve))
+    for _ in range(3):
+        good(desk.signal(run, "paid", value="x" * 60_000))
+    desk.wait(1)
+    assert send(desk.eve)["code"] == "LIMIT_EXCEEDED"
 
 
 def test_tenant_uses_short_addresses_and_keeps_its_values(scene: Scene) -> None:

@@ -100,11 +100,11 @@ def test_server_option_overrides_its_variables(cli: Cli) -> None:
 
 
 def test_exit_code_of_every_error() -> None:
-    fields = dict.fromkeys(("reason", "name", "subject", "task", "state"), "")
+    fields = dict.fromkeys(("reason", "name", "subject", "task", "state", "what"), "")
     numbers = dict.fromkeys(("size", "limit", "seconds", "msg_id", "generation"), 1)
     codes = {code: exit_code(error(code, **fields, **numbers)) for code in CODES}
     not_found = ("MAILBOX_NOT_FOUND", "MESSAGE_NOT_FOUND", "AGENT_NOT_FOUND", "GROUP_NOT_FOUND", "TASK_NOT_FOUND", "NO_AGENT")
-    special = dict.fromkeys((*not_found, "SCHEDULE_NOT_FOUND", "WEBHOOK_NOT_FOUND", "OBJECT_NOT_FOUND"), 5)
+    special = dict.fromkeys((*not_found, "SCHEDULE_NOT_FOUND", "WEBHOOK_NOT_FOUND", "OBJECT_NOT_FOUND", "TASK_EVICTED"), 5)
     special |= {"FORBIDDEN": 4, "POLICY_VIOLATION": 4, "UNAVAILABLE": 3, "TIMEOUT": 6}
     assert {code: number for code, number in codes.items() if code in special} == special
     assert {number for code, number in codes.items() if code not in special} == {1}
