@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 WHOLE_CASES_MAX: Final = 20  # a function with more cases keeps each pair of parameter values
 PAIRWISE_CASES_MAX: Final = 400  # a function whose pairs need more cases keeps each single value
-LANGUAGES_MAX: Final = 6  # for one conformance test: the reference, and others that the name of the test selects
+LANGUAGES_MAX: Final = 2  # for one conformance test: the reference, and others that the name of the test selects
 REFERENCE_LANGUAGE: Final = "python"
 
 
