@@ -99,7 +99,7 @@ class _Copies:
             own.input_guardrails = [self._of_guardrail(each) for each in agent.input_guardrails]
             own.output_guardrails = [self._of_guardrail(each) for each in agent.output_guardrails]
             own.get_all_tools = partial(self._tools_of, own)  # type: ignore[method-assign]  # it also has the tools of MCP
-            own.clone = partial(self._clone_of, own)  # type: ignore[method-assign]
+            own.clone = partial(self._clone_of, own)  # type: ignore[method-assign]  # the SDK has no hook for its clones
         return self._agents[id(agent)][1]
 
     def of_config(self, config: RunConfig | dict[str, Any]) -> RunConfig:
@@ -126,7 +126,7 @@ class _Copies:
         """The SDK runs a clone of a SandboxAgent, to which it adds the tools of the sandbox."""
         clone = type(agent).clone(agent, **changes)
         added = {id(each) for each in clone.tools} - {id(each) for each in agent.tools}
-        clone.get_all_tools = partial(self._tools_of, clone, added=added)  # type: ignore[method-assign]
+        clone.get_all_tools = partial(self._tools_of, clone, added=added)  # type: ignore[method-assign]  # a clone loses it
         return clone
 
     async def _tools_of(self, agent: Agent[Any], run_context: RunContextWrapper[Any], added: Collection[int] = ()) -> list[Tool]:
