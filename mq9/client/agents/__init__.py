@@ -1,0 +1,1 @@
+"""Runs the functions of an application as workers, and keeps its agents registered."""

@@ -1,0 +1,1 @@
+"""Reads mailboxes: prefetching, leases, acknowledgements, and graceful shutdown. Start at consumer.py."""

@@ -1,0 +1,1 @@
+"""Values and the wire format: messages, files, end-to-end encryption, and the encoding of requests and replies."""
