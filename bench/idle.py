@@ -29,7 +29,7 @@ from typing import Any, Final, cast
 
 from bench.broker import cpu_s
 from broker_node.clients.connection import Connection
-from broker_node.server import Server
+from broker_node.process.server import Server
 from mq9.settings import Settings
 from tests.support.raw import RawClient
 from tests.support.server import HOST, ServerProcess

@@ -17,13 +17,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-from broker_node.broker import Broker
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.manager import ConnectionManager
 from broker_node.cluster.node import ClusterNode
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import Bounds, Link
+from broker_node.dispatch.broker import Broker
 from broker_node.installed import FullBroker
 from mq9.features import FEATURE_LEVEL
 from mq9.settings import Settings

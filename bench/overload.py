@@ -24,7 +24,7 @@ from typing import Final, cast
 
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import HOST, Box
-from mq9.client.objects import PART_BYTES_MAX
+from mq9.client.requests.objects import PART_BYTES_MAX
 from mq9.nats import replies
 
 FACTORS: Final = (1, 2, 10)

@@ -24,7 +24,7 @@ PARTS: Final = {
     "/broker_node/cluster/routing/": "forwarding",
     "/broker_node/mailbox/": "mailboxes",
     "/broker_node/commands/": "commands",
-    "/broker_node/broker.py": "commands",
+    "/broker_node/dispatch/broker.py": "commands",
     "/broker_node/clients/": "connections",
     "/mq9/client/": "Python client",
 }

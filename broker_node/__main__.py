@@ -9,8 +9,8 @@ from functools import partial
 from broker_node.base import c_functions
 from broker_node.base.event_loop import new_event_loop
 from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merge
-from broker_node.growing_server import GrowingServer
-from broker_node.ready import ready_line
+from broker_node.process.growing_server import GrowingServer
+from broker_node.process.ready import ready_line
 from broker_node.registry import model_runtime
 from mq9 import logs, program
 from mq9.clock import SystemClock

@@ -5,9 +5,9 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Final
 
-from broker_node.broker import Broker
 from broker_node.commands.table import with_rows
-from broker_node.extension import Extension
+from broker_node.dispatch.broker import Broker
+from broker_node.dispatch.extension import Extension
 
 # They open and close in this order. JetStream is first, because the others can load the mailbox of a stream.
 FOLDERS: Final = (

@@ -16,24 +16,34 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from mq9.client.agent import Agent
+    from mq9.client.agents.agent import Agent
+    from mq9.client.agents.functions import current_task
     from mq9.client.client import Client, connect
     from mq9.client.compat import Mq9Client
-    from mq9.client.consumer import Consumer
-    from mq9.client.content import Content
-    from mq9.client.files import File
-    from mq9.client.functions import current_task
-    from mq9.client.live_output import Part
-    from mq9.client.message import Agents, Capability, GroupInfo, Mailbox, MailboxInfo, MailboxPage, Message, Priority, Receipt
-    from mq9.client.running_task import RunningTask
-    from mq9.client.schedules import Schedule
+    from mq9.client.consumers.consumer import Consumer
+    from mq9.client.data.content import Content
+    from mq9.client.data.files import File
+    from mq9.client.data.message import (
+        Agents,
+        Capability,
+        GroupInfo,
+        Mailbox,
+        MailboxInfo,
+        MailboxPage,
+        Message,
+        Priority,
+        Receipt,
+    )
+    from mq9.client.durable.running_task import RunningTask
+    from mq9.client.durable.sync_running_task import SyncRunningTask
+    from mq9.client.requests.schedules import Schedule
+    from mq9.client.requests.webhooks import Webhook
+    from mq9.client.runs.live_output import Part
     from mq9.client.sync import SyncClient, SyncConsumer, SyncTaskGroup, connect_sync
-    from mq9.client.sync_running_task import SyncRunningTask
-    from mq9.client.sync_task import SyncTask
-    from mq9.client.task import RetryLater, Task, TaskEvent, TaskFailed, TaskPage, TaskStatus
-    from mq9.client.task_group import TaskGroup, TaskGroupStatus
-    from mq9.client.task_records import Attempt, Question, Step, TaskNode
-    from mq9.client.webhooks import Webhook
+    from mq9.client.tasks.sync_task import SyncTask
+    from mq9.client.tasks.task import RetryLater, Task, TaskEvent, TaskFailed, TaskPage, TaskStatus
+    from mq9.client.tasks.task_group import TaskGroup, TaskGroupStatus
+    from mq9.client.tasks.task_records import Attempt, Question, Step, TaskNode
     from mq9.errors import (
         AlreadyExists,
         CapacityError,
@@ -112,9 +122,16 @@ __all__ = [
 
 # Searched in this order, because the last ones take longest to import.
 _MODULES: Final = (
-    "mq9.errors", "mq9.client.message", "mq9.client.client", "mq9.client.task", "mq9.client.functions", "mq9.client.sync",
-    "mq9.client.schedules", "mq9.client.webhooks", "mq9.client.compat",
-)  # fmt: skip
+    "mq9.errors",
+    "mq9.client.data.message",
+    "mq9.client.client",
+    "mq9.client.tasks.task",
+    "mq9.client.agents.functions",
+    "mq9.client.sync",
+    "mq9.client.requests.schedules",
+    "mq9.client.requests.webhooks",
+    "mq9.client.compat",
+)
 
 
 def __getattr__(name: str) -> Any:

@@ -21,7 +21,7 @@ from prometheus_client.core import Metric
 import mq9
 from broker_node.installed import COMMANDS
 from broker_node.monitor.metrics import BrokerCollector
-from broker_node.server import Server
+from broker_node.process.server import Server
 from meta_service.settings import FIELDS as META_FIELDS
 from mq9 import errors, limits
 from mq9 import settings as settings_module

@@ -33,7 +33,7 @@ from typing import Final, NoReturn
 from xml.etree import ElementTree as ET
 
 from broker_node.base.event_loop import new_event_loop
-from broker_node.server import Server
+from broker_node.process.server import Server
 from mq9 import logs, program
 from mq9.clock import SystemClock
 from mq9.settings import resolve

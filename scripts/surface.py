@@ -3,7 +3,7 @@
     python -m scripts.surface      update tests/tidy/surface.txt (`make docs` does this too)
 
 A test compares the list with the code. A new line is an addition. A line that disappears or changes breaks programs: accept the
-older form too (`mq9/client/older_forms.py`), or describe the change in docs/run/upgrading.md.
+older form too (`mq9/client/data/older_forms.py`), or describe the change in docs/run/upgrading.md.
 """
 
 from __future__ import annotations

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Protocol
 from broker_node.access.control import AccessControl
 from broker_node.base.intake import Intake
 from broker_node.base.timers import TimerHeap
-from broker_node.client import Client
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.connection import ConnectionHost
 from broker_node.clients.input_scheduler import InputScheduler
 from broker_node.commands.audit import Audit
 from broker_node.commands.request import Request
-from broker_node.extension import Api
+from broker_node.dispatch.extension import Api
 from broker_node.mailbox.accounts import Accounts
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.fanout import Fanout
 from broker_node.pubsub.publisher import Publisher
 from broker_node.pubsub.router import CoreRouter

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.base.subjects import INBOX_PREFIX
-from broker_node.client import Client
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import NO_MATCH, Subscription
 from mq9.nats.frames import Publish

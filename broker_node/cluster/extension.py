@@ -1,10 +1,10 @@
-"""What an extension (broker_node/extension.py) can do in a cluster."""
+"""What an extension (broker_node/dispatch/extension.py) can do in a cluster."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from broker_node.extension import Extension
+from broker_node.dispatch.extension import Extension
 
 if TYPE_CHECKING:  # a single broker does not load the code of clusters
     from broker_node.cluster.routing.mailbox_router import MailboxRouter

@@ -52,8 +52,8 @@ from mq9.v1.peer_pb2 import ENOUGH_ROOM, PeerBatch, PeerHello, Standing
 if TYPE_CHECKING:
     from broker_node.base.loop_hooks import Cancellable
     from broker_node.base.start_wait import StartWait
-    from broker_node.broker import Broker
-    from broker_node.partition import Partition
+    from broker_node.dispatch.broker import Broker
+    from broker_node.partitions.partition import Partition
     from broker_node.registry.commits import Commit
 
 log = logging.getLogger("mq9.cluster")

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.description import summarize
 from broker_node.mailbox.writing.mixed_sends import MixedSends
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.storage.commit import Commit
 from mq9.errors import Mq9Error, StorageError
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
     from broker_node.cluster.view import ClusterView
+    from broker_node.dispatch.broker import Broker
 
 log = logging.getLogger("mq9.cluster")
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.commands.names import resolve
 from broker_node.commands.request import Request, Scope, address_in
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import MailboxOwner
 from mq9.access.principal import NO_ACCOUNT, Principal
 from mq9.errors import Mq9Error, error

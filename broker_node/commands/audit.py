@@ -13,9 +13,9 @@ from typing import Final
 
 from broker_node.base.callbacks import Done
 from broker_node.base.subjects import subscribed_address, visible_subject
-from broker_node.client import Client
 from broker_node.mailbox.audit_log import AuditEvent, AuditLog
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
+from broker_node.pubsub.client import Client
 from mq9.access.policy import Policy, describe_change
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import Clock

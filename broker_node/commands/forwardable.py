@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from broker_node.access.control import ClientAccess
 from broker_node.base.dialect import Dialect
 from broker_node.base.loops import BurstReplies
-from broker_node.client import Client
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.clients import DISCONNECTED
 from mq9.access.principal import NO_ACCOUNT, NO_ACTOR, Actor, Author, Principal

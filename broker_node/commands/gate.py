@@ -17,13 +17,13 @@ from functools import partial
 from math import inf
 
 from broker_node.access.control import ClientAccess
-from broker_node.client import Client
 from broker_node.commands.registrants import names_of
 from broker_node.commands.request import Command, Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
 from broker_node.commands.visibility import AGENTS, visibility_of
 from broker_node.mailbox.model import HIDDEN_PREFIX
 from broker_node.mailbox.writing.admission import check_item, check_send, needs_grants, priority_in
+from broker_node.pubsub.client import Client
 from broker_node.registry.requests import RESTRICTED, parse_agent
 from mq9.access.grants import Decision
 from mq9.errors import Mq9Error, error

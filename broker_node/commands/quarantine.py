@@ -10,7 +10,7 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.mailbox.writing.admission import NewMessage, Offer, admit, admit_all
 from broker_node.mailbox.writing.screening import lines_for
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from mq9.errors import Mq9Error
 from mq9.protocol.replies import success
 

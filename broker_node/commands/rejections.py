@@ -5,9 +5,9 @@ A client can send again as soon as it has the error. So an error must cost the b
 
 from __future__ import annotations
 
-from broker_node.client import Client
 from broker_node.commands.request import Permission, Route, id_owner
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
+from broker_node.pubsub.client import Client
 from mq9.errors import CapacityError, Forbidden, Mq9Error, NotFound
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import plain_idempotency_id

@@ -24,13 +24,13 @@ from broker_node.base.dialect import Dialect
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.subjects import DONE_PREFIX, QUEUE_COMMAND_PREFIX
 from broker_node.base.tracing import RequestSpan
-from broker_node.client import Client
 from broker_node.commands.all_brokers import Agents, AllBrokers
 from broker_node.commands.audit import Audit
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.partition import Partition
-from broker_node.partition_part import Parts
+from broker_node.partitions.partition import Partition
+from broker_node.partitions.partition_part import Parts
+from broker_node.pubsub.client import Client
 from broker_node.registry.registry import Registry
 from broker_node.registry.requests import parse_agent
 from broker_node.storage.layout import owner_of_ids

@@ -15,9 +15,9 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from broker_node.client import Client
 from broker_node.commands.registrants import PREFIXED
 from broker_node.commands.request import Broker, Request, Route
+from broker_node.pubsub.client import Client
 from broker_node.registry.requests import URI_PREFIX, address_in_card
 from mq9.access.tenants import Names, inbox_prefix
 from mq9.errors import Mq9Error

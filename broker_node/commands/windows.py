@@ -14,13 +14,13 @@ from functools import partial
 from typing import Final, Protocol
 
 from broker_node.base.subjects import DONE_PREFIX
-from broker_node.client import Client
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.fetch_batch import Credit, Window
 from broker_node.mailbox.reading.group_store import FetchParams
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
+from broker_node.pubsub.client import Client
 from mq9.errors import Mq9Error, error
 from mq9.features import OPEN_WINDOWS, WINDOWS
 from mq9.protocol.message import Fetched, shifted

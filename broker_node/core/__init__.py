@@ -24,8 +24,6 @@ from broker_node.base.scans import Fail, Scan, ScanQueue
 from broker_node.base.steps import Steps
 from broker_node.base.subjects import COMMAND_PREFIX, FROM_PEER, INBOX_PREFIX, JS_ACK_PREFIX, SEND_PREFIX, STREAM_PREFIX
 from broker_node.base.timers import RUN_MAX, Timer, TimerHeap
-from broker_node.broker import Broker
-from broker_node.client import Client, ReplyToBurst
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.session import Session
 from broker_node.clients.tenant_subjects import space_of
@@ -42,8 +40,9 @@ from broker_node.commands.table import Commands
 from broker_node.commands.table import resolve as find_route
 from broker_node.commands.tenants import Tenant
 from broker_node.commands.visibility import may_find, only_recipients, visibility_of
-from broker_node.extension import Extension, KeyRules, SlotChange
-from broker_node.group_queue import GroupQueue
+from broker_node.dispatch.broker import Broker
+from broker_node.dispatch.extension import Extension, KeyRules, SlotChange
+from broker_node.dispatch.port import ClientPort, Port, Reader, Replied, Result, Sent, failure_in, store_publication
 from broker_node.mailbox.audit_log import AuditEvent, SlotAudit, trace_id_in
 from broker_node.mailbox.audit_log import name_of as audited_name
 from broker_node.mailbox.mailboxes import Mailboxes
@@ -92,9 +91,13 @@ from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, stage_plain
 from broker_node.monitor.pages import Page, Query, Server
 from broker_node.monitor.pages import name_of as broker_name
-from broker_node.partition import Partition
-from broker_node.partition_part import PartitionPart
-from broker_node.port import ClientPort, Port, Reader, Replied, Result, Sent, failure_in, store_publication
+from broker_node.monitor.server_extension import JoinedPage, Measure, ServerExtension, ServerHost, url_address
+from broker_node.partitions.group_queue import GroupQueue
+from broker_node.partitions.partition import Partition
+from broker_node.partitions.partition_part import PartitionPart
+from broker_node.partitions.tenant_state import Owned, Owner, State, owned_mailboxes, slots_of
+from broker_node.partitions.waiting_work import NO_GROUP, Progress, Work, find_work
+from broker_node.pubsub.client import Client, ReplyToBurst
 from broker_node.pubsub.profile import LIVE_START
 from broker_node.pubsub.publisher import OBSERVED_BYTES, Confirmation, Terms
 from broker_node.pubsub.router import CoreRouter
@@ -104,7 +107,6 @@ from broker_node.registry.flatten import card_of, parse_object
 from broker_node.registry.replies import REPLY_BYTES_MAX
 from broker_node.registry.requests import parse_discover
 from broker_node.registry.visibility import Rule
-from broker_node.server_extension import JoinedPage, Measure, ServerExtension, ServerHost, url_address
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     SEQUENCE_BITS,
@@ -123,8 +125,6 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.records import MessageHead, message_size, seal, unpack_head, unpack_message, unseal
-from broker_node.tenant_state import Owned, Owner, State, owned_mailboxes, slots_of
-from broker_node.waiting_work import NO_GROUP, Progress, Work, find_work
 
 __all__ = [  # noqa: RUF022  # by topic
     # How an extension attaches

@@ -28,8 +28,6 @@ from broker_node.base.scans import ScanQueue
 from broker_node.base.subjects import COMMAND_PREFIX, DONE_PREFIX, PUBLIC_LIST
 from broker_node.base.timers import TimerTurns
 from broker_node.base.tracing import open_tracing
-from broker_node.client import Client
-from broker_node.cluster_interface import Cluster
 from broker_node.commands.agent_mailboxes import create_missing
 from broker_node.commands.audit import Audit
 from broker_node.commands.content import count_clean
@@ -40,9 +38,11 @@ from broker_node.commands.rejections import count_same
 from broker_node.commands.request import Request, RequestBurst, Route, Scope
 from broker_node.commands.table import COMMANDS, Commands, resolve
 from broker_node.commands.windows import acknowledge
-from broker_node.extension import Extension
-from broker_node.extension_set import ExtensionSet
-from broker_node.housekeeping import Housekeeping
+from broker_node.dispatch.cluster_interface import Cluster
+from broker_node.dispatch.extension import Extension
+from broker_node.dispatch.extension_set import ExtensionSet
+from broker_node.dispatch.housekeeping import Housekeeping
+from broker_node.dispatch.standalone import Standalone
 from broker_node.mailbox.accounts import open_accounts
 from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.host import ArchivePace, PartitionHost, PartitionOwner
@@ -50,14 +50,14 @@ from broker_node.mailbox.reading.waits import Waits
 from broker_node.mailbox.reports.flows import Flows
 from broker_node.mailbox.reports.lag_reporter import Backlog, LagReporter
 from broker_node.mailbox.tasks.live_outputs import LiveOutputs
-from broker_node.partition import Partition
-from broker_node.partition_part import Parts
+from broker_node.partitions.partition import Partition
+from broker_node.partitions.partition_part import Parts
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.fanout import Fanout
 from broker_node.pubsub.publisher import Publisher
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.registry import Registry, RegistryHost
-from broker_node.standalone import Standalone
 from broker_node.storage.archive import ArchiveReader, Contents
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Protocol
 
-from broker_node.client import Client
 from broker_node.commands.all_brokers import AllBrokers
 from broker_node.commands.handlers import msg_send
 from broker_node.commands.request import Request
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish

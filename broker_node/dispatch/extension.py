@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, ClassVar, Protocol
 from broker_node.storage.interface import Table
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
-    from broker_node.client import Client, ReplyToBurst
     from broker_node.commands.request import Command, Request, Route
+    from broker_node.dispatch.broker import Broker
     from broker_node.mailbox.model import Definition
-    from broker_node.partition import Partition
-    from broker_node.partition_part import PartitionPart
+    from broker_node.partitions.partition import Partition
+    from broker_node.partitions.partition_part import PartitionPart
+    from broker_node.pubsub.client import Client, ReplyToBurst
     from mq9.nats.frames import Publish
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from broker_node.base.subjects import COMMAND_PREFIX
 from broker_node.commands.request import Route
-from broker_node.extension import Extension
+from broker_node.dispatch.extension import Extension
 
 
 class ExtensionSet:

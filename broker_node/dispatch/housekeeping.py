@@ -8,7 +8,7 @@ from typing import Final
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.accounts import Accounts
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, StoreStat
 from mq9.clock import Clock

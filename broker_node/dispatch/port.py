@@ -28,13 +28,13 @@ from broker_node.base.coroutines import wait
 from broker_node.base.holdings import holds
 from broker_node.base.loops import BurstReplies, burst_replies
 from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX
-from broker_node.client import Client
 from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch, FeedRequest
 from broker_node.commands.forwardable import NullClient
 from broker_node.commands.gate import authorize
 from broker_node.commands.request import Request, Route
 from broker_node.commands.tenants import Tenant
 from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.publisher import Terms
 from broker_node.pubsub.sublist import Receiver, Subscription
 from broker_node.registry.clients import Presence
@@ -47,7 +47,7 @@ from mq9.protocol.message import Fetched
 from mq9.shares import network_of
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.dispatch.broker import Broker
 
 T = TypeVar("T")
 Result = Callable[[T | Mq9Error], None]

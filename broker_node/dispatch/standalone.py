@@ -8,7 +8,6 @@ from typing import Any, Protocol
 from broker_node.access.control import AccessControl
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan, ScanQueue
-from broker_node.client import Client
 from broker_node.commands.all_brokers import OnUses
 from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.names import uses_of
@@ -20,7 +19,8 @@ from broker_node.mailbox.reports.flows import OnFlows
 from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.reports.search import find_mailboxes
 from broker_node.mailbox.writing.mixed_sends import MixedSends
-from broker_node.partition import Partition, PartOpener
+from broker_node.partitions.partition import Partition, PartOpener
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.registry.registry import Registry

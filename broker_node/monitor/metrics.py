@@ -22,7 +22,7 @@ from prometheus_client.registry import Collector
 
 from broker_node.base.counters import BUCKETS_S, Durations
 from broker_node.monitor.pages import cluster_backlog, count_stops
-from broker_node.server_extension import Measure
+from broker_node.monitor.server_extension import Measure
 from broker_node.storage.commit import CHANGES_BUCKETS, SYNC_BUCKETS_S
 from mq9 import __version__
 

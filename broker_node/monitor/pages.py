@@ -35,14 +35,14 @@ from mq9.monitor.queries import IN_SYNC, BadQuery, is_set
 from mq9.protocol.address import HIDDEN
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
     from broker_node.clients.base_session import AnySession
     from broker_node.clients.manager import ConnectionManager
     from broker_node.cluster.node import ClusterNode
+    from broker_node.dispatch.broker import Broker
     from broker_node.mailbox.model import Mailbox, StorageBackend
-    from broker_node.partition import Partition
+    from broker_node.monitor.server_extension import ServerExtension
+    from broker_node.partitions.partition import Partition
     from broker_node.pubsub.sublist import Subscription
-    from broker_node.server_extension import ServerExtension
     from mq9.clock import Clock
     from mq9.settings import Settings
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import ClassVar, NamedTuple, Protocol
 
 from broker_node.clients.base_session import AnySession
-from broker_node.extension import Extension
+from broker_node.dispatch.extension import Extension
 from broker_node.monitor.pages import Page, Query, Server
 from mq9.settings import Settings
 

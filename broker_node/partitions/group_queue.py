@@ -11,7 +11,7 @@ from broker_node.mailbox.reading.delivery import DELAYED, Delivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.waiting import count_waiting, first_waiting, returned_to, withhold
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.storage.records import message_size
 from mq9.protocol.headers import task_in
 from mq9.protocol.message import StoredMessage

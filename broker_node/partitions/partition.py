@@ -16,7 +16,6 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
 from broker_node.base.scans import Scan
-from broker_node.client import Client
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.archive.uploader import Uploader
 from broker_node.mailbox.context.context import Contexts
@@ -46,14 +45,15 @@ from broker_node.mailbox.writing.retention import Retention
 from broker_node.mailbox.writing.sends import Sends
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
-from broker_node.partition_part import PartitionPart, Parts
-from broker_node.partition_timer import PartitionTimer
+from broker_node.partitions.partition_part import PartitionPart, Parts
+from broker_node.partitions.partition_timer import PartitionTimer
+from broker_node.partitions.tenant_state import Owner, State
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import Commit, GroupCommit
 from broker_node.storage.interface import Row, Store
 from broker_node.storage.layout import slot_of
 from broker_node.storage.object_rows import Link
-from broker_node.tenant_state import Owner, State
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error

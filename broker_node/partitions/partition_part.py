@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.waiting import Obstacle
-from broker_node.tenant_state import Owner, State
+from broker_node.partitions.tenant_state import Owner, State
 
 T = TypeVar("T")
 

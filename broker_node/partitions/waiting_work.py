@@ -9,7 +9,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.ready import has_ready
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 
 NO_GROUP: Final = ""  # stands for the first group of a mailbox that has none yet
 

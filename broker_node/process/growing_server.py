@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 import anyio
 
 from broker_node.base.loop_hooks import LoopHooks
-from broker_node.broker import Broker
 from broker_node.cluster.membership import server_data
-from broker_node.server import Server
+from broker_node.dispatch.broker import Broker
+from broker_node.process.server import Server
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.settings import Settings, check_cluster

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from broker_node.installed import EXTENSIONS
-from broker_node.server_extension import ServerExtension, url_address
+from broker_node.monitor.server_extension import ServerExtension, url_address
 from mq9 import __version__
 from mq9.settings import Settings
 
 if TYPE_CHECKING:
-    from broker_node.server import Server
+    from broker_node.process.server import Server
 
 
 def ready_line(server: Server) -> str:

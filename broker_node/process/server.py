@@ -28,7 +28,6 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.memory import available_bytes
 from broker_node.base.start_wait import StartWait
-from broker_node.broker import Broker
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.lame_duck import LameDuck, close_clients, idle_time_s, is_set, observe_clients
@@ -36,10 +35,11 @@ from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls import server_certificates
 from broker_node.clients.tls_first import TlsFirst
 from broker_node.cluster.membership.disk_identity import check_single
-from broker_node.cluster_interface import Cluster
+from broker_node.dispatch.broker import Broker
+from broker_node.dispatch.cluster_interface import Cluster
 from broker_node.installed import FullBroker
 from broker_node.monitor.cluster_pages import ClusterPages
-from broker_node.server_extension import ServerExtension
+from broker_node.monitor.server_extension import ServerExtension
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9.access.operator_key import save_monitor
 from mq9.certificates import Renewed

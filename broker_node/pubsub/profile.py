@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from broker_node.base.callbacks import Done
-from broker_node.client import Client
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from mq9.nats.frames import Publish
 

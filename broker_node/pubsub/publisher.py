@@ -12,8 +12,8 @@ import msgspec
 from broker_node.access.control import ClientAccess
 from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
-from broker_node.client import Client
 from broker_node.pubsub import reply_subjects
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.profile import Profile
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription

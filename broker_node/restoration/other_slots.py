@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from broker_node.cluster.replication.shard_log import SLOT_TABLES
-from broker_node.extension import Extension
+from broker_node.dispatch.extension import Extension
 from broker_node.installed import EXTENSIONS
 from broker_node.mailbox.model import COUNTERS, Definition
 from broker_node.mailbox.writing.idempotency import ENTRY

@@ -27,7 +27,7 @@ from mq9.errors import Mq9Error
 from mq9.limits import PUBLIC_ANNOUNCED_MAX
 
 if TYPE_CHECKING:
-    from broker_node.client import Client
+    from broker_node.pubsub.client import Client
     from broker_node.pubsub.sublist import Subscription
 
 PAGE: Final = 256  # mailboxes that a subscriber gets before others have their turn

@@ -15,9 +15,9 @@ import msgspec
 
 from broker_node.base.dialect import PRIORITY_NAMES, SDK_NAME, Dialect
 from broker_node.base.subjects import PUSH_PREFIX
-from broker_node.client import Client
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.v1.push_dispatcher import ALL_TIERS, PushSubscription
 from mq9.protocol.address import hash_token, split_token

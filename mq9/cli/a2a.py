@@ -18,7 +18,7 @@ from mq9.networks import parse_networks
 from mq9.settings import is_local
 
 if TYPE_CHECKING:
-    from mq9.client.connection import ConnectOptions
+    from mq9.client.transport.connection import ConnectOptions
     from mq9.integrations.a2a.push_configs import PushConfigs
 
 app = Verbs(help="Give A2A clients an HTTP address for agents.")
@@ -48,7 +48,7 @@ async def a2a(
     os.environ.setdefault("OTEL_INSTRUMENTATION_A2A_SDK_ENABLED", "false")  # with it, the SDK prints a warning
     logging.getLogger("a2a").setLevel(logging.CRITICAL)  # clients could fill the log with their invalid requests
     from mq9.client.client import Client  # noqa: PLC0415  # a third of the start-up time
-    from mq9.client.connection import redacted, server_list  # noqa: PLC0415
+    from mq9.client.transport.connection import redacted, server_list  # noqa: PLC0415
     from mq9.integrations.a2a.callers import Callers  # noqa: PLC0415  # needs the extra `a2a`
     from mq9.integrations.a2a.gateway import gateway  # noqa: PLC0415
     from mq9.integrations.a2a.http_server import HttpServer  # noqa: PLC0415

@@ -80,7 +80,7 @@ async def read_names(session: Session, address: bytes) -> ClusterNames | None:
 
 async def change_document(session: Session, edit: Callable[[Lines], Lines]) -> Lines:
     """Let `edit` change the lines of the document, again if somebody else changes it meanwhile. Returns the new lines."""
-    from mq9.client.retry import Attempts  # noqa: PLC0415  # --help does not need the client
+    from mq9.client.transport.retry import Attempts  # noqa: PLC0415  # --help does not need the client
 
     async with session.client() as client:
 
@@ -145,7 +145,7 @@ def _public_key(word: str) -> str:
     """The key itself, or that in a file."""
     if not Path(word).is_file():
         return word
-    from mq9.client.credentials import signed_fields  # noqa: PLC0415  # --help does not need it
+    from mq9.client.transport.credentials import signed_fields  # noqa: PLC0415  # --help does not need it
 
     return signed_fields(word, "")["nkey"]
 

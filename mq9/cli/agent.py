@@ -17,7 +17,7 @@ from mq9.errors import Forbidden, error
 if TYPE_CHECKING:
     from mq9.cli.agent_load import Loading
     from mq9.client.client import Client
-    from mq9.client.message import Agents
+    from mq9.client.data.message import Agents
 
 app = Verbs(help="Register, update, find and list agents.")
 

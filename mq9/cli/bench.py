@@ -148,7 +148,7 @@ async def pubsub(
     one publisher, `connections` subscribers, up to `window` messages on the way."""
     from asyncio import Event  # noqa: PLC0415  # takes 30 ms, which --help does not need
 
-    from mq9.client.connection import nats_connection  # noqa: PLC0415
+    from mq9.client.transport.connection import nats_connection  # noqa: PLC0415
 
     async with AsyncExitStack() as stack:
         nats = [

@@ -27,8 +27,8 @@ from mq9.errors import Forbidden, Mq9Error, NotFound, error
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
-    from mq9.client.connection import ConnectOptions
-    from mq9.client.message import MailboxInfo
+    from mq9.client.data.message import MailboxInfo
+    from mq9.client.transport.connection import ConnectOptions
 
 Json = Annotated[bool, option(help="Print JSON: one object, or one object per line.")]
 Server = Annotated[

@@ -18,7 +18,7 @@ from mq9.errors import error as make_error  # `error` is an option
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
-    from mq9.client.message import Message
+    from mq9.client.data.message import Message
 
 app = Verbs(help="Show messages that failed too often, and return them to their mailboxes.")
 

@@ -14,7 +14,7 @@ from mq9.cli import output
 from mq9.cli.parameters import option
 
 if TYPE_CHECKING:
-    from mq9.client.message import Message
+    from mq9.client.data.message import Message
 
 File = Annotated[str | None, option(metavar="PATH", help="Send this file, of up to 4 GiB; `-` is standard input.")]
 SaveIn = Annotated[str | None, option(metavar="DIRECTORY", help="Write each payload to a file there, named by the message id.")]

@@ -15,7 +15,7 @@ from mq9.errors import error
 from mq9.text_files import read_text
 
 if TYPE_CHECKING:
-    from mq9.client.keys import Key
+    from mq9.client.data.keys import Key
 
 app = Verbs(help="Make keys for encryption between agents.")
 
@@ -29,7 +29,7 @@ def new(
     json: Json = False,
 ) -> None:
     """Write a new key file, and its public line to a file with the extension .pub. Print this line."""
-    from mq9.client.keys import new_key  # noqa: PLC0415  # needs cryptography
+    from mq9.client.data.keys import new_key  # noqa: PLC0415  # needs cryptography
 
     path = Path(_checked(file))
     key = new_key(path.stem if name is None else name)
@@ -45,7 +45,7 @@ def new(
 @command(app, "add")
 def add(file: File, json: Json = False) -> None:
     """Add a new key to a key file and to its .pub file, and print all public lines. The old keys still open their messages."""
-    from mq9.client.keys import new_key  # noqa: PLC0415  # needs cryptography
+    from mq9.client.data.keys import new_key  # noqa: PLC0415  # needs cryptography
 
     keys, path = _read(file), Path(file).resolve()
     keys.append(new_key(keys[0].name))
@@ -60,7 +60,7 @@ def public(file: File, json: Json = False) -> None:
 
 
 def _checked(file: str) -> str:
-    from mq9.client.keys import is_content  # noqa: PLC0415  # needs cryptography
+    from mq9.client.data.keys import is_content  # noqa: PLC0415  # needs cryptography
 
     if not file or is_content(file):
         raise click.UsageError("FILE must be the name of a key file, and not a key")
@@ -68,7 +68,7 @@ def _checked(file: str) -> str:
 
 
 def _read(file: str) -> list[Key]:
-    from mq9.client.keys import Keyring  # noqa: PLC0415  # needs cryptography
+    from mq9.client.data.keys import Keyring  # noqa: PLC0415  # needs cryptography
 
     return Keyring(_checked(file), "").own
 

@@ -17,9 +17,9 @@ from mq9.cli.mailbox_search import find_mailboxes
 from mq9.cli.parameters import Verbs, argument, option
 
 if TYPE_CHECKING:
-    from mq9.client.message import MailboxInfo
-    from mq9.client.purge import MailboxReport
-    from mq9.client.wire import MailboxSettings
+    from mq9.client.data.message import MailboxInfo
+    from mq9.client.data.wire import MailboxSettings
+    from mq9.client.requests.purge import MailboxReport
 
 app = Verbs(help="Create, change, list, describe and remove mailboxes.")
 
@@ -141,7 +141,7 @@ async def ls(
     """List mailboxes. Without --all, only the public ones, because the other addresses are secrets."""
     import msgspec  # noqa: PLC0415  # --help does not need it, nor the next import
 
-    from mq9.client.message import MailboxInfo  # noqa: PLC0415
+    from mq9.client.data.message import MailboxInfo  # noqa: PLC0415
 
     mailboxes: list[MailboxInfo] = []
     async with (
@@ -170,7 +170,7 @@ async def ls(
 async def info(session: MailboxSession, address: Annotated[str, argument("Address of the mailbox.")]) -> None:
     """Describe one mailbox and its consumer groups."""
     async with session.open(address) as client:
-        from mq9.client.purge import mailbox_report  # noqa: PLC0415  # as for session.client()
+        from mq9.client.requests.purge import mailbox_report  # noqa: PLC0415  # as for session.client()
 
         report = await mailbox_report(client, address)
         _describe(report, _problems(report), as_json=session.json)
@@ -227,7 +227,7 @@ async def purge(
         else:
             output.note("the messages stay; --yes removes them too")
     async with session.open(address) as client:
-        from mq9.client.purge import mailbox_purge  # noqa: PLC0415  # as for session.client()
+        from mq9.client.requests.purge import mailbox_purge  # noqa: PLC0415  # as for session.client()
 
         removed = await mailbox_purge(client, address, *what, user=of)
     text = ", ".join(f"{count} {kind.replace('_', ' ')}" for kind, count in removed.items())

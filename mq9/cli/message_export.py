@@ -8,11 +8,11 @@ from typing import Final
 from mq9.cli import output
 from mq9.cli.message_files import save_file
 from mq9.client.client import Client
-from mq9.client.message import Message
-from mq9.client.reference import OBJECT
-from mq9.client.sealing import header
-from mq9.client.tail import Tail
-from mq9.client.wire import message_from, take_context
+from mq9.client.consumers.tail import Tail
+from mq9.client.data.message import Message
+from mq9.client.data.reference import OBJECT
+from mq9.client.data.sealing import header
+from mq9.client.data.wire import message_from, take_context
 from mq9.errors import RequestError
 
 # With these headers, the broker runs a task again. After an import, such a message would be an empty or a repeated input.

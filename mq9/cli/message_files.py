@@ -16,11 +16,11 @@ import msgspec
 
 from mq9.cli.files import file_errors
 from mq9.client.client import Client
-from mq9.client.commands import EncodedMessage
-from mq9.client.message import Message
-from mq9.client.objects import PARTS_IN_FLIGHT, all_results
-from mq9.client.reference import OBJECT, Reference, read_reference
-from mq9.client.sealing import SEALED, header
+from mq9.client.data.message import Message
+from mq9.client.data.reference import OBJECT, Reference, read_reference
+from mq9.client.data.sealing import SEALED, header
+from mq9.client.requests.commands import EncodedMessage
+from mq9.client.requests.objects import PARTS_IN_FLIGHT, all_results
 from mq9.errors import NotFound, error
 from mq9.protocol.address import public_address
 

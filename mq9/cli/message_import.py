@@ -20,9 +20,9 @@ from mq9.cli.message_files import with_own_file
 from mq9.cli.message_lines import OPTION_HEADERS, parse_message
 from mq9.cli.standard_input import StandardInput
 from mq9.client.client import Client
-from mq9.client.commands import EncodedMessage
-from mq9.client.message import Receipt
-from mq9.client.reference import OBJECT
+from mq9.client.data.message import Receipt
+from mq9.client.data.reference import OBJECT
+from mq9.client.requests.commands import EncodedMessage
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.limits import DEDUP_WINDOW_S_DEFAULT
 

@@ -10,10 +10,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from mq9.client.commands import EncodedMessage
-from mq9.client.reference import OBJECT, read_reference
-from mq9.client.sealing import SEALED
-from mq9.client.wire import SendOptions, encode_message, send_headers
+from mq9.client.data.reference import OBJECT, read_reference
+from mq9.client.data.sealing import SEALED
+from mq9.client.data.wire import SendOptions, encode_message, send_headers
+from mq9.client.requests.commands import EncodedMessage
 
 _SESSION: Final = "mq9-session"
 _COPY_MARKS: Final = frozenset(("mq9-to", "mq9-dead-letter-from"))

@@ -10,7 +10,7 @@ import socket
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from mq9.client.servers import DEFAULT_PORTS, server_list
+from mq9.client.transport.servers import DEFAULT_PORTS, server_list
 from mq9.errors import error
 
 _MONITOR_PORT: Final = 8222

@@ -22,7 +22,7 @@ from mq9.errors import Mq9Error
 if TYPE_CHECKING:
     from click._termui_impl import ProgressBar
 
-    from mq9.client.message import Message
+    from mq9.client.data.message import Message
 
 
 # Control characters start escape sequences. The others change the direction of the text or end a line.

@@ -7,8 +7,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 
 from mq9.client.client import Client
-from mq9.client.message import Message
-from mq9.client.patterns import matching_addresses
+from mq9.client.consumers.patterns import matching_addresses
+from mq9.client.data.message import Message
 from mq9.errors import Forbidden, Mq9Error, NotFound
 
 Messages = AsyncGenerator[tuple[str, Message], None]  # each with the address of its mailbox

@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import Final
 
 from mq9.client.client import Client
-from mq9.client.message import Message
-from mq9.client.sealing import header
-from mq9.client.wire import ATTEMPT_TIMEOUT, CONTEXT, SendOptions, message_from, send_item
+from mq9.client.data.message import Message
+from mq9.client.data.sealing import header
+from mq9.client.data.wire import ATTEMPT_TIMEOUT, CONTEXT, SendOptions, message_from, send_item
 from mq9.errors import DeliveryLost, Mq9Error, NotFound, UnavailableError
 
 GROUP: Final = "mq9-redrive"

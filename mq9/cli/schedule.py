@@ -16,7 +16,7 @@ from mq9.cli.send import Headers, Priority
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
-    from mq9.client.wire import SendOptions
+    from mq9.client.data.wire import SendOptions
 
 app = Verbs(help="Send a message at given times: by a cron expression, at an interval, or once.")
 
@@ -48,7 +48,7 @@ async def set_(
     type_: Type = None,
 ) -> None:
     """Create or replace a schedule, and print its next times."""
-    from mq9.client.wire import send_item  # noqa: PLC0415  # --help does not need it
+    from mq9.client.data.wire import send_item  # noqa: PLC0415  # --help does not need it
 
     if [cron, every, at].count(None) != 2:
         raise click.UsageError("use exactly one of --cron, --every and --at")

@@ -15,7 +15,7 @@ from mq9.cli.pipeline import WINDOW, pipelined
 from mq9.cli.standard_input import stdin_lines
 
 if TYPE_CHECKING:
-    from mq9.client.wire import SendOptions
+    from mq9.client.data.wire import SendOptions
 
 app = click.Group()
 

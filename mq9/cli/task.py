@@ -50,7 +50,7 @@ from mq9.text_files import decode_text, lines_of, read_text
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
-    from mq9.client.task import Task, TaskStatus
+    from mq9.client.tasks.task import Task, TaskStatus
 
 app = Verbs(help="Submit tasks, see why they wait or fail, and answer them.")
 app.add_command(task_show.app.commands["show"])
@@ -206,7 +206,7 @@ async def _addresses(client: Client, address: str | None, states: Sequence[str],
 
 async def _tasks_of(client: Client, address: str, limit: float, **filters: object) -> list[TaskStatus]:
     """The latest tasks of a mailbox. `filters` are fields of TASK.LIST."""
-    from mq9.client.task import task_status  # noqa: PLC0415  # --help does not need it
+    from mq9.client.tasks.task import task_status  # noqa: PLC0415  # --help does not need it
 
     tasks: list[TaskStatus] = []
     after: str | None = None

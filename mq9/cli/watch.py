@@ -22,7 +22,7 @@ from mq9.protocol.address import is_pattern
 
 if TYPE_CHECKING:
     from mq9.cli.patterns import Messages
-    from mq9.client.pubsub import Msg
+    from mq9.client.transport.pubsub import Msg
 
 app = click.Group()
 
@@ -101,8 +101,8 @@ async def _pushed_messages(session: MailboxSession, address: str) -> Messages:
         address = client.own_mailboxes.get(address, address)
     import asyncio  # noqa: PLC0415
 
-    from mq9.client.connection import nats_connection  # noqa: PLC0415  # as for session.client()
-    from mq9.client.wire import streamed_message, subject  # noqa: PLC0415
+    from mq9.client.data.wire import streamed_message, subject  # noqa: PLC0415
+    from mq9.client.transport.connection import nats_connection  # noqa: PLC0415  # as for session.client()
 
     last: dict[str, tuple[int, int]] = {}  # id and time of the last message, by priority
     async with nats_connection(session.server, session.connect_options()) as connection:

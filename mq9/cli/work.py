@@ -22,7 +22,7 @@ from mq9.cli.parameters import argument, option
 
 if TYPE_CHECKING:
     from mq9.cli.function_source import FunctionSource
-    from mq9.client.consumer import Consumer
+    from mq9.client.consumers.consumer import Consumer
 
 app = click.Group()
 
@@ -59,7 +59,7 @@ def work(
     import asyncio  # noqa: PLC0415  # --help needs neither
 
     from mq9.cli.function_source import FunctionSource  # noqa: PLC0415
-    from mq9.client.functions import ONE_AT_A_TIME  # noqa: PLC0415
+    from mq9.client.agents.functions import ONE_AT_A_TIME  # noqa: PLC0415
 
     if click.get_current_context().get_parameter_source("concurrency") == ParameterSource.DEFAULT:
         concurrency = ONE_AT_A_TIME

@@ -23,7 +23,7 @@ from broker_node.clients.lame_duck import is_set
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.conversion import convert, needs_conversion
 from broker_node.cluster.membership.first_broker import set_users
-from broker_node.ready import other_addresses
+from broker_node.process.ready import other_addresses
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9 import __version__
 from mq9.access.policy import Policy

@@ -8,28 +8,28 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mappin
 from functools import partial
 from typing import Any, Final, NoReturn, Self, Unpack
 
-from mq9.client.agent import Agent
-from mq9.client.background import acquire, call_on, process_number, run_on
-from mq9.client.closing import Closing
-from mq9.client.commands import TIMEOUT_S
-from mq9.client.connection import DEFAULT_URL, ConnectOptions, server_list
-from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
-from mq9.client.delays import DelayCommands
-from mq9.client.environment import with_environment
-from mq9.client.functions import ONE_AT_A_TIME, Function
-from mq9.client.message import Message
-from mq9.client.older_forms import accepts_handler, accepts_older
-from mq9.client.patterns import PatternConsumer
-from mq9.client.reading import Reading
-from mq9.client.receive import Receiver
-from mq9.client.receive_signals import receive_loops
-from mq9.client.schedules import ScheduleCommands
-from mq9.client.tail import watch
-from mq9.client.task import Task, TaskPage, submitted_task, task_status
-from mq9.client.task_group import GroupSender, TaskGroup
-from mq9.client.values import FileInValue, is_file
-from mq9.client.webhooks import WebhookCommands
-from mq9.client.wire import MailboxSettings, Payload, SendOptions, StartOptions, TaskFilters, check_options
+from mq9.client.agents.agent import Agent
+from mq9.client.agents.functions import ONE_AT_A_TIME, Function
+from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
+from mq9.client.consumers.patterns import PatternConsumer
+from mq9.client.consumers.reading import Reading
+from mq9.client.consumers.receive import Receiver
+from mq9.client.consumers.receive_termination import receive_loops
+from mq9.client.consumers.tail import watch
+from mq9.client.data.message import Message
+from mq9.client.data.older_forms import accepts_handler, accepts_older
+from mq9.client.data.values import FileInValue, is_file
+from mq9.client.data.wire import MailboxSettings, Payload, SendOptions, StartOptions, TaskFilters, check_options
+from mq9.client.requests.commands import TIMEOUT_S
+from mq9.client.requests.delays import DelayCommands
+from mq9.client.requests.schedules import ScheduleCommands
+from mq9.client.requests.webhooks import WebhookCommands
+from mq9.client.runtime.background import acquire, call_on, process_number, run_on
+from mq9.client.runtime.closing import Closing
+from mq9.client.tasks.task import Task, TaskPage, submitted_task, task_status
+from mq9.client.tasks.task_group import GroupSender, TaskGroup
+from mq9.client.transport.connection import DEFAULT_URL, ConnectOptions, server_list
+from mq9.client.transport.environment import with_environment
 from mq9.protocol.address import is_pattern, public_address
 
 DRAIN_TIMEOUT_S: Final = 30.0  # after a signal, functions have less time: see termination.py

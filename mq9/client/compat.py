@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from typing import Any, Self, TypedDict, Unpack
 
+from mq9.client.agents.workers import log_failure
 from mq9.client.client import Client
-from mq9.client.consumer import Consumer
-from mq9.client.message import Agents, Mailbox, Message, Receipt
-from mq9.client.wire import DiscoverFilters, MailboxOptions, Payload, check_options
-from mq9.client.workers import log_failure
+from mq9.client.consumers.consumer import Consumer
+from mq9.client.data.message import Agents, Mailbox, Message, Receipt
+from mq9.client.data.wire import DiscoverFilters, MailboxOptions, Payload, check_options
 
 Handler = Callable[[Message], Awaitable[object]]
 ErrorHandler = Callable[[Message, Exception], Awaitable[object]]

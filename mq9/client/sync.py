@@ -20,24 +20,24 @@ from contextvars import Context
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 
-from mq9.client import green
-from mq9.client.agent import Agent
-from mq9.client.background import acquire, process_number, release, running_loop
-from mq9.client.blocking import run_in_background
-from mq9.client.calls import Call
+from mq9.client.agents.agent import Agent
+from mq9.client.agents.functions import ONE_AT_A_TIME
 from mq9.client.client import DRAIN_TIMEOUT_S, Client
-from mq9.client.commands import TIMEOUT_S
-from mq9.client.connection import ConnectOptions
-from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
-from mq9.client.functions import ONE_AT_A_TIME
-from mq9.client.loop_signals import LoopSignals
-from mq9.client.message import Message
-from mq9.client.receive import calling_thread
-from mq9.client.receive_signals import receive_loops
-from mq9.client.sync_task import SyncTask, iterate
-from mq9.client.task import Task
-from mq9.client.task_group import TaskGroup, TaskGroupStatus, payload_list
-from mq9.client.wire import MailboxSettings, Payload, SendOptions, StartOptions
+from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
+from mq9.client.consumers.loop_termination import LoopSignals
+from mq9.client.consumers.receive import calling_thread
+from mq9.client.consumers.receive_termination import receive_loops
+from mq9.client.data.message import Message
+from mq9.client.data.wire import MailboxSettings, Payload, SendOptions, StartOptions
+from mq9.client.requests.commands import TIMEOUT_S
+from mq9.client.runtime import green
+from mq9.client.runtime.background import acquire, process_number, release, running_loop
+from mq9.client.runtime.blocking import run_in_background
+from mq9.client.runtime.calls import Call
+from mq9.client.tasks.sync_task import SyncTask, iterate
+from mq9.client.tasks.task import Task
+from mq9.client.tasks.task_group import TaskGroup, TaskGroupStatus, payload_list
+from mq9.client.transport.connection import ConnectOptions
 from mq9.errors import error
 
 Params = ParamSpec("Params")

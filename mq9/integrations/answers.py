@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from mq9.client.task_records import Question
+from mq9.client.tasks.task_records import Question
 from mq9.protocol.consent import consent_in
 
 

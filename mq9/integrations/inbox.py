@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from mq9.client.client import Client
-from mq9.client.consumer import GROUP_DEFAULT
-from mq9.client.leases import Lease, LeaseKeeper
-from mq9.client.message import MailboxInfo, Message
+from mq9.client.consumers.consumer import GROUP_DEFAULT
+from mq9.client.consumers.leases import Lease, LeaseKeeper
+from mq9.client.data.message import MailboxInfo, Message
 from mq9.errors import Mq9Error
 from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_WAIT_MS_MAX, UNACKED_PER_GROUP_MAX
 

@@ -22,8 +22,8 @@ from mcp.server.lowlevel import Server
 from mcp.server.mcpserver import require_client_extension
 from mcp.shared.inbound import MCP_NAME_HEADER, decode_header_value
 
-from mq9.client.task import Task, TaskStatus
-from mq9.client.task_records import Question
+from mq9.client.tasks.task import Task, TaskStatus
+from mq9.client.tasks.task_records import Question
 from mq9.errors import NotFound, RequestError, TaskEnded
 from mq9.integrations.answers import answer_in
 from mq9.integrations.tools import SUMMARY_CHARS_MAX, AgentTools, ToolFailed, shown

@@ -24,11 +24,11 @@ from typing import Annotated, Any, Final, NamedTuple, Self
 import msgspec
 
 from mq9.client.client import Client
-from mq9.client.consumer import GROUP_DEFAULT
-from mq9.client.message import Capability, Message, Priority
-from mq9.client.task import ASKING, ENDED, Task, TaskEvent
-from mq9.client.task_records import Question
-from mq9.client.wire import send_item
+from mq9.client.consumers.consumer import GROUP_DEFAULT
+from mq9.client.data.message import Capability, Message, Priority
+from mq9.client.data.wire import send_item
+from mq9.client.tasks.task import ASKING, ENDED, Task, TaskEvent
+from mq9.client.tasks.task_records import Question
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableError
 from mq9.integrations.answers import answer_in
 from mq9.integrations.inbox import Inbox, UnreadCount

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Unpack
 
-from mq9.client.wire import Payload
+from mq9.client.data.wire import Payload
 from mq9.testing.outcome import Outcome
 from mq9.testing.outside_calls import OutsideCalls
 from mq9.testing.script import ScriptError, ScriptOptions

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from mq9.client.history import FAILURE, STEP
-from mq9.client.task import Task, TaskFailed
-from mq9.client.task_records import result_in
-from mq9.client.values import decode_payload
+from mq9.client.data.values import decode_payload
+from mq9.client.runs.history import FAILURE, STEP
+from mq9.client.tasks.task import Task, TaskFailed
+from mq9.client.tasks.task_records import result_in
 from mq9.testing.stand_in import StandIn
 from mq9.testing.stored_tasks import StoredTask
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Final
 
-from mq9.client.run import current_step
+from mq9.client.runs.run import current_step
 
 _MACHINERY: Final = ("mq9", "asyncio", "contextlib", "concurrent", "threading", "logging", "enum", "typing", "abc", "importlib")
 _CAN_PAUSE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR

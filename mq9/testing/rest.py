@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from mq9.client.commands import CommandClient
-from mq9.client.task import ASKING, ENDED, Task
+from mq9.client.requests.commands import CommandClient
+from mq9.client.tasks.task import ASKING, ENDED, Task
 
 POLL_S: Final = 0.02  # no request waits for the beginning of a wait
 _PAUSES: Final = ("retry", "delayed")  # the codes of a task whose message is not due

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, TypedDict
 
-from mq9.client.times import Duration, seconds
-from mq9.client.wire import check_options
+from mq9.client.data.times import Duration, seconds
+from mq9.client.data.wire import check_options
 from mq9.protocol.duration import milliseconds
 
 _TYPES: Final[dict[str, tuple[type, ...]]] = {

@@ -20,9 +20,9 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from broker_node.installed import FullBroker
-from mq9.client.sync_task import SyncTask
-from mq9.client.task import Task
-from mq9.client.times import Duration, seconds
+from mq9.client.data.times import Duration, seconds
+from mq9.client.tasks.sync_task import SyncTask
+from mq9.client.tasks.task import Task
 from mq9.clock import Clock, SystemClock
 from mq9.extras import install_command
 from mq9.settings import Settings
@@ -32,8 +32,8 @@ from mq9.testing.rest import wait_for_rest
 try:
     from broker_node.base.event_loop import new_event_loop
     from broker_node.base.loop_hooks import Cancellable, LoopHooks
-    from broker_node.broker import Broker
-    from broker_node.server import Server
+    from broker_node.dispatch.broker import Broker
+    from broker_node.process.server import Server
 except ModuleNotFoundError as missing:
     text = f"mq9.testing.server runs a real server and needs its packages: {install_command('server')}"
     raise ImportError(text) from missing

@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final, TypeVar, Unpack
 
-from mq9.client.background import running_loop
-from mq9.client.consumer import CLEAN_UP_S
-from mq9.client.wire import Payload
+from mq9.client.consumers.consumer import CLEAN_UP_S
+from mq9.client.data.wire import Payload
+from mq9.client.runtime.background import running_loop
 from mq9.errors import Mq9Error, error
 from mq9.testing.outcome import Outcome, outcome_of
 from mq9.testing.script import Script, ScriptError, ScriptOptions

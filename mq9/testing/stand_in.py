@@ -12,13 +12,13 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.agent_addresses import looks_like_address
-from mq9.client.history import SIGNAL, SLEEP, STEP, SUBTASK, WAIT
-from mq9.client.reference import FILES, OBJECT
-from mq9.client.snapshots import RECORD
-from mq9.client.task import ENDED
-from mq9.client.values import decode_payload, encode_json
-from mq9.client.wire import encode_message
+from mq9.client.data.reference import FILES, OBJECT
+from mq9.client.data.values import decode_payload, encode_json
+from mq9.client.data.wire import encode_message
+from mq9.client.requests.agent_addresses import looks_like_address
+from mq9.client.runs.history import SIGNAL, SLEEP, STEP, SUBTASK, WAIT
+from mq9.client.runs.snapshots import RECORD
+from mq9.client.tasks.task import ENDED
 from mq9.protocol.agent_names import address_of
 from mq9.testing.script import After, Script, ScriptError, check_answer
 from mq9.testing.stored_tasks import Fields, Letter, StoredTask, StoredTasks

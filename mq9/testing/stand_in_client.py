@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
+from mq9.client.agents.functions import Function
+from mq9.client.agents.workers import Workers
 from mq9.client.client import Client
-from mq9.client.connection import Connection
-from mq9.client.functions import Function
-from mq9.client.leases import Lease
-from mq9.client.message import Message
-from mq9.client.objects import ObjectStore
-from mq9.client.retry import Attempts
-from mq9.client.running_task import FINISH_S, RunningTask
-from mq9.client.times import Moment, moment_s
-from mq9.client.wire import PREFIX, message_from
-from mq9.client.workers import Workers
+from mq9.client.consumers.leases import Lease
+from mq9.client.data.message import Message
+from mq9.client.data.times import Moment, moment_s
+from mq9.client.data.wire import PREFIX, message_from
+from mq9.client.durable.running_task import FINISH_S, RunningTask
+from mq9.client.requests.objects import ObjectStore
+from mq9.client.transport.connection import Connection
+from mq9.client.transport.retry import Attempts
 from mq9.errors import Mq9Error, error
 from mq9.testing.script import ScriptError
 from mq9.testing.stored_tasks import Fields, Letter, StoredTask

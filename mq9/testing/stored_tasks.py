@@ -12,10 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from mq9.client.cleanup import CLEANUP_OF
-from mq9.client.history import CLEANUP
-from mq9.client.snapshots import CONTINUED
-from mq9.client.task import ENDED
+from mq9.client.durable.cleanup import CLEANUP_OF
+from mq9.client.runs.history import CLEANUP
+from mq9.client.runs.snapshots import CONTINUED
+from mq9.client.tasks.task import ENDED
 from mq9.protocol.usage import Usage
 
 Fields = dict[str, Any]

@@ -20,11 +20,11 @@ from typing import Any
 import msgspec
 
 import mq9
-from mq9.client.agent import Agent
-from mq9.client.agent_key import own_key
-from mq9.client.inflight import InflightMessages, Returned
-from mq9.client.leases import Lease
-from mq9.client.retry import backoff_s
+from mq9.client.agents.agent import Agent
+from mq9.client.consumers.inflight import InflightMessages, Returned
+from mq9.client.consumers.leases import Lease
+from mq9.client.requests.agent_key import own_key
+from mq9.client.transport.retry import backoff_s
 from mq9.protocol.agent_names import address_of, owner_token
 
 objects: dict[str, Any] = {}  # the results of earlier calls, by their ids
@@ -126,7 +126,7 @@ class Functions:
         from cryptography.hazmat.bindings._rust import openssl  # noqa: PLC0415  # most tests do not need it
         from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
 
-        from mq9.client.keys import SUITE  # noqa: PLC0415
+        from mq9.client.data.keys import SUITE  # noqa: PLC0415
 
         key = ec.derive_private_key(int.from_bytes(secret), ec.SECP256R1())
         return openssl.hpke._decrypt_with_aad(SUITE, envelope, key, info=info, aad=aad)

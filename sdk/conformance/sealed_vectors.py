@@ -10,8 +10,8 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from mq9.client import envelope
-from mq9.client.keys import PRIVATE, Keyring, new_key, read_keys
+from mq9.client.data import envelope
+from mq9.client.data.keys import PRIVATE, Keyring, new_key, read_keys
 
 PATH: Final = Path(__file__).parent / "vectors" / "sealed.json"
 ID: Final = "0123456789abcdef0123456789abcdef"

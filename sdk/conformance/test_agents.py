@@ -13,7 +13,7 @@ import pytest
 
 import mq9
 from mq9.access.passwords import hash_password
-from mq9.client.agent_key import is_temporary
+from mq9.client.requests.agent_key import is_temporary
 from mq9.protocol.agent_names import address_of, hashed_address
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sdks import driver_command

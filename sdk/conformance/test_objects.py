@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.client.reference import encrypt_part
+from mq9.client.data.reference import encrypt_part
 from sdk.conformance.broker import NO_MESSAGES, ScriptedBroker, scripted_broker
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sealed import FORGER, PLANNER, TRANSLATOR, VECTORS, reply

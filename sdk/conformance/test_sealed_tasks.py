@@ -14,7 +14,7 @@ import pytest
 
 import mq9
 from mq9.access import operator_key
-from mq9.client.sealing import Sealer, TaskSeal
+from mq9.client.data.sealing import Sealer, TaskSeal
 from mq9.protocol.address import public_address
 from sdk.conformance.broker import scripted_broker
 from sdk.conformance.driver import Driver, DriverError

@@ -17,7 +17,7 @@ import mq9
 from mq9.access.identities import Identities, new_api_key
 from mq9.access.passwords import hash_password
 from mq9.access.principal import Credentials
-from mq9.client.credentials import signed_fields
+from mq9.client.transport.credentials import signed_fields
 from mq9.errors import Mq9Error
 from mq9.nats.seeds import encoded
 from tests.broker.rig import Rig

@@ -19,7 +19,7 @@ from tests.support.server import ServerProcess
 
 SET_UP = """
 import asyncio, sys, mq9
-from mq9.client.message import Capability
+from mq9.client.data.message import Capability
 from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace import TracerProvider
@@ -52,7 +52,7 @@ async def main():
 asyncio.run(main())
 """
 SEALED = """
-from mq9.client.keys import new_key
+from mq9.client.data.keys import new_key
 async def main():
     def fail(text):
         raise mq9.TaskFailed(text)

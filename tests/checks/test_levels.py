@@ -53,7 +53,7 @@ def root(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("changed", "affected"),
     [
-        ("broker_node/broker.py", TESTS),
+        ("broker_node/dispatch/broker.py", TESTS),
         ("broker_node/protocols/new/server.py", TESTS),
         ("Makefile", TESTS),
         ("tests/conftest.py", TESTS),

@@ -11,7 +11,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import mq9
-from mq9.client.credentials import signed_fields
+from mq9.client.transport.credentials import signed_fields
 from mq9.nats.seeds import USER, encoded
 from tests.cli.conftest import Cli
 from tests.cli.test_work import read_until, running

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import mq9
-from mq9.client.purge import mailbox_purge
+from mq9.client.requests.purge import mailbox_purge
 from tests.cli.conftest import Cli
 
 

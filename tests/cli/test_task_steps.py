@@ -13,7 +13,7 @@ import mq9
 from mq9.access.identities import new_api_key
 from mq9.access.tenants import grants_of
 from mq9.cli.task_values import signal_value
-from mq9.client.keys import new_key
+from mq9.client.data.keys import new_key
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
 from tests.cli.test_work import read_until, running

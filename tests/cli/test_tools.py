@@ -129,7 +129,7 @@ def test_version_flag_loads_almost_nothing() -> None:
 @pytest.mark.slow
 def test_client_command_loads_no_server_module() -> None:
     loaded = _loaded_by("mailbox", "ls", "--server", "nats://127.0.0.1:1")
-    assert "mq9.client.link" in loaded
+    assert "mq9.client.transport.link" in loaded
     assert not {"broker_node", "lmdb", "aiohttp", "nats", "uvloop", "websockets"} & loaded
 
 

@@ -83,7 +83,7 @@ def submit(address: str) -> None:
         assert client.submit_many(address, range(6)).results(timeout_s=30) == [0, 2, 4, 6, 8, 10]
         sys.stdout.write(asyncio.run(echo("done")))
     finally:
-        import_module("mq9.client.termination").interrupt_main_thread(signal.SIGTERM)
+        import_module("mq9.client.consumers.termination").interrupt_main_thread(signal.SIGTERM)
 
 
 check_waits()

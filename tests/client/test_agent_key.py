@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.client.agent_key import create_key, is_temporary, known_key
+from mq9.client.requests.agent_key import create_key, is_temporary, known_key
 
 MOUNTS = """\
 28 1 0:31 / / rw - overlay overlay rw,lowerdir=/a

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import mq9
-from mq9.client.wire import Payload
+from mq9.client.data.wire import Payload
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.client.connection import nats_connection
-from mq9.client.pubsub import Msg
+from mq9.client.transport.connection import nats_connection
+from mq9.client.transport.pubsub import Msg
 from tests.client.server import MESSAGE, TOO_MANY_WAIT, ScriptedServer
 from tests.conftest import MakeServer
 from tests.support.nats_server import NatsServer

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.client.tail import Tail
+from mq9.client.consumers.tail import Tail
 
 pytestmark = pytest.mark.anyio
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.client.connection import ConnectOptions
-from mq9.client.environment import with_environment
-from mq9.client.servers import server_list
+from mq9.client.transport.connection import ConnectOptions
+from mq9.client.transport.environment import with_environment
+from mq9.client.transport.servers import server_list
 
 TOKEN = {"MQ9_URL": "tls://a,tls://b", "MQ9_TOKEN": "t"}
 TLS = {"MQ9_URL": "a", "MQ9_TLS_CA": "ca", "MQ9_TLS_CERT": "cert", "MQ9_TLS_KEY": "key"}

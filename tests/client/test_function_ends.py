@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import pytest
 
 import mq9
-from mq9.client.leases import Lease
+from mq9.client.consumers.leases import Lease
 from mq9.errors import error
 
 pytestmark = pytest.mark.anyio

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mq9.client.inflight import PENDING_ACKS_MAX, SOON_S, STALLED_S, InflightMessages
-from mq9.client.leases import Lease
-from mq9.client.message import Message, Priority
+from mq9.client.consumers.inflight import PENDING_ACKS_MAX, SOON_S, STALLED_S, InflightMessages
+from mq9.client.consumers.leases import Lease
+from mq9.client.data.message import Message, Priority
 
 
 def _messages(msg_ids: Iterable[int]) -> list[Message]:

@@ -15,7 +15,7 @@ from secrets import token_hex
 import pytest
 
 import mq9
-from mq9.client.termination import GRACE_S
+from mq9.client.consumers.termination import GRACE_S
 from tests.conftest import MakeServer
 from tests.support.process import Process, StartError
 from tests.support.server import ServerProcess
@@ -294,7 +294,7 @@ def test_sigterm_ends_a_receive_loop_that_waits(shared_server: ServerProcess, tm
 
 def test_second_sigterm_ends_a_receive_loop(shared_server: ServerProcess, tmp_path: Path) -> None:
     wait = """
-            while not mq9.client.receive_signals.receive_loops.is_ending: time.sleep(0.01)
+            while not mq9.client.consumers.receive_termination.receive_loops.is_ending: time.sleep(0.01)
             print("ending", flush=True); time.sleep(600)"""
     with mq9.connect_sync(shared_server.url) as client:
         mailbox = client.mailbox_create()
@@ -419,7 +419,7 @@ def test_main_thread_can_be_interrupted_on_windows(tmp_path: Path) -> None:
     program = """
 import signal, threading, time
 del signal.pthread_kill
-from mq9.client.termination import interrupt_main_thread
+from mq9.client.consumers.termination import interrupt_main_thread
 signal.signal(signal.SIGTERM, lambda *_: exit(7))
 threading.Timer(0.1, interrupt_main_thread, [signal.SIGTERM]).start()
 while True:

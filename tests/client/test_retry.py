@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 
-from mq9.client.retry import PAUSE_MAX_S, Attempts, Closed, ResponseLost, backoff_s
+from mq9.client.transport.retry import PAUSE_MAX_S, Attempts, Closed, ResponseLost, backoff_s
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestTimeout, UnavailableError, error
 
 

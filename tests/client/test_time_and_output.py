@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 import mq9
-from mq9.client.inflight import InflightMessages
-from mq9.client.leases import Lease
+from mq9.client.consumers.inflight import InflightMessages
+from mq9.client.consumers.leases import Lease
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio

@@ -15,8 +15,8 @@ import pydantic
 import pytest
 
 import mq9
-from mq9.client.inputs import converter
-from mq9.client.values import decode_payload, encode_json, encode_payload
+from mq9.client.data.values import decode_payload, encode_json, encode_payload
+from mq9.client.tasks.inputs import converter
 
 
 class Language(enum.StrEnum):

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVarTuple
 
-from mq9.client.background import BackgroundThread, wake_on
+from mq9.client.runtime.background import BackgroundThread, wake_on
 
 Ts = TypeVarTuple("Ts")
 

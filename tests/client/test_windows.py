@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 import mq9
-from mq9.client.window import BEYOND_WORKERS, Window
+from mq9.client.consumers.window import BEYOND_WORKERS, Window
 from mq9.nats import encoder
 from mq9.nats.frames import Publish
 from tests.client.proxy import Proxy

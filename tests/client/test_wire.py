@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.client import wire
-from mq9.client.message import Mailbox, Message, Priority
+from mq9.client.data import wire
+from mq9.client.data.message import Mailbox, Message, Priority
 from mq9.nats.replies import read_headers
 from mq9.protocol.headers import with_task
 from mq9.protocol.message import Fetched, StoredMessage

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from broker_node.broker import Broker
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.view import ReplicaState
+from broker_node.dispatch.broker import Broker
 from broker_node.installed import FullBroker
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.layout import slot_of
 from broker_node.storage.memory_store import MemoryStore

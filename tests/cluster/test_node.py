@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 from websockets.asyncio.client import connect
 
-from broker_node.broker import Broker
 from broker_node.cluster.node import ClusterNode
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
+from broker_node.dispatch.broker import Broker
 from broker_node.installed import FullBroker
 from mq9.limits import STAGED_BYTES_MAX
 from mq9.settings import Settings

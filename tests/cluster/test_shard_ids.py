@@ -9,7 +9,7 @@ import pytest
 
 from broker_node.mailbox.writing.id_mover import WANTED_S
 from broker_node.mailbox.writing.idempotency import ENTRIES_MAX, ENTRY
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import OF_SHARD, SEQUENCE_BITS, shard_range
 from broker_node.storage.lmdb_store import LmdbStore

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker_node.mailbox.reading.hand_over import PATIENCE_S
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import shard_range
 from mq9.access.principal import Principal

@@ -16,7 +16,7 @@ from websockets.asyncio.client import connect
 
 import mq9
 from broker_node.installed import FOLDERS
-from broker_node.server import Server
+from broker_node.process.server import Server
 from mq9.access import operator_key
 from mq9.cli.cluster_status import ClusterStatus
 from mq9.clock import SystemClock

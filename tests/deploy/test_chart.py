@@ -13,7 +13,7 @@ import pytest
 from broker_node.cluster.membership.broker_session import LEAVE_S
 from broker_node.cluster.membership.peer_status import PEERS_WAIT_S
 from broker_node.cluster.node import NOTICE_S, SETTLE_S
-from broker_node.server import FLUSH_S_MAX
+from broker_node.process.server import FLUSH_S_MAX
 from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta

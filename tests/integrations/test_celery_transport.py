@@ -23,7 +23,7 @@ from kombu.exceptions import ChannelError, OperationalError
 
 import mq9
 from mq9.access.identities import new_api_key
-from mq9.client.direct import OPEN_AFTER
+from mq9.client.transport.direct import OPEN_AFTER
 from mq9.integrations.celery.chords import TALLY_AFTER
 from mq9.integrations.celery.masks import without_secrets
 from mq9.integrations.celery.router import Binding

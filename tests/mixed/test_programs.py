@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 import mq9
-from mq9.client.background import call_on
+from mq9.client.runtime.background import call_on
 from tests.cluster.load import pause
 from tests.mixed.programs import Interpreter, Job, Journal, Operation, attend, operations_of, random_program
 from tests.mixed.verdict import Kind, Verdict

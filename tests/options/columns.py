@@ -16,8 +16,8 @@ import pytest
 
 from mq9.cli import dlq, mailbox
 from mq9.cli.command import MailboxSession
-from mq9.client.running_task import Suspended
-from mq9.client.wire import send_headers
+from mq9.client.data.wire import send_headers
+from mq9.client.durable.running_task import Suspended
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict
 from tests.cluster.in_process_cluster import SLOTS

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 import mq9
-from mq9.client.keys import new_key
-from mq9.client.leases import Lease
-from mq9.client.wire import SendOptions
+from mq9.client.consumers.leases import Lease
+from mq9.client.data.keys import new_key
+from mq9.client.data.wire import SendOptions
 from tests.features.federation.world import Site, Wire
 from tests.options.bridge import Bridge
 from tests.support.idle import IDLE

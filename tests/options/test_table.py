@@ -12,7 +12,7 @@ import pytest
 
 from broker_node.installed import COMMANDS
 from broker_node.mailbox.reading.ack_processor import Outcome
-from mq9.client import wire
+from mq9.client.data import wire
 from mq9.errors import RequestError
 from mq9.protocol import options as table
 from mq9.protocol.attempts import Attempts

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import mq9
-from mq9.client.keys import new_key
+from mq9.client.data.keys import new_key
 from tests.policy.samples import CARD
 from tests.support.server import ServerProcess
 

@@ -24,7 +24,7 @@ from typing import BinaryIO, Final
 
 # The modules of a template. A single broker must work without those of a cluster, so it has its own template.
 _SINGLE: Final = (
-    "broker_node.growing_server", "broker_node.ready", "broker_node.monitor.http", "broker_node.monitor.starting",
+    "broker_node.process.growing_server", "broker_node.process.ready", "broker_node.monitor.http", "broker_node.monitor.starting",
     "broker_node.storage.backup", "mq9.program", "tests.support.idle", "anyio._backends._asyncio", "encodings.idna", "uvloop",
 )  # fmt: skip
 _CLUSTER: Final = (

@@ -29,8 +29,8 @@ from typing import Any, Final
 
 from broker_node.base import observers
 from broker_node.base.holdings import Scope, holds
-from broker_node.broker import Broker
-from broker_node.server import Server
+from broker_node.dispatch.broker import Broker
+from broker_node.process.server import Server
 from mq9.testing.broker import InProcessClient
 from mq9.testing.clock import ManualLoop
 from tests.support.holdings import PARTS, held_by, parts_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mq9.client.keys import new_key
+from mq9.client.data.keys import new_key
 
 
 class Keys(NamedTuple):

@@ -14,15 +14,24 @@ from broker_node.installed import FOLDERS
 from tests.tidy.sources import CODE, ROOT, Source, imports, python
 
 # From the lowest layer to the highest: its folders, and the libraries that they may import besides msgspec. A layer imports
-# only itself and lower ones. `*` stands for each other folder or file there. The files in broker_node/ itself connect its
-# folders, so each has its own place.
+# only itself and lower ones. `*` stands for each other folder or file there.
 LAYERS: Final = {
     "mq9.* mq9.protocol mq9.nats mq9.v1 mq9.lmdb_format": "boto3 botocore cryptography idna opentelemetry",
     "mq9.access mq9.policy": "cryptography jwt re2",
     "mq9.monitor": "aiohttp prometheus_client",
     "mq9.meta": "google grpc",
     "mq9.cards": "jwt yaml",
-    "mq9.client mq9.__init__": "anyio cryptography opentelemetry pydantic pydantic_core websockets",
+    # The Python client.
+    "mq9.client.runtime": "",
+    "mq9.client.data": "cryptography opentelemetry pydantic_core",
+    "mq9.client.transport": "anyio cryptography websockets",
+    "mq9.client.requests": "",
+    "mq9.client.consumers": "anyio",
+    "mq9.client.tasks": "pydantic",
+    "mq9.client.runs": "",
+    "mq9.client.durable": "",
+    "mq9.client.agents": "",
+    "mq9.client.* mq9.__init__": "",
     "mq9.integrations": "a2a agents amqp celery google kombu langchain_core langgraph mcp openai opentelemetry pydantic "
     "pydantic_ai pydantic_core starlette uvicorn",
     "meta_service": "aiohttp anyio google grpc lmdb prometheus_client pysyncobj",
@@ -31,29 +40,27 @@ LAYERS: Final = {
     "broker_node.storage": "boto3 botocore lmdb sortedcontainers zstandard",
     "broker_node.registry": "huggingface_hub numpy tantivy",
     "broker_node.access": "aiohttp anyio jwt numpy",
-    "broker_node.pubsub broker_node.client": "",
+    "broker_node.pubsub": "",
     "broker_node.mailbox": "sortedcontainers",
     "broker_node.v1": "",
-    "broker_node.commands broker_node.partition broker_node.broker broker_node.extension broker_node.standalone "
-    "broker_node.cluster_interface broker_node.port broker_node.tenant_state broker_node.partition_part "
-    "broker_node.group_queue broker_node.waiting_work "
-    "broker_node.extension_set broker_node.housekeeping broker_node.partition_timer": "",
+    "broker_node.commands broker_node.partitions broker_node.dispatch": "",
     "broker_node.clients": "websockets",
     "broker_node.cluster": "anyio google grpc h2",
-    "broker_node.monitor broker_node.server_extension": "aiohttp prometheus_client",
+    "broker_node.monitor": "aiohttp prometheus_client",
     "broker_node.core": "",
     # Extensions. JetStream is below the other protocols, because they use streams.
     "broker_node.protocols.jetstream": "crc32c sortedcontainers",
     "broker_node.protocols.* broker_node.features.*": "aiohttp anyio cramjam crc32c cryptography pamqp",
     # Programs.
     "broker_node.installed broker_node.restoration": "lmdb",
-    "broker_node.server broker_node.growing_server broker_node.ready broker_node.__main__": "anyio",
+    "broker_node.process broker_node.__main__": "anyio",
     "mq9.testing mq9.storage mq9.registry": "pytest",
     "mq9.cli": "anyio click cryptography jwt",
 }
 RANKS: Final = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}
 LIBRARIES: Final = [{"msgspec", *names.split()} for names in LAYERS.values()]
 EXTENSIONS: Final = ("broker_node.protocols", "broker_node.features")
+PROCESS: Final = ("broker_node", "broker_node.process")
 CORE: Final = "broker_node.core"
 
 # Folders that must not use a lower one: separate programs, and parts of the cluster that know nothing of each other.
@@ -70,7 +77,7 @@ SEPARATE: Final = {
 WITHOUT_IO: Final = (
     "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants", "mq9.protocol",
     "broker_node.storage", "broker_node.pubsub", "broker_node.mailbox", "broker_node.v1", "broker_node.commands",
-    "broker_node.partition", "broker_node.broker", "broker_node.clients.parser", "broker_node.features.schedules",
+    "broker_node.partitions", "broker_node.dispatch.broker", "broker_node.clients.parser", "broker_node.features.schedules",
 )  # fmt: skip
 IO: Final = ("asyncio", "selectors", "socket", "ssl")
 
@@ -114,10 +121,12 @@ def test_imports_go_down() -> None:
 @pytest.mark.parametrize(
     ("source", "target"),
     [
-        ("broker_node.partition", "broker_node.features.webhooks.webhooks"),
+        ("broker_node.partitions.partition", "broker_node.features.webhooks.webhooks"),
         ("broker_node.cluster.node", "broker_node.installed"),
         ("broker_node.protocols.new.server", "broker_node.protocols.mqtt.server"),
         ("broker_node.features.new.rows", "broker_node.protocols.jetstream.streams"),
+        ("mq9.client.consumers.consumer", "mq9.client.agents.workers"),
+        ("mq9.client.agents.agent", "mq9.client.client"),
         ("mq9.client.client", "broker_node.base.timers"),
     ],
 )
@@ -129,7 +138,7 @@ def test_only_the_list_names_extensions() -> None:
     """The server is above them, but imports none."""
     folders = {".".join(path.relative_to(ROOT).parts[1:-1]) for path in ROOT.glob("broker_node/*/*/**/extension.py")}
     assert folders == set(FOLDERS)
-    top = [(source, module) for source, module in _imports() if source.rpartition(".")[0] == "broker_node"]
+    top = [(source, module) for source, module in _imports() if source.rpartition(".")[0] in PROCESS]
     assert not [(source, module) for source, module in top if _is_within(module, *EXTENSIONS)]
 
 
@@ -175,7 +184,7 @@ def test_import_beside_the_exports_is_found(code: str) -> None:
 
 
 def _bypasses(tree: ast.Module) -> Iterator[str]:
-    """What the code does that is reserved for the core: see broker_node/port.py."""
+    """What the code does that is reserved for the core: see broker_node/dispatch/port.py."""
     nodes = list(ast.walk(tree))
     imported = [
         each for node in nodes if isinstance(node, ast.ImportFrom) and _is_of_core(node.module or "") for each in node.names
@@ -212,7 +221,7 @@ def test_extensions_use_the_port() -> None:
     [
         "from broker_node.commands.request import Request as Asked\nAsked()",
         "from broker_node.commands.forwardable import NullClient\nclass Own(NullClient): ...",
-        "from broker_node.port import Port\nclass Own(Port): ...",
+        "from broker_node.dispatch.port import Port\nclass Own(Port): ...",
         "class Own:\n def reply_to_sends(self): ...",
         "request.is_authorized = True",
         "broker.on_command()",

@@ -16,11 +16,11 @@ from typing import Final
 import anyio
 
 from broker_node.base.start_wait import StartWait
-from broker_node.broker import Broker, open_disk_store
 from broker_node.cluster.membership.broker_session import START_ATTEMPT_S
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
 from broker_node.cluster.membership.without_storage import empty_store
 from broker_node.cluster.transport.certificates import cluster_certificates
+from broker_node.dispatch.broker import Broker, open_disk_store
 from broker_node.storage.directory import is_damage_accepted
 from broker_node.storage.interface import Store
 from broker_node.storage.page_check import check_pages

@@ -15,7 +15,7 @@ from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.remote_requests import RemoteClient
 from broker_node.cluster.view import PeerLink
 from broker_node.mailbox.model import Mailbox
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import TIERS
 from mq9.access.principal import Principal

@@ -37,10 +37,10 @@ from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.base.subjects import subscribed_address
-from broker_node.client import Client
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.view import ClusterView, PeerLink
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import TIERS, slot_of
 from mq9.limits import FORWARD_RETRY_S

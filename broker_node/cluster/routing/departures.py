@@ -22,7 +22,7 @@ from broker_node.cluster.routing.remote_requests import RemoteRequestHandler
 from broker_node.cluster.routing.requests import Requests
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.commands.request import Request
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from mq9.errors import Mq9Error
 
 END_WAITS: Final = b"$mq9.IN.END.WAITS"

@@ -35,7 +35,6 @@ from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.base.loops import divide_sends
 from broker_node.base.subjects import DONE_PREFIX
-from broker_node.client import Client
 from broker_node.cluster.routing.envelopes import (
     ALIVE,
     ANSWER,
@@ -60,6 +59,7 @@ from broker_node.commands.feeds import FEED_FETCH
 from broker_node.commands.forwardable import NO_SLOT, Forwardable, InternalRequest, NullClient
 from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.request import Request
+from broker_node.pubsub.client import Client
 from broker_node.registry.clients import Presence
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error

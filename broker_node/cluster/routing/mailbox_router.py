@@ -16,7 +16,6 @@ import msgspec
 
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.subjects import PUBLIC_LIST
-from broker_node.client import Client
 from broker_node.cluster.extension import ClusterExtension
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.push.remote_subscribers import RemoteSubscribers
@@ -39,7 +38,8 @@ from broker_node.mailbox.context import context
 from broker_node.mailbox.reports.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
 from broker_node.mailbox.tasks import answers
 from broker_node.mailbox.writing import transfers
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
+from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import slot_of
 from mq9.errors import Mq9Error, UnavailableError, error
@@ -49,7 +49,7 @@ from mq9.nats.frames import Publish
 from mq9.v1 import meta_pb2 as meta
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.dispatch.broker import Broker
 
 
 OLD_DEAD_LETTER: Final = b"$mq9.IN.DEAD.LETTER"  # from a broker of feature level 1

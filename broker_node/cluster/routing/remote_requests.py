@@ -44,7 +44,7 @@ from broker_node.commands.request import Request, id_owner
 from broker_node.commands.table import COMMANDS
 from broker_node.commands.windows import acknowledge
 from broker_node.mailbox.writing.mixed_sends import Sender
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import Presence
 from mq9.access.principal import NO_ACTOR, Actor, Author, Principal
 from mq9.errors import Mq9Error, UnavailableError, error
@@ -55,7 +55,7 @@ from mq9.protocol.replies import stream_parts
 from mq9.v1 import peer_pb2 as peer
 
 if TYPE_CHECKING:
-    from broker_node.broker import Broker
+    from broker_node.dispatch.broker import Broker
 
 _SEND: Final = COMMANDS[b"MSG", b"SEND"]
 _BURST_MAX: Final = 64  # rows in one call of `MixedSends.send`; the list is copied again after each row that it rejects

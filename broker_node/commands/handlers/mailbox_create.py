@@ -14,7 +14,7 @@ from broker_node.commands.agent_mailboxes import find_reservation
 from broker_node.commands.delivery_options import with_options
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import FOREVER, RETENTIONS, UNTIL_FULL, Definition, Mailbox
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import MailboxOwner
 from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT

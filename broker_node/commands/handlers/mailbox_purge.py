@@ -17,7 +17,7 @@ from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, pack_u64, tier_range, unpack_u64
 from broker_node.storage.object_rows import ObjectRow

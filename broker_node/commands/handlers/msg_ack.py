@@ -11,7 +11,7 @@ from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import CUMULATIVE, SINGLE, Ack, Outcome
 from broker_node.mailbox.tasks.attempt_log import short_traceback
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from mq9 import limits
 from mq9.clock import stored_ms
 from mq9.errors import Mq9Error, error

@@ -12,7 +12,7 @@ from broker_node.commands.windows import check_windows, end_window, open_window
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.group_store import EARLIEST, FROM_ID, FROM_TIME, LATEST, FetchParams
 from broker_node.mailbox.reading.repeated_fetches import request_key
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import DISCONNECTED
 from mq9 import limits
 from mq9.clock import stored_ms

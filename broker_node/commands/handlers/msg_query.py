@@ -6,7 +6,7 @@ from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.reader import has_tags
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from mq9.clock import stored_ms
 from mq9.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 from mq9.protocol.message import Fetched, shifted

@@ -20,7 +20,7 @@ from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, O
 from broker_node.mailbox.writing.delay_queue import delay_fields
 from broker_node.mailbox.writing.mixed_sends import Sender
 from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 from mq9.protocol.options import IN_MEMORY

@@ -20,7 +20,7 @@ from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore, snapshot_key
 from broker_node.mailbox.tasks.task_watches import TaskWatch
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, error

@@ -12,7 +12,7 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.waiting import Reasons, key_of
 from broker_node.mailbox.tasks.task_store import Task
-from broker_node.partition import Partition
+from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, pack_u64, task_order_key, unpack_task_order_key
 from mq9.clock import Clock, stored_ms

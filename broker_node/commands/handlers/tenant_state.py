@@ -12,9 +12,9 @@ import msgspec
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
+from broker_node.partitions.tenant_state import Owned, Owner, State, mailboxes_with
 from broker_node.registry.clients import Registrant
 from broker_node.storage.layout import slot_of
-from broker_node.tenant_state import Owned, Owner, State, mailboxes_with
 from mq9.access.tenants import check_name, tenant_with_mail_of
 from mq9.errors import Mq9Error, error
 from mq9.features import TENANT_STATE

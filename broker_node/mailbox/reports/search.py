@@ -31,7 +31,7 @@ Found = list[tuple[bytes, dict[str, Any]]]
 
 
 class Partition(Protocol):
-    """What a search uses of a partition (broker_node/partition.py)."""
+    """What a search uses of a partition (broker_node/partitions/partition.py)."""
 
     mailboxes: Mailboxes
     groups: GroupStore

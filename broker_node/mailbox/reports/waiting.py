@@ -37,7 +37,7 @@ class Obstacle(NamedTuple):
 
 
 class Partition(Protocol):
-    """What the reports use of a partition (broker_node/partition.py)."""
+    """What the reports use of a partition (broker_node/partitions/partition.py)."""
 
     mailboxes: Mailboxes
     fetcher: Fetcher

@@ -15,19 +15,19 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
-from mq9.client.agent_mailbox import AgentMailbox
-from mq9.client.calls import Call
-from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
-from mq9.client.functions import ONE_AT_A_TIME
-from mq9.client.message import AgentAddress, MailboxInfo, Message
-from mq9.client.wire import MailboxSettings, check_options
+from mq9.client.agents.agent_mailbox import AgentMailbox
+from mq9.client.agents.functions import ONE_AT_A_TIME
+from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
+from mq9.client.data.message import AgentAddress, MailboxInfo, Message
+from mq9.client.data.wire import MailboxSettings, check_options
+from mq9.client.runtime.calls import Call
 from mq9.errors import Mq9Error, NotFound, error
 from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import address_of, dead_letter_address
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
-    from mq9.client.commands import CommandClient
+    from mq9.client.requests.commands import CommandClient
 
 log = logging.getLogger("mq9.client")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from mq9.client.agent_key import VARIABLE, known_key, own_key
-from mq9.client.message import Mailbox, MailboxInfo
+from mq9.client.data.message import Mailbox, MailboxInfo
+from mq9.client.requests.agent_key import VARIABLE, known_key, own_key
 from mq9.errors import AlreadyExists, Forbidden, NotFound, error
 from mq9.protocol.address import address_for
 from mq9.protocol.agent_names import address_of, clean_name, dead_letter_address, hashed_address, owner_token

@@ -19,13 +19,13 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from mq9.client.background import running_loop
-from mq9.client.inputs import as_file, converter, itself
-from mq9.client.running_task import RunningTask
-from mq9.client.sync_running_task import SyncRunningTask
-from mq9.client.threads import FunctionThreads
-from mq9.client.type_hints import IMPORT_ADVICE, MISSING_NAME, resolve, signature_of
-from mq9.client.waits import Suspended
+from mq9.client.durable.running_task import RunningTask
+from mq9.client.durable.sync_running_task import SyncRunningTask
+from mq9.client.runs.waits import Suspended
+from mq9.client.runtime.background import running_loop
+from mq9.client.runtime.threads import FunctionThreads
+from mq9.client.tasks.inputs import as_file, converter, itself
+from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, resolve, signature_of
 from mq9.errors import error
 from mq9.protocol.reason import describe
 

@@ -27,19 +27,19 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from mq9.client.commands import CommandClient
-from mq9.client.functions import Function, attempt_failure
-from mq9.client.message import Message
-from mq9.client.running_task import RunningTask
-from mq9.client.spans import trace_processing
-from mq9.client.task import RetryLater, TaskFailed
-from mq9.client.time_limits import time_limit_s, too_long
+from mq9.client.agents.functions import Function, attempt_failure
+from mq9.client.consumers.time_limits import time_limit_s, too_long
+from mq9.client.data.message import Message
+from mq9.client.data.spans import trace_processing
+from mq9.client.durable.running_task import RunningTask
+from mq9.client.requests.commands import CommandClient
+from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 from mq9.protocol.reason import describe, short_reason
 
 if TYPE_CHECKING:
-    from mq9.client.consumer import Consumer
-    from mq9.client.reading import Reading
+    from mq9.client.consumers.consumer import Consumer
+    from mq9.client.consumers.reading import Reading
 
 log = logging.getLogger("mq9.client")
 
@@ -279,7 +279,7 @@ def _leaves(failure: Exception) -> Iterator[Exception]:
 def _traceback(failure: Exception, payload_max: int) -> str:
     """The traceback from the function of the program on; of a long one, the beginning and the end."""
     frames = failure.__traceback__
-    while frames is not None and frames.tb_frame.f_globals.get("__package__") == __package__:
+    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("mq9.client."):
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(failure), failure, frames)).encode(errors="replace").decode()
     half = min(TRACEBACK_CHARS_MAX, payload_max // 12) // 2  # in JSON, a character has up to 6 bytes

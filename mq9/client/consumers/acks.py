@@ -18,12 +18,12 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from mq9.client.background import Signal, wake_on
-from mq9.client.commands import CommandClient
-from mq9.client.inflight import InflightMessages
-from mq9.client.leases import Lease
-from mq9.client.message import ACKNOWLEDGED, Message
-from mq9.client.retry import backoff_s
+from mq9.client.consumers.inflight import InflightMessages
+from mq9.client.consumers.leases import Lease
+from mq9.client.data.message import ACKNOWLEDGED, Message
+from mq9.client.requests.commands import CommandClient
+from mq9.client.runtime.background import Signal, wake_on
+from mq9.client.transport.retry import backoff_s
 from mq9.errors import DeliveryLost, Mq9Error, error
 from mq9.protocol.address import public_address
 

@@ -26,26 +26,26 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypedDict, TypeVar
 
 import anyio
 
-from mq9.client.acks import AckSender
-from mq9.client.background import Signal, call_on, run_on
-from mq9.client.calls import Call
-from mq9.client.commands import Batch, CommandClient
-from mq9.client.functions import Function
-from mq9.client.inflight import STALLED_S, InflightMessages, Returned
-from mq9.client.leases import Lease
-from mq9.client.message import Message
-from mq9.client.retry import Closed, backoff_s
-from mq9.client.sealing import refusal
-from mq9.client.termination import Termination
-from mq9.client.times import Moment
-from mq9.client.window import Window
-from mq9.client.wire import FetchOptions, check_options
-from mq9.client.workers import Workers
+from mq9.client.agents.functions import Function
+from mq9.client.agents.workers import Workers
+from mq9.client.consumers.acks import AckSender
+from mq9.client.consumers.inflight import STALLED_S, InflightMessages, Returned
+from mq9.client.consumers.leases import Lease
+from mq9.client.consumers.termination import Termination
+from mq9.client.consumers.window import Window
+from mq9.client.data.message import Message
+from mq9.client.data.sealing import refusal
+from mq9.client.data.times import Moment
+from mq9.client.data.wire import FetchOptions, check_options
+from mq9.client.requests.commands import Batch, CommandClient
+from mq9.client.runtime.background import Signal, call_on, run_on
+from mq9.client.runtime.calls import Call
+from mq9.client.transport.retry import Closed, backoff_s
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, RequestError, error
 from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_MAX
 
 if TYPE_CHECKING:
-    from mq9.client.reading import Reading
+    from mq9.client.consumers.reading import Reading
 
 log = logging.getLogger("mq9.client")
 

@@ -30,10 +30,10 @@ from collections import deque
 from collections.abc import Container, Iterable
 from typing import Final
 
-from mq9.client import green
-from mq9.client.leases import Lease
-from mq9.client.message import Message
-from mq9.client.time_limits import EARLIER_S, must_not_wait, time_limit_s
+from mq9.client.consumers.leases import Lease
+from mq9.client.consumers.time_limits import EARLIER_S, must_not_wait, time_limit_s
+from mq9.client.data.message import Message
+from mq9.client.runtime import green
 
 SOON_S: Final = 0.25  # a person does not notice this delay, and a fetch takes about 1 % of it
 STALLED_S: Final = 1.0

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from mq9.client.commands import CommandClient
+from mq9.client.requests.commands import CommandClient
 from mq9.errors import DeliveryLost, Mq9Error, NotFound, TaskEnded
 from mq9.limits import RECONNECT_S
 

@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final, Self
 
-from mq9.client import green
-from mq9.client.termination import DEFAULT_HANDLERS, GRACE_S, end_program, interrupt_main_thread, is_default
+from mq9.client.consumers.termination import DEFAULT_HANDLERS, GRACE_S, end_program, interrupt_main_thread, is_default
+from mq9.client.runtime import green
 
 LEAVE_S: Final = 0.1  # for closing the generator of a loop
 

@@ -10,12 +10,12 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from typing import Any
 
-from mq9.client.background import call_on
-from mq9.client.commands import CommandClient
-from mq9.client.consumer import ConsumeOptions, Consumer
-from mq9.client.functions import Function
-from mq9.client.message import Message
-from mq9.client.reading import Reading
+from mq9.client.agents.functions import Function
+from mq9.client.consumers.consumer import ConsumeOptions, Consumer
+from mq9.client.consumers.reading import Reading
+from mq9.client.data.message import Message
+from mq9.client.requests.commands import CommandClient
+from mq9.client.runtime.background import call_on
 from mq9.errors import Forbidden, Mq9Error, NotFound
 
 log = logging.getLogger("mq9.client")

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from mq9.client.background import BackgroundThread, call_on, process_number, release
-from mq9.client.commands import CommandClient
-from mq9.client.leases import LeaseKeeper
-from mq9.client.receive import Inboxes
+from mq9.client.consumers.leases import LeaseKeeper
+from mq9.client.consumers.receive import Inboxes
+from mq9.client.requests.commands import CommandClient
+from mq9.client.runtime.background import BackgroundThread, call_on, process_number, release
 
 if TYPE_CHECKING:
-    from mq9.client.consumer import Consumer
+    from mq9.client.consumers.consumer import Consumer
 
 CLOSE_TIMEOUT_S: Final = 4.0  # for the functions to clean up, and for the last requests
 

@@ -18,13 +18,13 @@ import time
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
-from mq9.client.background import process_number, run_on
-from mq9.client.commands import CommandClient, Leased
-from mq9.client.leases import Lease, LeaseKeeper
-from mq9.client.message import ACKNOWLEDGED, Message
-from mq9.client.receive_signals import receive_loops
-from mq9.client.retry import Closed, backoff_s
-from mq9.client.sealing import refusal
+from mq9.client.consumers.leases import Lease, LeaseKeeper
+from mq9.client.consumers.receive_termination import receive_loops
+from mq9.client.data.message import ACKNOWLEDGED, Message
+from mq9.client.data.sealing import refusal
+from mq9.client.requests.commands import CommandClient, Leased
+from mq9.client.runtime.background import process_number, run_on
+from mq9.client.transport.retry import Closed, backoff_s
 from mq9.errors import CapacityError, DeliveryLost, Mq9Error, NotFound, RequestTimeout, UnavailableError, error
 from mq9.limits import ACK_WAIT_MS_DEFAULT
 from mq9.protocol.address import public_address

@@ -16,13 +16,14 @@ from types import FrameType
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
-from mq9.client import green, termination
-from mq9.client.background import call_on, process_number
+from mq9.client.consumers import termination
+from mq9.client.runtime import green
+from mq9.client.runtime.background import call_on, process_number
 
 if TYPE_CHECKING:
     import asyncio
 
-    from mq9.client.receive import Inbox
+    from mq9.client.consumers.receive import Inbox
 
 CHECK_S: Final = 0.05  # between two checks whether the loops have finished
 

@@ -16,10 +16,10 @@ from contextlib import suppress
 from operator import attrgetter
 from typing import Final, cast
 
-from mq9.client.commands import CommandClient, Leased
-from mq9.client.message import Message
-from mq9.client.retry import Closed, backoff_s
-from mq9.client.wire import StartOptions
+from mq9.client.data.message import Message
+from mq9.client.data.wire import StartOptions
+from mq9.client.requests.commands import CommandClient, Leased
+from mq9.client.transport.retry import Closed, backoff_s
 from mq9.errors import NotFound, RequestError, UnavailableError
 from mq9.limits import FETCH_BYTES_MAX, FETCH_MESSAGES_MAX, QUERY_MESSAGES_MAX
 from mq9.protocol.address import public_address

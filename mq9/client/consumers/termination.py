@@ -29,13 +29,13 @@ from functools import partial
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from mq9.client import green
-from mq9.client.background import call_on
-from mq9.client.calls import Call
+from mq9.client.runtime import green
+from mq9.client.runtime.background import call_on
+from mq9.client.runtime.calls import Call
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
-    from mq9.client.consumer import Consumer
+    from mq9.client.consumers.consumer import Consumer
 
 log = logging.getLogger("mq9.client")
 

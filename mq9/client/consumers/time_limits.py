@@ -12,9 +12,9 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from mq9.client.message import Message
-from mq9.client.sealing import header
-from mq9.client.wire import ATTEMPT_TIMEOUT
+from mq9.client.data.message import Message
+from mq9.client.data.sealing import header
+from mq9.client.data.wire import ATTEMPT_TIMEOUT
 from mq9.errors import DeliveryLost
 
 RATE_LIMIT: Final = "mq9-rate-limit"

@@ -21,11 +21,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from mq9.client.background import Signal
+from mq9.client.runtime.background import Signal
 from mq9.limits import FETCH_MESSAGES_MAX
 
 if TYPE_CHECKING:
-    from mq9.client.commands import Batch, CommandClient
+    from mq9.client.requests.commands import Batch, CommandClient
 
 BEYOND_WORKERS: Final = 16  # messages that the window holds while all workers are busy, so that they never wait for the network
 CLOSE_TIMEOUT_S: Final = 2.0

@@ -15,13 +15,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
 
-from mq9.client.background import running_loop
-from mq9.client.blocking import FinishedBytes, also_blocking, finished, run_in_background
-from mq9.client.reference import PartChecker, Reference, too_large
+from mq9.client.data.reference import PartChecker, Reference, too_large
+from mq9.client.runtime.background import running_loop
+from mq9.client.runtime.blocking import FinishedBytes, also_blocking, finished, run_in_background
 from mq9.errors import Mq9Error, error
 
 if TYPE_CHECKING:
-    from mq9.client.objects import ObjectStore
+    from mq9.client.requests.objects import ObjectStore
 
 LOADED_BYTES_MAX: Final = 256 * 1024 * 1024  # what the client holds in memory without an explicit request
 

@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from mq9.client.keys import PUBLIC_BYTES, SUITE
+from mq9.client.data.keys import PUBLIC_BYTES, SUITE
 from mq9.errors import error
 
 if TYPE_CHECKING:
-    from mq9.client.keys import Key, Keyring
+    from mq9.client.data.keys import Key, Keyring
 
 INFO: Final = b"mq9-sealed-1"
 SIGNATURE_BYTES: Final = 64

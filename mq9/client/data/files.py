@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from mq9.client.blocking import FinishedBytes, also_blocking
-from mq9.client.content import Content, Download, may_block
-from mq9.client.reference import Reference, read_reference
+from mq9.client.data.content import Content, Download, may_block
+from mq9.client.data.reference import Reference, read_reference
+from mq9.client.runtime.blocking import FinishedBytes, also_blocking
 from mq9.errors import Mq9Error, error
 
 if TYPE_CHECKING:
-    from mq9.client.objects import ObjectStore
+    from mq9.client.requests.objects import ObjectStore
 
 
 class File:
@@ -74,7 +74,7 @@ class File:
     def __get_pydantic_core_schema__(cls, _source: Any, _handler: Any) -> Any:
         from pydantic_core import core_schema  # noqa: PLC0415  # an optional library, which calls this method
 
-        from mq9.client.values import file_mark  # noqa: PLC0415  # it imports this module
+        from mq9.client.data.values import file_mark  # noqa: PLC0415  # it imports this module
 
         writer = core_schema.plain_serializer_function_ser_schema(file_mark, when_used="json")
         return core_schema.is_instance_schema(cls, serialization=writer)

@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 
 import msgspec
 
-from mq9.client.background import running_loop
-from mq9.client.blocking import Finished, FinishedFlag, also_blocking, finished
-from mq9.client.calls import BackgroundLoop
-from mq9.client.content import Content, Download, may_block
-from mq9.client.files import File, stored_file, with_files
-from mq9.client.older_forms import RenamedAttribute
-from mq9.client.reference import FILES, OBJECT, is_one_reference, read_reference, too_large
-from mq9.client.values import decode_payload
+from mq9.client.data.content import Content, Download, may_block
+from mq9.client.data.files import File, stored_file, with_files
+from mq9.client.data.older_forms import RenamedAttribute
+from mq9.client.data.reference import FILES, OBJECT, is_one_reference, read_reference, too_large
+from mq9.client.data.values import decode_payload
+from mq9.client.runtime.background import running_loop
+from mq9.client.runtime.blocking import Finished, FinishedFlag, also_blocking, finished
+from mq9.client.runtime.calls import BackgroundLoop
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
-    from mq9.client.objects import ObjectStore
-    from mq9.client.sealing import Head
+    from mq9.client.data.sealing import Head
+    from mq9.client.requests.objects import ObjectStore
 
 Kind = TypeVar("Kind", bound="Message")
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from mq9.client.message import MailboxInfo, MailboxPage, Receipt
-from mq9.client.wire import reply_fields
+from mq9.client.data.message import MailboxInfo, MailboxPage, Receipt
+from mq9.client.data.wire import reply_fields
 
 
 def read_receipt(data: bytes) -> Receipt:

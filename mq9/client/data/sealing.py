@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from mq9.client.message import Capability, Message
-from mq9.client.reference import FILES, OBJECT, Reference, read_reference
-from mq9.client.values import TYPE
+from mq9.client.data.message import Capability, Message
+from mq9.client.data.reference import FILES, OBJECT, Reference, read_reference
+from mq9.client.data.values import TYPE
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
-    from mq9.client.keys import Key, Keyring
+    from mq9.client.data.keys import Key, Keyring
 
 SEALED: Final = "mq9-sealed"  # the header
 VALUE: Final = "$sealed"  # the only key of a sealed value
@@ -112,7 +112,7 @@ class Sealer:
         sources = os.fspath(key or os.environ.get("MQ9_KEY", "")), os.fspath(agents or os.environ.get("MQ9_AGENTS", ""))
         self._keys: Keyring | None = None
         if any(sources):
-            from mq9.client import keys  # noqa: PLC0415  # needs cryptography
+            from mq9.client.data import keys  # noqa: PLC0415  # needs cryptography
 
             self._keys = keys.Keyring(*sources)
 
@@ -134,7 +134,7 @@ class Sealer:
         """The newest key of an agent. Raises NO_KEY."""
         key = self.require_keys().by_name.get(name)
         if key is None:
-            from mq9.client.keys import may_be_key  # noqa: PLC0415  # needs cryptography
+            from mq9.client.data.keys import may_be_key  # noqa: PLC0415  # needs cryptography
 
             agent = "this name, which looks like a key" if may_be_key(str(name)) else repr(name)
             raise error("NO_KEY", reason=f"the list of agents (`agents` or MQ9_AGENTS) has no line for {agent}")
@@ -150,7 +150,7 @@ class Sealer:
     def _seal(self, name: str, head: Head, body: bytes) -> tuple[str, bytes]:
         """The label, which names the version and the key, and the envelope."""
         recipient = self.recipient(name)
-        from mq9.client.envelope import seal  # noqa: PLC0415  # needs cryptography
+        from mq9.client.data.envelope import seal  # noqa: PLC0415  # needs cryptography
 
         encoded = msgspec.json.encode(head, enc_hook=str)  # an address can be a Mailbox
         if len(encoded) > 0xFFFF:
@@ -163,7 +163,7 @@ class Sealer:
             raise error("NOT_SEALED", reason="this client does not know its version")
         if self._keys is None:
             raise error("NOT_SEALED", reason="it is encrypted, and this program has no key: set `key` or MQ9_KEY")
-        from mq9.client.envelope import unseal  # noqa: PLC0415  # needs cryptography
+        from mq9.client.data.envelope import unseal  # noqa: PLC0415  # needs cryptography
 
         sender, head, body = unseal(self._keys, key_id, envelope)
         try:

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Final
 
-from mq9.client.message import Message
+from mq9.client.data.message import Message
 
 if TYPE_CHECKING:
-    from mq9.client.pubsub import Msg
+    from mq9.client.transport.pubsub import Msg
 
 _NO_SPAN: Final = nullcontext()
 
@@ -49,7 +49,7 @@ def trace_processing(mail_address: str, message: Message, group_name: str) -> Ab
     """Continue the trace of the sender while a handler runs."""
     if "opentelemetry.trace" not in sys.modules:
         return _NO_SPAN
-    from mq9.client.task import RetryLater  # noqa: PLC0415  # its module imports this one
+    from mq9.client.tasks.task import RetryLater  # noqa: PLC0415  # its module imports this one
     from mq9.tracing import process_span  # noqa: PLC0415  # needs OpenTelemetry
 
     return process_span(mail_address, message, group_name, waits=(RetryLater,))

@@ -27,8 +27,8 @@ from uuid import UUID
 
 import msgspec
 
-from mq9.client.files import File
-from mq9.client.older_forms import warn_program
+from mq9.client.data.files import File
+from mq9.client.data.older_forms import warn_program
 from mq9.errors import Mq9Error, RequestError, error
 
 TYPE: Final = "mq9-type"  # the header

@@ -28,18 +28,18 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 import msgspec
 
-from mq9.client.message import Capability, Message, Priority
-from mq9.client.sealing import Sealer, header, new_head, new_id
-from mq9.client.spans import add_context
-from mq9.client.times import Duration, Moment, seconds, seconds_list
-from mq9.client.values import TYPE, encode_payload
+from mq9.client.data.message import Capability, Message, Priority
+from mq9.client.data.sealing import Sealer, header, new_head, new_id
+from mq9.client.data.spans import add_context
+from mq9.client.data.times import Duration, Moment, seconds, seconds_list
+from mq9.client.data.values import TYPE, encode_payload
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_MAX
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.headers import HIDDEN_HEADERS, USUAL_DELIVERY
 
 if TYPE_CHECKING:
-    from mq9.client.pubsub import Msg
+    from mq9.client.transport.pubsub import Msg
 
 PREFIX: Final = "$mq9.AI."
 STATUS: Final = "Status"  # the header in which `read_headers` returns the number of a status line

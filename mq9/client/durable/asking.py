@@ -10,15 +10,15 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.call_sites import use_of_ask
-from mq9.client.history import ANSWER, Call, check_name, input_json, unnamed_question
-from mq9.client.questions import AnswerRules, AskOptions
-from mq9.client.run import Run
-from mq9.client.snapshots import Asked, Snapshot
-from mq9.client.task import TaskFailed
-from mq9.client.task_records import result_in
-from mq9.client.values import encode_json
-from mq9.client.waits import Wait
+from mq9.client.data.values import encode_json
+from mq9.client.durable.call_sites import use_of_ask
+from mq9.client.durable.questions import AnswerRules, AskOptions
+from mq9.client.runs.history import ANSWER, Call, check_name, input_json, unnamed_question
+from mq9.client.runs.run import Run
+from mq9.client.runs.snapshots import Asked, Snapshot
+from mq9.client.runs.waits import Wait
+from mq9.client.tasks.task import TaskFailed
+from mq9.client.tasks.task_records import result_in
 
 _REF_BITS: Final = 48  # JSON keeps such a number exactly in every language
 

@@ -13,7 +13,7 @@ from itertools import islice
 from types import CodeType
 from typing import Final
 
-from mq9.client.answer_use import AnswerUse
+from mq9.client.durable.answer_use import AnswerUse
 from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)

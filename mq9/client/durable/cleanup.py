@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
-from mq9.client.history import CLEANUP
-from mq9.client.run import Run
-from mq9.client.steps import StepPlan
-from mq9.client.task import TaskFailed
+from mq9.client.durable.steps import StepPlan
+from mq9.client.runs.history import CLEANUP
+from mq9.client.runs.run import Run
+from mq9.client.tasks.task import TaskFailed
 from mq9.errors import Mq9Error
 
 CLEANUP_OF: Final = "mq9-cleanup"  # the header that names the first task

@@ -14,11 +14,11 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.history import ANSWER, CHECKPOINT, STEP, Call
-from mq9.client.running_task import RunningTask
-from mq9.client.sealing import stored_name
-from mq9.client.step_store import StepStore
-from mq9.client.steps import Step, StepPlan
+from mq9.client.data.sealing import stored_name
+from mq9.client.durable.running_task import RunningTask
+from mq9.client.durable.steps import Step, StepPlan
+from mq9.client.runs.history import ANSWER, CHECKPOINT, STEP, Call
+from mq9.client.runs.step_store import StepStore
 from mq9.protocol.usage import Usage
 
 GRAPH: Final = 0  # `ref` of a checkpoint with the state of a graph

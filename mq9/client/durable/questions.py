@@ -13,11 +13,11 @@ from typing import Any, Final, Literal, TypedDict, get_args, get_origin, is_type
 
 import msgspec
 
-from mq9.client.answer_use import AnswerUse
-from mq9.client.inputs import value_converter
-from mq9.client.times import Duration, seconds
-from mq9.client.values import encode_json
-from mq9.client.wire import check_options
+from mq9.client.data.times import Duration, seconds
+from mq9.client.data.values import encode_json
+from mq9.client.data.wire import check_options
+from mq9.client.durable.answer_use import AnswerUse
+from mq9.client.tasks.inputs import value_converter
 from mq9.errors import error
 from mq9.protocol.duration import milliseconds
 

@@ -23,32 +23,33 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
 
 import msgspec
 
-from mq9.client import asking, green, sleeps
-from mq9.client.cleanup import CLEANUP_OF, add_cleanup, clean_up, collect
-from mq9.client.commands import CommandClient
-from mq9.client.history import ANSWER, CLEANUP, STEP, History, Row
-from mq9.client.leases import Lease
-from mq9.client.message import Message
-from mq9.client.questions import AskOptions
-from mq9.client.retry import Closed
-from mq9.client.run import Run, current_step
-from mq9.client.run_output import RunOutput
-from mq9.client.sealing import header
-from mq9.client.sends import Send, new_send, send_items, unsent
-from mq9.client.snapshots import CONTINUED, Snapshot, load_snapshot
-from mq9.client.step_store import StepStore
-from mq9.client.steps import InThread, Step, StepPlan, plan_step
-from mq9.client.subtasks import Subtasks
-from mq9.client.task import GENERATION_MAX, WAIT_S, Task, TaskFailed
-from mq9.client.task_link import VALUES, TaskLink, too_late
-from mq9.client.task_results import close_file, store_result
-from mq9.client.task_signals import Signals
-from mq9.client.threads import FunctionThreads
-from mq9.client.times import Duration, Moment
-from mq9.client.values import encode_json, is_file
-from mq9.client.waits import Suspended as Suspended  # noqa: PLC0414  # programs import it from here
-from mq9.client.waits import Wait, Waits, wait_fields
-from mq9.client.wire import Payload, SendOptions
+from mq9.client.consumers.leases import Lease
+from mq9.client.data.message import Message
+from mq9.client.data.sealing import header
+from mq9.client.data.times import Duration, Moment
+from mq9.client.data.values import encode_json, is_file
+from mq9.client.data.wire import Payload, SendOptions
+from mq9.client.durable import asking, sleeps
+from mq9.client.durable.cleanup import CLEANUP_OF, add_cleanup, clean_up, collect
+from mq9.client.durable.questions import AskOptions
+from mq9.client.durable.steps import InThread, Step, StepPlan, plan_step
+from mq9.client.durable.subtasks import Subtasks
+from mq9.client.durable.task_signals import Signals
+from mq9.client.requests.commands import CommandClient
+from mq9.client.runs.history import ANSWER, CLEANUP, STEP, History, Row
+from mq9.client.runs.run import Run, current_step
+from mq9.client.runs.run_output import RunOutput
+from mq9.client.runs.sends import Send, new_send, send_items, unsent
+from mq9.client.runs.snapshots import CONTINUED, Snapshot, load_snapshot
+from mq9.client.runs.step_store import StepStore
+from mq9.client.runs.task_link import VALUES, TaskLink, too_late
+from mq9.client.runs.task_results import close_file, store_result
+from mq9.client.runs.waits import Suspended as Suspended  # noqa: PLC0414  # programs import it from here
+from mq9.client.runs.waits import Wait, Waits, wait_fields
+from mq9.client.runtime import green
+from mq9.client.runtime.threads import FunctionThreads
+from mq9.client.tasks.task import GENERATION_MAX, WAIT_S, Task, TaskFailed
+from mq9.client.transport.retry import Closed
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, TaskEnded, error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import describe, short_reason
@@ -56,7 +57,7 @@ from mq9.protocol.task_states import UNFINISHED
 from mq9.protocol.usage import checked_usage
 
 if TYPE_CHECKING:
-    from mq9.client.reading import Reading
+    from mq9.client.consumers.reading import Reading
 
 log = logging.getLogger("mq9.client")
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from mq9.client.history import SLEEP, check_name
-from mq9.client.run import Run
-from mq9.client.times import Duration, Moment, moment_s, seconds
+from mq9.client.data.times import Duration, Moment, moment_s, seconds
+from mq9.client.runs.history import SLEEP, check_name
+from mq9.client.runs.run import Run
 from mq9.errors import error
 from mq9.limits import DELAY_S_MAX
 from mq9.protocol.duration import milliseconds

@@ -8,8 +8,8 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any, Final, get_args, get_origin
 
-from mq9.client.inputs import json_converter
-from mq9.client.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
+from mq9.client.tasks.inputs import json_converter
+from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
 from mq9.errors import error
 
 Convert = Callable[[bytes], Any]

@@ -23,16 +23,16 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
-from mq9.client.history import FAILURE, STEP, Call, Row, check_name, input_json
-from mq9.client.nested_keys import NestedKeys
-from mq9.client.run import Run, StepScope, current_step
-from mq9.client.run_output import RunOutput, Source
-from mq9.client.sends import send_items
-from mq9.client.step_store import result_value
-from mq9.client.step_types import Convert, declared_type, result_converter
-from mq9.client.task import RetryLater, TaskFailed
-from mq9.client.task_records import result_in
-from mq9.client.times import Duration, seconds, seconds_list
+from mq9.client.data.times import Duration, seconds, seconds_list
+from mq9.client.durable.step_types import Convert, declared_type, result_converter
+from mq9.client.runs.history import FAILURE, STEP, Call, Row, check_name, input_json
+from mq9.client.runs.nested_keys import NestedKeys
+from mq9.client.runs.run import Run, StepScope, current_step
+from mq9.client.runs.run_output import RunOutput, Source
+from mq9.client.runs.sends import send_items
+from mq9.client.runs.step_store import result_value
+from mq9.client.tasks.task import RetryLater, TaskFailed
+from mq9.client.tasks.task_records import result_in
 from mq9.errors import Mq9Error, error
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import describe, short_reason

@@ -24,17 +24,17 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from mq9.backoff import next_pause
-from mq9.client.agent_addresses import find_agent
-from mq9.client.history import RESULT, SUBTASK, Call, check_name, input_json
-from mq9.client.live_output import Part
-from mq9.client.run import Run
-from mq9.client.run_output import RunOutput, Source
-from mq9.client.sealing import new_id
-from mq9.client.sends import address_of
-from mq9.client.task import ENDED, Task, TaskFailed, TaskStatus, submitted_task
-from mq9.client.values import FileInValue, encode_payload, is_file
-from mq9.client.waits import Wait
-from mq9.client.wire import Payload, SendOptions, check_mailbox, send_item
+from mq9.client.data.sealing import new_id
+from mq9.client.data.values import FileInValue, encode_payload, is_file
+from mq9.client.data.wire import Payload, SendOptions, check_mailbox, send_item
+from mq9.client.requests.agent_addresses import find_agent
+from mq9.client.runs.history import RESULT, SUBTASK, Call, check_name, input_json
+from mq9.client.runs.live_output import Part
+from mq9.client.runs.run import Run
+from mq9.client.runs.run_output import RunOutput, Source
+from mq9.client.runs.sends import address_of
+from mq9.client.runs.waits import Wait
+from mq9.client.tasks.task import ENDED, Task, TaskFailed, TaskStatus, submitted_task
 from mq9.errors import Mq9Error, NotFound, error
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.address import public_address

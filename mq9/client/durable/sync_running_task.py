@@ -8,18 +8,18 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, TypeVar, Unpack
 
-from mq9.client.asking import with_inferred_type
-from mq9.client.background import running_loop
-from mq9.client.green import Handover
-from mq9.client.live_output import Part
-from mq9.client.nested_keys import calling_thread
-from mq9.client.questions import AskOptions
-from mq9.client.running_task import RunningTask
-from mq9.client.subtasks import Subtask
-from mq9.client.sync_task import SyncTask, Wait, iterate
-from mq9.client.times import Duration, Moment
-from mq9.client.waits import Suspended
-from mq9.client.wire import Payload, SendOptions
+from mq9.client.data.times import Duration, Moment
+from mq9.client.data.wire import Payload, SendOptions
+from mq9.client.durable.asking import with_inferred_type
+from mq9.client.durable.questions import AskOptions
+from mq9.client.durable.running_task import RunningTask
+from mq9.client.durable.subtasks import Subtask
+from mq9.client.runs.live_output import Part
+from mq9.client.runs.nested_keys import calling_thread
+from mq9.client.runs.waits import Suspended
+from mq9.client.runtime.background import running_loop
+from mq9.client.runtime.green import Handover
+from mq9.client.tasks.sync_task import SyncTask, Wait, iterate
 
 Result = TypeVar("Result")
 

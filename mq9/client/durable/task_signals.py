@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from mq9.client.history import SIGNAL, WAIT, Call, check_name
-from mq9.client.inputs import value_converter
-from mq9.client.run import Run
-from mq9.client.sealing import TaskSeal
-from mq9.client.task import WAIT_S
-from mq9.client.times import Duration, seconds
-from mq9.client.waits import Wait
+from mq9.client.data.sealing import TaskSeal
+from mq9.client.data.times import Duration, seconds
+from mq9.client.runs.history import SIGNAL, WAIT, Call, check_name
+from mq9.client.runs.run import Run
+from mq9.client.runs.waits import Wait
+from mq9.client.tasks.inputs import value_converter
+from mq9.client.tasks.task import WAIT_S
 from mq9.errors import Mq9Error
 from mq9.protocol.duration import milliseconds
 

@@ -15,15 +15,15 @@ from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
-from mq9.client.agent_key import known_key
-from mq9.client.message import Capability
-from mq9.client.older_forms import warn
+from mq9.client.data.message import Capability
+from mq9.client.data.older_forms import warn
+from mq9.client.requests.agent_key import known_key
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError
 from mq9.protocol.address import address_for
 from mq9.protocol.agent_names import owner_token
 
 if TYPE_CHECKING:
-    from mq9.client.commands import CommandClient
+    from mq9.client.requests.commands import CommandClient
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")

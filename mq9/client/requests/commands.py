@@ -17,19 +17,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 
 import msgspec
 
-from mq9.client.ack_ids import AckIds
-from mq9.client.agent_addresses import Names, find_agent, finds_agent, knows_agent, looks_like_address, resolve
-from mq9.client.connection import Connection, ConnectOptions, server_list
-from mq9.client.message import AgentAddress, Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
-from mq9.client.objects import ObjectStore
-from mq9.client.older_forms import accepts_older
-from mq9.client.repeats import RepeatedMessages
-from mq9.client.results import as_receipt, read_mailbox_info, read_mailbox_page, read_receipt
-from mq9.client.retry import MODEL_PATIENCE, Attempts
-from mq9.client.sealing import Head, Sealer, new_head, new_id
-from mq9.client.times import moment_s, seconds
-from mq9.client.values import is_file
-from mq9.client.wire import (
+from mq9.client.data.message import AgentAddress, Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
+from mq9.client.data.older_forms import accepts_older
+from mq9.client.data.results import as_receipt, read_mailbox_info, read_mailbox_page, read_receipt
+from mq9.client.data.sealing import Head, Sealer, new_head, new_id
+from mq9.client.data.times import moment_s, seconds
+from mq9.client.data.values import is_file
+from mq9.client.data.wire import (
     STATUS,
     STREAM_END,
     AckOptions,
@@ -58,6 +52,12 @@ from mq9.client.wire import (
     update_fields,
     usual_message,
 )
+from mq9.client.requests.ack_ids import AckIds
+from mq9.client.requests.agent_addresses import Names, find_agent, finds_agent, knows_agent, looks_like_address, resolve
+from mq9.client.requests.objects import ObjectStore
+from mq9.client.requests.repeats import RepeatedMessages
+from mq9.client.transport.connection import Connection, ConnectOptions, server_list
+from mq9.client.transport.retry import MODEL_PATIENCE, Attempts
 from mq9.errors import (
     AlreadyExists,
     DeliveryLost,
@@ -76,7 +76,7 @@ from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason
 
 if TYPE_CHECKING:
-    from mq9.client.pubsub import Msg
+    from mq9.client.transport.pubsub import Msg
 
 TIMEOUT_S: Final = 5.0
 FETCH_WAIT_S: Final = 0.5

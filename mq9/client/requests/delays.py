@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from mq9.client.agent_addresses import finds_agent
-from mq9.client.commands import CommandClient
-from mq9.client.message import Receipt
-from mq9.client.times import Duration, Moment, due_fields
-from mq9.client.wire import check_mailbox
+from mq9.client.data.message import Receipt
+from mq9.client.data.times import Duration, Moment, due_fields
+from mq9.client.data.wire import check_mailbox
+from mq9.client.requests.agent_addresses import finds_agent
+from mq9.client.requests.commands import CommandClient
 from mq9.errors import error
 
 

@@ -21,20 +21,20 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from mq9.client.agent_addresses import finds_agent
-from mq9.client.background import running_loop
-from mq9.client.content import Download
-from mq9.client.files import File, is_stored
-from mq9.client.message import Capability
-from mq9.client.reference import FILES, FOR_TASK, KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
-from mq9.client.values import encode_with_files, is_file
-from mq9.client.wire import SendOptions, check_mailbox, json_body, reply_fields, send_headers, subject
+from mq9.client.data.content import Download
+from mq9.client.data.files import File, is_stored
+from mq9.client.data.message import Capability
+from mq9.client.data.reference import FILES, FOR_TASK, KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
+from mq9.client.data.values import encode_with_files, is_file
+from mq9.client.data.wire import SendOptions, check_mailbox, json_body, reply_fields, send_headers, subject
+from mq9.client.requests.agent_addresses import finds_agent
+from mq9.client.runtime.background import running_loop
 from mq9.errors import Mq9Error, error
 from mq9.limits import OBJECT_BYTES_MAX
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
-    from mq9.client.commands import CommandClient
+    from mq9.client.requests.commands import CommandClient
 
 PART_BYTES_MAX: Final = 512 * 1024  # in base64, it still fits into a reply of the usual size
 PARTS_IN_FLIGHT: Final = 4  # they share a commit

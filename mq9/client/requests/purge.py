@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from mq9.client.commands import CommandClient
-from mq9.client.message import MailboxInfo
+from mq9.client.data.message import MailboxInfo
+from mq9.client.requests.commands import CommandClient
 
 
 class UnusedInfo(msgspec.Struct, frozen=True):

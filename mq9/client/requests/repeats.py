@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 from weakref import ref
 
-from mq9.client.message import Message
+from mq9.client.data.message import Message
 
 log = logging.getLogger("mq9.client")
 

@@ -8,11 +8,9 @@ from typing import Any, Final, Unpack, cast
 
 import msgspec
 
-from mq9.client.agent_addresses import finds_agent
-from mq9.client.commands import CommandClient
-from mq9.client.message import Priority
-from mq9.client.times import MOMENT_S_MIN, Duration, moment_s, seconds
-from mq9.client.wire import (
+from mq9.client.data.message import Priority
+from mq9.client.data.times import MOMENT_S_MIN, Duration, moment_s, seconds
+from mq9.client.data.wire import (
     AttemptOptions,
     Payload,
     SendOptions,
@@ -22,6 +20,8 @@ from mq9.client.wire import (
     message_fields,
     send_headers,
 )
+from mq9.client.requests.agent_addresses import finds_agent
+from mq9.client.requests.commands import CommandClient
 from mq9.errors import error
 
 NAME_DEFAULT: Final = "default"

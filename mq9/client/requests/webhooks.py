@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from mq9.client.agent_addresses import finds_agent
-from mq9.client.commands import CommandClient
+from mq9.client.requests.agent_addresses import finds_agent
+from mq9.client.requests.commands import CommandClient
 
 
 class Webhook(msgspec.Struct, frozen=True):

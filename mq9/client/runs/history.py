@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from mq9.client.files import File
-from mq9.client.sealing import stored_name
+from mq9.client.data.files import File
+from mq9.client.data.sealing import stored_name
 from mq9.errors import error
 from mq9.limits import KEY_BYTES_MAX
 

@@ -18,11 +18,11 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client import green
-from mq9.client.background import Signal, call_on
-from mq9.client.commands import CommandClient
-from mq9.client.leases import Lease
-from mq9.client.retry import Closed
+from mq9.client.consumers.leases import Lease
+from mq9.client.requests.commands import CommandClient
+from mq9.client.runtime import green
+from mq9.client.runtime.background import Signal, call_on
+from mq9.client.transport.retry import Closed
 from mq9.errors import DeliveryLost, Mq9Error, TaskEnded, UnavailableError
 
 log = logging.getLogger("mq9.client")

@@ -12,12 +12,12 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
-from mq9.client.history import Call, History, Row
-from mq9.client.nested_keys import NestedKeys
-from mq9.client.step_store import StepStore
-from mq9.client.task import TaskFailed
-from mq9.client.task_link import TaskLink
-from mq9.client.waits import Wait, Waits
+from mq9.client.runs.history import Call, History, Row
+from mq9.client.runs.nested_keys import NestedKeys
+from mq9.client.runs.step_store import StepStore
+from mq9.client.runs.task_link import TaskLink
+from mq9.client.runs.waits import Wait, Waits
+from mq9.client.tasks.task import TaskFailed
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.usage import Usage
 

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from mq9.client import green
-from mq9.client.live_output import PART_BYTES_MAX, UNSENT_BYTES_MAX, PartSender
-from mq9.client.sealing import new_head, new_id
-from mq9.client.task_link import TaskLink
+from mq9.client.data.sealing import new_head, new_id
+from mq9.client.runs.live_output import PART_BYTES_MAX, UNSENT_BYTES_MAX, PartSender
+from mq9.client.runs.task_link import TaskLink
+from mq9.client.runtime import green
 from mq9.errors import error
 
 if TYPE_CHECKING:
-    from mq9.client.reading import Reading
+    from mq9.client.consumers.reading import Reading
 
 _KEPT_PARTS_MAX: Final = 65_536  # the broker joins no more than these
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from mq9.client.agent_addresses import resolve
-from mq9.client.history import SEND, Row
-from mq9.client.run import Run
-from mq9.client.task_link import TaskLink
-from mq9.client.wire import Payload, SendOptions, encode_message, send_item
+from mq9.client.data.wire import Payload, SendOptions, encode_message, send_item
+from mq9.client.requests.agent_addresses import resolve
+from mq9.client.runs.history import SEND, Row
+from mq9.client.runs.run import Run
+from mq9.client.runs.task_link import TaskLink
 from mq9.protocol.address import public_address
 
 

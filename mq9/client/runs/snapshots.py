@@ -16,12 +16,12 @@ from typing import Any, Final, TypeGuard
 
 import msgspec
 
-from mq9.client.history import ANSWER, Call, Row, unnamed_question
-from mq9.client.message import Message
-from mq9.client.sealing import Head, TaskSeal, header, is_sealed_value
-from mq9.client.step_store import result_value
-from mq9.client.task_link import TaskLink
-from mq9.client.wire import message_from, message_item, take_context
+from mq9.client.data.message import Message
+from mq9.client.data.sealing import Head, TaskSeal, header, is_sealed_value
+from mq9.client.data.wire import message_from, message_item, take_context
+from mq9.client.runs.history import ANSWER, Call, Row, unnamed_question
+from mq9.client.runs.step_store import result_value
+from mq9.client.runs.task_link import TaskLink
 from mq9.errors import error
 
 RECORD: Final = "$mq9"  # the key that distinguishes a record from the snapshot of a function

@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.history import Row
-from mq9.client.sealing import TaskSeal, new_head, new_id
-from mq9.client.task import TaskFailed
-from mq9.client.task_link import TaskLink
-from mq9.client.values import encode_json
+from mq9.client.data.sealing import TaskSeal, new_head, new_id
+from mq9.client.data.values import encode_json
+from mq9.client.runs.history import Row
+from mq9.client.runs.task_link import TaskLink
+from mq9.client.tasks.task import TaskFailed
 from mq9.errors import error
 
 INLINE_BYTES_MAX: Final = 128 * 1024  # each later run loads all rows, and a larger value only if it needs it

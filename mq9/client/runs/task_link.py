@@ -14,15 +14,15 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from mq9.client.commands import CommandClient
-from mq9.client.content import Content, Download
-from mq9.client.leases import Lease
-from mq9.client.message import Message
-from mq9.client.objects import read_file
-from mq9.client.reference import FILES, OBJECT, Reference, read_reference
-from mq9.client.retry import Closed, backoff_s
-from mq9.client.sealing import new_head, new_id
-from mq9.client.values import JSON
+from mq9.client.consumers.leases import Lease
+from mq9.client.data.content import Content, Download
+from mq9.client.data.message import Message
+from mq9.client.data.reference import FILES, OBJECT, Reference, read_reference
+from mq9.client.data.sealing import new_head, new_id
+from mq9.client.data.values import JSON
+from mq9.client.requests.commands import CommandClient
+from mq9.client.requests.objects import read_file
+from mq9.client.transport.retry import Closed, backoff_s
 from mq9.errors import DeliveryLost, Mq9Error, RequestError, TaskEnded, UnavailableError, error
 from mq9.protocol.task_states import UNFINISHED
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from mq9.client.files import File, is_stored
-from mq9.client.reference import BYTES
-from mq9.client.task_link import TaskLink
-from mq9.client.values import JSON, TEXT, FileInValue, encode_json, encode_with_files, is_file
+from mq9.client.data.files import File, is_stored
+from mq9.client.data.reference import BYTES
+from mq9.client.data.values import JSON, TEXT, FileInValue, encode_json, encode_with_files, is_file
+from mq9.client.runs.task_link import TaskLink
 from mq9.errors import RequestError
 from mq9.limits import PAYLOAD_BYTES_HARD_MAX
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
-    from mq9.client.snapshots import Asked
+    from mq9.client.runs.snapshots import Asked
 
 SETTLE_S: Final = 0.02  # enough for a branch to get from one step to the next
 _PAUSES_MAX: Final = 3000  # a minute for other branches. Their steps could wait for the branch that lets them pass

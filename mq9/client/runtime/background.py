@@ -20,8 +20,8 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
-from mq9.client import green
-from mq9.client.calls import BackgroundLoop
+from mq9.client.runtime import green
+from mq9.client.runtime.calls import BackgroundLoop
 
 Result = TypeVar("Result")
 

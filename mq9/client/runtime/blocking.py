@@ -12,8 +12,8 @@ from functools import wraps
 from types import MethodType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar, cast
 
-from mq9.client.background import acquire, release
-from mq9.client.calls import Call
+from mq9.client.runtime.background import acquire, release
+from mq9.client.runtime.calls import Call
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")

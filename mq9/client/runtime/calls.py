@@ -13,7 +13,7 @@ from functools import partial
 from queue import Empty
 from typing import Any, Final, Generic, TypeVar
 
-from mq9.client import green
+from mq9.client.runtime import green
 
 Result = TypeVar("Result")
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any
 
-from mq9.client import green
-from mq9.client.background import Signal
+from mq9.client.runtime import green
+from mq9.client.runtime.background import Signal
 
 Stage = Callable[[], Coroutine[Any, Any, None]]
 

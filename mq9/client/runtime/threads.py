@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Executor, Future, InvalidStateError
 from typing import Any, Final, ParamSpec, TypeVar
 
-from mq9.client.green import Handover
+from mq9.client.runtime.green import Handover
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")

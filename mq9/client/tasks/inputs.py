@@ -21,10 +21,10 @@ from typing import Annotated, Any, Final, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
-from mq9.client.files import File
-from mq9.client.message import Message
-from mq9.client.task import TaskFailed
-from mq9.client.type_hints import IMPORT_ADVICE
+from mq9.client.data.files import File
+from mq9.client.data.message import Message
+from mq9.client.tasks.task import TaskFailed
+from mq9.client.tasks.type_hints import IMPORT_ADVICE
 from mq9.errors import error
 
 Convert = Callable[[Message], Any]

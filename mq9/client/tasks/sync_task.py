@@ -6,12 +6,12 @@ import os
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from mq9.client.content import Content
-from mq9.client.live_output import Part
-from mq9.client.task import Task, TaskEvent, TaskStatus
-from mq9.client.task_records import Attempt, Question, Step, TaskNode
-from mq9.client.times import Duration, Moment
-from mq9.client.wire import Payload
+from mq9.client.data.content import Content
+from mq9.client.data.times import Duration, Moment
+from mq9.client.data.wire import Payload
+from mq9.client.runs.live_output import Part
+from mq9.client.tasks.task import Task, TaskEvent, TaskStatus
+from mq9.client.tasks.task_records import Attempt, Question, Step, TaskNode
 from mq9.limits import TOKEN_TTL_S
 
 if TYPE_CHECKING:

@@ -16,19 +16,19 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.agent_addresses import open_with_key
-from mq9.client.commands import CommandClient
-from mq9.client.content import Content, Download
-from mq9.client.files import File, with_files
-from mq9.client.history import check_name
-from mq9.client.live_output import Part
-from mq9.client.reference import BYTES, OBJECT, read_reference
-from mq9.client.retry import Closed
-from mq9.client.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id, stored_name
-from mq9.client.task_records import Attempt, Question, Step, TaskNode, step_from
-from mq9.client.times import Duration, Moment, due_fields, moment_s, seconds
-from mq9.client.values import TEXT, decode_payload, encode_json
-from mq9.client.wire import Payload, SendOptions, message_from, message_payload
+from mq9.client.data.content import Content, Download
+from mq9.client.data.files import File, with_files
+from mq9.client.data.reference import BYTES, OBJECT, read_reference
+from mq9.client.data.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id, stored_name
+from mq9.client.data.times import Duration, Moment, due_fields, moment_s, seconds
+from mq9.client.data.values import TEXT, decode_payload, encode_json
+from mq9.client.data.wire import Payload, SendOptions, message_from, message_payload
+from mq9.client.requests.agent_addresses import open_with_key
+from mq9.client.requests.commands import CommandClient
+from mq9.client.runs.history import check_name
+from mq9.client.runs.live_output import Part
+from mq9.client.tasks.task_records import Attempt, Question, Step, TaskNode, step_from
+from mq9.client.transport.retry import Closed
 from mq9.errors import Mq9Error, NotFound, RequestError, RequestTimeout, TaskChanged, TaskEnded, UnavailableError, error
 from mq9.limits import DELAY_S_MAX, TOKEN_TTL_S
 from mq9.protocol import task_states

@@ -19,11 +19,11 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.commands import CommandClient, EncodedMessage
-from mq9.client.objects import all_results
-from mq9.client.sealing import new_head, new_id
-from mq9.client.task import WAIT_S, Task, TaskFailed, follow, split_id
-from mq9.client.wire import Payload, SendOptions, check_mailbox, encode_message, reply_fields, send_headers, subject
+from mq9.client.data.sealing import new_head, new_id
+from mq9.client.data.wire import Payload, SendOptions, check_mailbox, encode_message, reply_fields, send_headers, subject
+from mq9.client.requests.commands import CommandClient, EncodedMessage
+from mq9.client.requests.objects import all_results
+from mq9.client.tasks.task import WAIT_S, Task, TaskFailed, follow, split_id
 from mq9.errors import Mq9Error, RequestTimeout, TaskEnded, error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason

@@ -33,16 +33,16 @@ from typing import Any, Final, TypedDict, TypeVar
 
 from mq9.access.tenants import inbox_prefix
 from mq9.certificates import Files, Renewed, client_tls
-from mq9.client.background import process_number, run_on
-from mq9.client.credentials import signed_fields
-from mq9.client.exchange import Exchange
-from mq9.client.green import log_in_program
-from mq9.client.link import Link
-from mq9.client.pubsub import Msg, PubSub
-from mq9.client.retry import Attempts, Closed, LinkRejected, ResponseLost
-from mq9.client.servers import Server, Servers, other_server, redacted, server_list
-from mq9.client.turns import connecting
-from mq9.client.wire import NO_RESPONDERS, STATUS
+from mq9.client.data.wire import NO_RESPONDERS, STATUS
+from mq9.client.runtime.background import process_number, run_on
+from mq9.client.runtime.green import log_in_program
+from mq9.client.transport.credentials import signed_fields
+from mq9.client.transport.exchange import Exchange
+from mq9.client.transport.link import Link
+from mq9.client.transport.pubsub import Msg, PubSub
+from mq9.client.transport.retry import Attempts, Closed, LinkRejected, ResponseLost
+from mq9.client.transport.servers import Server, Servers, other_server, redacted, server_list
+from mq9.client.transport.turns import connecting
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from mq9.nats.replies import Delivery, header_block, publish, read_headers
@@ -532,7 +532,7 @@ class Connection:
         """
         if "opentelemetry.trace" not in sys.modules:
             return await self._send(attempts, subject, payload, headers, parts)
-        from mq9.client.spans import trace_request  # noqa: PLC0415  # needs OpenTelemetry
+        from mq9.client.data.spans import trace_request  # noqa: PLC0415  # needs OpenTelemetry
 
         headers = headers or {}
         with trace_request(subject, payload, headers, parts) as on_reply:

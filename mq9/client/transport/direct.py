@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import Final, TypeVar
 
-from mq9.client import green
-from mq9.client.background import call_on, open_sockets, process_number
-from mq9.client.connection import SILENCE_S, Connection
-from mq9.client.link import Link
-from mq9.client.pubsub import Msg
-from mq9.client.spans import trace_request
+from mq9.client.data.spans import trace_request
+from mq9.client.runtime import green
+from mq9.client.runtime.background import call_on, open_sockets, process_number
+from mq9.client.transport.connection import SILENCE_S, Connection
+from mq9.client.transport.link import Link
+from mq9.client.transport.pubsub import Msg
 from mq9.errors import Mq9Error
 from mq9.nats import replies
 from mq9.nats.frames import Ping, Pong, ProtocolError

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, cast
 
-from mq9.client.connection import DEFAULT_URL, ConnectOptions
-from mq9.client.servers import are_among
+from mq9.client.transport.connection import DEFAULT_URL, ConnectOptions
+from mq9.client.transport.servers import are_among
 
 _LOGIN: Final = {"token": "MQ9_TOKEN", "user": "MQ9_USER", "password": "MQ9_PASSWORD", "credentials": "MQ9_CREDS"}
 VARIABLES: Final = (*_LOGIN.values(), "NATS_CREDS", "MQ9_TLS_CA", "MQ9_TLS_CERT", "MQ9_TLS_KEY", "MQ9_TENANT")

@@ -24,9 +24,9 @@ from typing import Final
 
 import msgspec
 
-from mq9.client.link import Link
-from mq9.client.pubsub import Msg, PubSub
-from mq9.client.wire import is_streamed
+from mq9.client.data.wire import is_streamed
+from mq9.client.transport.link import Link
+from mq9.client.transport.pubsub import Msg, PubSub
 from mq9.errors import Mq9Error, error
 from mq9.nats import replies
 from mq9.nats.replies import Delivery

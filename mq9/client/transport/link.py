@@ -14,14 +14,14 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
-from mq9.client.background import open_sockets
-from mq9.client.servers import Server
+from mq9.client.runtime.background import open_sockets
+from mq9.client.transport.servers import Server
 from mq9.nats import replies
 from mq9.nats.frames import Ping, Pong, ProtocolError
 from mq9.nats.replies import PING, PONG, Delivery, Info, ReplyParser, ServerError
 
 if TYPE_CHECKING:
-    from mq9.client.websocket import WebSocket
+    from mq9.client.transport.websocket import WebSocket
 
 log = logging.getLogger("mq9.client")
 
@@ -95,7 +95,7 @@ class Link(asyncio.BufferedProtocol):
         loop, server = self._loop, self.server
         try:
             if server.is_websocket:
-                from mq9.client.websocket import WebSocket  # noqa: PLC0415  # few programs need it
+                from mq9.client.transport.websocket import WebSocket  # noqa: PLC0415  # few programs need it
 
                 self._websocket = WebSocket(server)
                 context = (tls or ssl.create_default_context()) if server.scheme == "wss" else None

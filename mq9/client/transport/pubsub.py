@@ -17,7 +17,7 @@ from mq9.nats import replies
 from mq9.nats.replies import Delivery, header_block, read_headers
 
 if TYPE_CHECKING:
-    from mq9.client.connection import Connection
+    from mq9.client.transport.connection import Connection
 
 WAITING_BYTES_MAX: Final = (
     1024 * 1024

@@ -12,7 +12,7 @@ from websockets.frames import Frame, Opcode
 from websockets.http11 import Response
 from websockets.uri import parse_uri
 
-from mq9.client.servers import Server
+from mq9.client.transport.servers import Server
 
 MESSAGE_BYTES: Final = 64 * 1024  # a longer WebSocket message contains only one frame of NATS, because servers limit them
 _DATA: Final = (Opcode.BINARY, Opcode.TEXT, Opcode.CONT)

@@ -9,8 +9,8 @@ from a2a.utils.constants import PROTOCOL_VERSION_1_0
 from a2a.utils.proto_utils import parse_lenient
 from google.protobuf.json_format import ParseError
 
-from mq9.client.agent_key import own_key
-from mq9.client.commands import CommandClient
+from mq9.client.requests.agent_key import own_key
+from mq9.client.requests.commands import CommandClient
 from mq9.errors import error
 from mq9.integrations.a2a.records import BINDING
 from mq9.protocol.agent_names import owner_token

@@ -36,10 +36,10 @@ from a2a.utils.proto_utils import parse_lenient
 from google.protobuf.json_format import MessageToDict, ParseError
 
 from mq9.client.client import Client
-from mq9.client.consumer import Consumer
-from mq9.client.message import Message
-from mq9.client.running_task import RunningTask
-from mq9.client.task import TaskFailed
+from mq9.client.consumers.consumer import Consumer
+from mq9.client.data.message import Message
+from mq9.client.durable.running_task import RunningTask
+from mq9.client.tasks.task import TaskFailed
 from mq9.errors import RequestError, TaskEnded
 from mq9.integrations.a2a.records import BINDING, apply, decode, state_name, update_fields
 from mq9.protocol.address import public_address

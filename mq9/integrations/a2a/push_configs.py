@@ -19,8 +19,8 @@ from a2a.types import TaskPushNotificationConfig
 from a2a.utils.errors import InvalidParamsError
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from mq9.client.commands import CommandClient
-from mq9.client.message import Message
+from mq9.client.data.message import Message
+from mq9.client.requests.commands import CommandClient
 from mq9.errors import Mq9Error, NotFound
 from mq9.integrations.a2a.remote_agent import SESSION_KEEP_S
 from mq9.limits import A2A_PUSH_CONFIG_BYTES_MAX, A2A_PUSH_CONFIGS_MAX, A2A_PUSH_RETRY_S

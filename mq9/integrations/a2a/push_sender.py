@@ -21,10 +21,10 @@ from a2a.server.events import Event
 from msgspec.structs import replace
 
 from mq9.backoff import pause_after
-from mq9.client.agent_key import VARIABLE, own_key
 from mq9.client.client import Client
-from mq9.client.message import Message
-from mq9.client.task import RetryLater
+from mq9.client.data.message import Message
+from mq9.client.requests.agent_key import VARIABLE, own_key
+from mq9.client.tasks.task import RetryLater
 from mq9.errors import Forbidden, Mq9Error, NotFound
 from mq9.http_post import Outcome, post
 from mq9.integrations.a2a.push_configs import Job, Progress, PushConfigs, Subscription

@@ -38,8 +38,8 @@ from a2a.utils.errors import ContentTypeNotSupportedError
 from a2a.utils.proto_utils import parse_lenient, to_stream_response
 from google.protobuf.json_format import MessageToDict, ParseError
 
-from mq9.client.values import decode_payload
-from mq9.client.wire import Payload, message_payload
+from mq9.client.data.values import decode_payload
+from mq9.client.data.wire import Payload, message_payload
 from mq9.json_depth import shallow
 from mq9.limits import TASK_EVENT_BYTES_MAX
 

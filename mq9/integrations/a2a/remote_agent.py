@@ -39,13 +39,13 @@ from a2a.utils.errors import (
 from a2a.utils.task import apply_history_length, validate_history_length
 from google.protobuf.json_format import MessageToDict
 
-from mq9.client.agent_addresses import open_with_key
-from mq9.client.agent_key import VARIABLE
-from mq9.client.commands import CommandClient
-from mq9.client.task import ENDED
-from mq9.client.task_records import Question
-from mq9.client.values import encode_json
-from mq9.client.wire import SendOptions
+from mq9.client.data.values import encode_json
+from mq9.client.data.wire import SendOptions
+from mq9.client.requests.agent_addresses import open_with_key
+from mq9.client.requests.agent_key import VARIABLE
+from mq9.client.requests.commands import CommandClient
+from mq9.client.tasks.task import ENDED
+from mq9.client.tasks.task_records import Question
 from mq9.errors import CapacityError, Forbidden, Mq9Error, NotFound, RequestError, TaskEnded
 from mq9.integrations.a2a.records import (
     as_updates,

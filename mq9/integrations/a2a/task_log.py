@@ -20,8 +20,8 @@ from a2a.utils.task import (
     validate_page_size,
 )
 
-from mq9.client.commands import CommandClient
-from mq9.client.task import ENDED
+from mq9.client.requests.commands import CommandClient
+from mq9.client.tasks.task import ENDED
 from mq9.integrations.a2a.records import (
     SHORTENED,
     a2a_state,

@@ -28,7 +28,7 @@ from a2a.server.events import Event
 from a2a.server.owner_resolver import OwnerResolver, resolve_user_scope
 from a2a.types import ListTasksRequest, ListTasksResponse, Task, TaskState
 
-from mq9.client.commands import CommandClient
+from mq9.client.requests.commands import CommandClient
 from mq9.errors import NotFound, TaskChanged, TaskEnded
 from mq9.integrations.a2a.records import read_task, state_name, update_fields
 from mq9.integrations.a2a.task_log import Position, follow, list_tasks

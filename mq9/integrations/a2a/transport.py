@@ -33,7 +33,7 @@ from a2a.utils.errors import PushNotificationNotSupportedError
 from a2a.utils.proto_utils import to_stream_response
 from a2a.utils.task import apply_history_length
 
-from mq9.client.commands import CommandClient
+from mq9.client.requests.commands import CommandClient
 from mq9.integrations.a2a.cards import find_agent
 from mq9.integrations.a2a.records import BINDING
 from mq9.integrations.a2a.remote_agent import RemoteAgent

@@ -14,8 +14,8 @@ import contextlib
 import math
 from typing import Final, NamedTuple
 
-from mq9.client.message import Message
-from mq9.client.wire import MailboxOptions
+from mq9.client.data.message import Message
+from mq9.client.data.wire import MailboxOptions
 from mq9.errors import NotFound
 from mq9.integrations.celery.link import Link, lifetime_s
 from mq9.integrations.celery.target import digest

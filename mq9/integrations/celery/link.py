@@ -14,16 +14,16 @@ from typing import Any, Final, TypeVar, Unpack
 
 from kombu.exceptions import OperationalError
 
-from mq9.client.background import BackgroundThread, acquire, process_number, release
-from mq9.client.calls import Call
 from mq9.client.client import Client
-from mq9.client.content import LOADED_BYTES_MAX
-from mq9.client.direct import Direct
-from mq9.client.green import log_in_program
-from mq9.client.message import Message, Receipt
-from mq9.client.pubsub import PubSub
-from mq9.client.retry import Attempts
-from mq9.client.wire import MailboxOptions, SendOptions, json_body, json_messages, send_headers, subject
+from mq9.client.data.content import LOADED_BYTES_MAX
+from mq9.client.data.message import Message, Receipt
+from mq9.client.data.wire import MailboxOptions, SendOptions, json_body, json_messages, send_headers, subject
+from mq9.client.runtime.background import BackgroundThread, acquire, process_number, release
+from mq9.client.runtime.calls import Call
+from mq9.client.runtime.green import log_in_program
+from mq9.client.transport.direct import Direct
+from mq9.client.transport.pubsub import PubSub
+from mq9.client.transport.retry import Attempts
 from mq9.errors import Mq9Error, NotFound, UnavailableError, error
 from mq9.integrations.celery.target import Target
 from mq9.limits import FETCH_MESSAGES_MAX, TTL_S_MAX

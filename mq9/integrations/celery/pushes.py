@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from mq9.client.acks import CONFIRM_S
-from mq9.client.commands import Batch
-from mq9.client.leases import Lease
-from mq9.client.window import Window
+from mq9.client.consumers.acks import CONFIRM_S
+from mq9.client.consumers.leases import Lease
+from mq9.client.consumers.window import Window
+from mq9.client.requests.commands import Batch
 from mq9.errors import Mq9Error
 from mq9.integrations.celery.link import Link
 

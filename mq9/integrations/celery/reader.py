@@ -24,10 +24,10 @@ from typing import Any, Final
 
 from kombu.utils.json import loads
 
-from mq9.client.leases import Lease, LeaseKeeper
-from mq9.client.message import Message
-from mq9.client.retry import PAUSE_MAX_S
-from mq9.client.wire import MailboxOptions
+from mq9.client.consumers.leases import Lease, LeaseKeeper
+from mq9.client.data.message import Message
+from mq9.client.data.wire import MailboxOptions
+from mq9.client.transport.retry import PAUSE_MAX_S
 from mq9.errors import CapacityError, Mq9Error, NotFound, UnavailableError
 from mq9.integrations.celery.link import Link, for_celery
 from mq9.integrations.celery.pushes import Pushes

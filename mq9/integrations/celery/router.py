@@ -28,14 +28,14 @@ from typing import Final, NamedTuple
 
 from kombu.utils.json import dumps
 
-from mq9.client.content import Content, Download
-from mq9.client.message import Priority
-from mq9.client.objects import FileReader, all_results
-from mq9.client.pubsub import Msg, Subscription
-from mq9.client.purge import mailbox_purge
-from mq9.client.reference import OBJECT, read_reference
-from mq9.client.retry import PAUSE_MAX_S
-from mq9.client.wire import MailboxOptions, SendOptions
+from mq9.client.data.content import Content, Download
+from mq9.client.data.message import Priority
+from mq9.client.data.reference import OBJECT, read_reference
+from mq9.client.data.wire import MailboxOptions, SendOptions
+from mq9.client.requests.objects import FileReader, all_results
+from mq9.client.requests.purge import mailbox_purge
+from mq9.client.transport.pubsub import Msg, Subscription
+from mq9.client.transport.retry import PAUSE_MAX_S
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError
 from mq9.integrations.celery.link import Link, lifetime_s
 from mq9.integrations.celery.reader import GROUP, Envelope, read_envelope

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from kombu.exceptions import KombuError
 
-from mq9.client.wire import message_from
+from mq9.client.data.wire import message_from
 from mq9.errors import NotFound
 from mq9.integrations.celery.link import Link
 from mq9.integrations.celery.reader import Envelope, read_envelope

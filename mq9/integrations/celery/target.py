@@ -16,8 +16,8 @@ from urllib.parse import parse_qsl, unquote
 
 from celery.exceptions import ImproperlyConfigured
 
-from mq9.client.connection import ConnectOptions
-from mq9.client.servers import server_list
+from mq9.client.transport.connection import ConnectOptions
+from mq9.client.transport.servers import server_list
 from mq9.errors import Mq9Error
 from mq9.limits import ACK_WAIT_MS_MAX
 

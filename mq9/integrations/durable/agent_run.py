@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple, TypedDict
 
 import msgspec
 
-from mq9.client.functions import current_task
-from mq9.client.keyed_steps import KeyedSteps
-from mq9.client.running_task import RunningTask
-from mq9.client.task import TaskFailed
-from mq9.client.values import encode_json
+from mq9.client.agents.functions import current_task
+from mq9.client.data.values import encode_json
+from mq9.client.durable.keyed_steps import KeyedSteps
+from mq9.client.durable.running_task import RunningTask
+from mq9.client.tasks.task import TaskFailed
 from mq9.errors import error
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.conversation import Earlier, read_earlier, store_history

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from mq9.client.sealing import header
-from mq9.client.task import TaskFailed
+from mq9.client.data.sealing import header
+from mq9.client.tasks.task import TaskFailed
 from mq9.errors import error
 from mq9.protocol.usage import Usage
 

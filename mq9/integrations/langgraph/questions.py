@@ -19,12 +19,12 @@ from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 from pydantic_core import to_jsonable_python
 
-from mq9.client.answer_use import AnswerUse, parsed
-from mq9.client.background import running_loop
-from mq9.client.call_sites import CallSite
-from mq9.client.keyed_steps import QUESTION_NOTE
-from mq9.client.questions import AskOptions
-from mq9.client.task import TaskFailed
+from mq9.client.durable.answer_use import AnswerUse, parsed
+from mq9.client.durable.call_sites import CallSite
+from mq9.client.durable.keyed_steps import QUESTION_NOTE
+from mq9.client.durable.questions import AskOptions
+from mq9.client.runtime.background import running_loop
+from mq9.client.tasks.task import TaskFailed
 from mq9.integrations.durable.agent_run import AgentRun
 from mq9.integrations.langgraph.answers import answer_rules, resume_value
 from mq9.integrations.langgraph.breakpoints import AnyGraph

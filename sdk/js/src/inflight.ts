@@ -8,7 +8,7 @@
  * The consumer holds only messages that its workers can start soon, because other members of the group could start them now.
  * The *window* is the number of messages that the workers handle in SOON_S, calculated from the slowest of the latest messages.
  * So slow work is fetched one by one, and fast work in batches. From the first message with a time limit or a rate limit on, the
- * window is one message for each worker. mq9/client/inflight.py explains all rules.
+ * window is one message for each worker. mq9/client/consumers/inflight.py explains all rules.
  */
 
 import type { Lease } from "./leases.js";

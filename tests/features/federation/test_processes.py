@@ -15,7 +15,7 @@ import pytest
 
 import mq9
 from mq9.access.identities import new_api_key
-from mq9.client.wire import send_item
+from mq9.client.data.wire import send_item
 from mq9.errors import DeliveryLost, UnavailableError
 from tests.chaos.result import report
 from tests.cli.test_nats_credentials import NKEY, SEED

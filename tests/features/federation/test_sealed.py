@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.client.keys import new_key
+from mq9.client.data.keys import new_key
 from tests.cluster.load import pause
 from tests.conftest import MakeServer
 from tests.features.federation.test_processes import PATIENCE_S, TOKEN, eu_settings, next_message, us_settings

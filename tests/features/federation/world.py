@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from broker_node.broker import Broker
+from broker_node.dispatch.broker import Broker
 from broker_node.features.federation.federation import Federation
 from broker_node.features.federation.link import Link
 from broker_node.storage.interface import Batch, Store, Table

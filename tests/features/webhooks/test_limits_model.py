@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.waiting_work import find_work
+from broker_node.partitions.waiting_work import find_work
 from tests.mailbox.reading.test_attempt_ends import fetch, report
 from tests.mailbox.reading.test_fairness import Box
 

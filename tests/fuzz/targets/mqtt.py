@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from broker_node.clients.connection import Connection
-from broker_node.port import Port
+from broker_node.dispatch.port import Port
 from broker_node.protocols.mqtt.connection import MqttConnection
 from broker_node.protocols.mqtt.conversation import Hub
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions

@@ -16,7 +16,7 @@ import anyio
 import pytest
 
 import mq9
-from mq9.client.consumer import GROUP_DEFAULT
+from mq9.client.consumers.consumer import GROUP_DEFAULT
 from sdk.conformance.test_documents import source
 from tests.cli.conftest import environment
 from tests.docs.test_quickstart import ROOT

@@ -9,7 +9,7 @@ from typing import Any
 from broker_node.base.holdings import holds
 from broker_node.base.timers import TimerHeap
 from broker_node.clients.session_access import SessionAccess
-from broker_node.port import Port
+from broker_node.dispatch.port import Port
 from broker_node.protocols.mqtt.conversation import Hub
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import (

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from broker_node.port import Port
+from broker_node.dispatch.port import Port
 from broker_node.protocols.mqtt.publishing import DeviceTerms
 from broker_node.protocols.mqtt.sessions.session_rows import address_of
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions

@@ -13,7 +13,7 @@ internal readonly record struct Returned(string Fence, long MsgId);
 /// now. The <i>window</i> is the number of messages that the workers handle in that time, calculated from the slowest of the
 /// latest messages. So slow work is fetched one by one, and fast work in batches. From the first message with a time limit or a
 /// rate limit on, the window is one message for each worker.</para>
-/// <para>mq9/client/inflight.py explains all rules.</para>
+/// <para>mq9/client/consumers/inflight.py explains all rules.</para>
 /// </remarks>
 /// <param name="limit">The largest window.</param>
 /// <param name="workers">How many messages the program handles at the same time.</param>

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker_node.port import Port
+from broker_node.dispatch.port import Port
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.pubsub.sublist import Subscription
 from tests.protocols.jetstream.clients import JsClient

@@ -26,7 +26,7 @@ import java.util.stream.Stream;
  * them now. The <i>window</i> is the number of messages that the workers handle in that time, calculated from the
  * slowest of the latest messages. So slow work is fetched one by one, and fast work in batches.
  * From the first message with a time limit or a rate limit on, the window is one message for each worker.
- * mq9/client/inflight.py explains all rules.
+ * mq9/client/consumers/inflight.py explains all rules.
  */
 final class InflightMessages {
     static final double STALLED_S = 1;
