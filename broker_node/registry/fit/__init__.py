@@ -1,0 +1,1 @@
+"""Which agents fit a description. Decision 0142 has the reasons."""

@@ -1,0 +1,69 @@
+"""The question which agents fit a description, and its answer. This module is cheap to import."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker_node.registry.visibility import PUBLIC, Visibility
+from mq9.errors import Mq9Error
+
+CONFIDENCE_DEFAULT: Final = 0.5
+FITTING_MAX: Final = 64  # equally fit agents in one answer
+NEAREST_MAX: Final = 5  # other agents in one answer, which explain it
+
+FITS: Final = "fits"  # the best agent, or one that is equally fit
+LESS_FIT: Final = "less_fit"
+BELOW_THRESHOLD: Final = "below_threshold"
+
+
+class FitQuery(msgspec.Struct, frozen=True):
+    """Agents that are hidden, revoked or excluded by a filter do not exist for a query. Brokers send it."""
+
+    text: str
+    min_confidence: float | None = None  # 0: every agent that DISCOVER finds fits
+    prefix: str = ""
+    owner: str = ""
+    verified: bool = False
+    tags: frozenset[str] = frozenset()
+    visibility: Visibility = PUBLIC
+    recipients: Visibility = PUBLIC  # the agents to which the client may send
+    tenant_prefix: str = ""
+    preferred: str = ""  # the name or mailbox of an agent that is in the answer if it fits
+    seed: str = ""  # selects the agents of the answer if more than FITTING_MAX fit
+    user: str = ""  # whose searches take turns with those of others
+
+    @property
+    def threshold(self) -> float:
+        return CONFIDENCE_DEFAULT if self.min_confidence is None else self.min_confidence
+
+
+class Candidate(msgspec.Struct, frozen=True):
+    """An agent in the answer. Brokers send it."""
+
+    name: str
+    mailbox: str
+    confidence: float
+    skill: str  # empty: the description of the agent has matched
+    status: str
+    is_available: bool
+    is_permitted: bool
+    verdict: str = BELOW_THRESHOLD
+
+
+class Fit(NamedTuple):
+    """The agents that fit, best first, and then the nearest others."""
+
+    candidates: tuple[Candidate, ...] = ()
+    threshold: float = CONFIDENCE_DEFAULT
+    mode: str = "semantic"  # or keyword
+    is_ordered: bool = False  # the agents that fit are not equal: the first one that can take a message gets it
+
+    @property
+    def fitting(self) -> list[Candidate]:
+        return [each for each in self.candidates if each.verdict == FITS]
+
+
+OnFit = Callable[[Mq9Error | None, Fit], None]
