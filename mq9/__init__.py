@@ -38,12 +38,11 @@ if TYPE_CHECKING:
     from mq9.client.durable.sync_running_task import SyncRunningTask
     from mq9.client.requests.schedules import Schedule
     from mq9.client.requests.webhooks import Webhook
-    from mq9.client.runs.live_output import Part
     from mq9.client.sync import SyncClient, SyncConsumer, SyncTaskGroup, connect_sync
     from mq9.client.tasks.sync_task import SyncTask
     from mq9.client.tasks.task import RetryLater, Task, TaskEvent, TaskFailed, TaskPage, TaskStatus
     from mq9.client.tasks.task_group import TaskGroup, TaskGroupStatus
-    from mq9.client.tasks.task_records import Attempt, Question, Step, TaskNode
+    from mq9.client.tasks.task_records import Attempt, Part, Question, Step, TaskNode
     from mq9.errors import (
         AlreadyExists,
         CapacityError,

@@ -213,7 +213,7 @@ async def _tasks_of(client: Client, address: str, limit: float, **filters: objec
     while len(tasks) < limit:
         fields = {**filters, "limit": int(min(limit - len(tasks), PAGE)), "after": after}
         page = await client.command("TASK.LIST", address, fields=fields)
-        public = client._complete(address).partition("~")[0]  # noqa: SLF001  # `address` can be the name of an agent
+        public = client.channel.complete_address(address).partition("~")[0]  # `address` can be the name of an agent
         tasks += [task_status(f"{public}/{each['task']}", each) for each in page["tasks"]]
         after = page.get("next")
         if not after:
@@ -397,7 +397,7 @@ async def group_wait(session: Session, group_id: GroupId) -> None:
 
 async def _print_end(task: Task, *, as_json: bool) -> None:
     try:
-        status = task._status(await task._get(limit=0))  # noqa: SLF001  # after `status`, the result would count as unread
+        status = task.reader.status(await task.reader.get(limit=0))  # after `status`, the result would count as unread
         state, result, reason = status.state, status.result, status.reason
         if status.result_object:
             result = printable(await task.result())
@@ -419,7 +419,7 @@ async def group_questions(
     async with session.client() as client:
         async for task in client.task_group(group_id).questions(follow=follow):
             fields = {"index": task.index, "id": task.id, "question": as_builtins(task.question)}
-            fields["question_id"] = task._asked and task._asked.id  # noqa: SLF001  # for `mq9 task answer --question`
+            fields["question_id"] = task.asked and task.asked.id  # for `mq9 task answer --question`
             output.result(fields, f"{task.index}\t{task.id}\t{one_line(task.question)}", as_json=session.json)
             sys.stdout.flush()
 
@@ -439,7 +439,7 @@ async def group_answer(
 
     async def answer_one(task: Task) -> None:
         with bulk.guard(task.id):
-            if await task.answer(answer_value(words, type_, task._asked)):  # noqa: SLF001  # its form says what the words mean
+            if await task.answer(answer_value(words, type_, task.asked)):  # its form says what the words mean
                 answered.append(task.id)
                 if not session.json:
                     output.line(task.id)
@@ -447,7 +447,7 @@ async def group_answer(
     async def matching(tasks: AsyncIterator[Task]) -> AsyncIterator[Task]:
         seen: set[tuple[int | None, str]] = set()  # a task or one of its subtasks can ask the same again
         async for task in tasks:
-            asker = task.index, task._asked.id.partition(".")[0] if task._asked else ""  # noqa: SLF001  # as above
+            asker = task.index, task.asked.id.partition(".")[0] if task.asked else ""  # as above
             if asker not in seen and question.casefold() in one_line(task.question).casefold():
                 seen.add(asker)
                 yield task

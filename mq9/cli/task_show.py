@@ -43,7 +43,7 @@ async def show(
         status = await task.status()
         if (agent or not client.needs_credentials) and (own := await own_mailbox(client, address)):
             client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
-        reply = await task._get(limit=0, details=True)  # noqa: SLF001  # the client has no methods for most details
+        reply = await task.reader.get(limit=0, details=True)  # the client has no methods for most details
         details: dict[str, Any] = {name: reply[name] for name in _DETAILS if name in reply}
         details["input"], tree = await task.input(), await tree_of(task)
         events = [event async for event in task.events(follow=False)]

@@ -58,7 +58,7 @@ class StepReader:
     async def _signals(self) -> list[Step]:
         from mq9 import Step  # noqa: PLC0415  # --help does not need it
 
-        address, task = self._task._address, self._task._task  # noqa: SLF001  # only workers read signals with the client
+        address, task = self._task.reader.address, self._task.reader.name  # only workers read signals with the client
         signals: list[Step] = []
         reply: dict[str, Any] = {"next": self._last_signal, "more": True}
         while reply.get("more"):

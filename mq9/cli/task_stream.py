@@ -14,8 +14,8 @@ from mq9.cli.task_values import TaskId, printable
 from mq9.errors import NotFound
 
 if TYPE_CHECKING:
-    from mq9.client.runs.live_output import Part
     from mq9.client.tasks.task import Task
+    from mq9.client.tasks.task_records import Part
 
 app = click.Group()
 
@@ -38,7 +38,7 @@ async def stream(session: Session, task_id: TaskId) -> None:
 
 async def _parts(task: Task) -> AsyncIterator[Part]:
     """The result outlives the live output."""
-    from mq9.client.runs.live_output import Part  # noqa: PLC0415  # --help does not need it
+    from mq9.client.tasks.task_records import Part  # noqa: PLC0415  # --help does not need it
 
     try:
         async for part in task.stream():

@@ -10,6 +10,8 @@ from typing import Any, Final, NoReturn, Self, Unpack
 
 from mq9.client.agents.agent import Agent
 from mq9.client.agents.functions import ONE_AT_A_TIME, Function
+from mq9.client.agents.host import AgentHost
+from mq9.client.agents.workers import WorkerPlan
 from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
 from mq9.client.consumers.patterns import PatternConsumer
 from mq9.client.consumers.reading import Reading
@@ -35,7 +37,13 @@ from mq9.protocol.address import is_pattern, public_address
 DRAIN_TIMEOUT_S: Final = 30.0  # after a signal, functions have less time: see termination.py
 
 
-class Client(ScheduleCommands, DelayCommands, WebhookCommands):
+def _handler_consumer(*arguments: Any) -> object:
+    from mq9.client.compat import HandlerConsumer  # noqa: PLC0415  # it imports this module
+
+    return HandlerConsumer(*arguments)
+
+
+class Client(ScheduleCommands, DelayCommands, WebhookCommands, AgentHost):
     """One connection to a broker. Any number of tasks of one event loop can share it.
 
         async with mq9.connect(url) as client: ...
@@ -57,7 +65,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
 
     async def connect(self) -> None:
         """Connect now. `async with` and `await` call this method."""
-        await self._connection.open()
+        await self.channel.connection.open()
 
     async def __aenter__(self) -> Self:
         await self.connect()
@@ -79,17 +87,17 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
     @property
     def is_connected(self) -> bool:
         """Whether the client can be used: it is connected or reconnects automatically."""
-        return not self._connection.is_closed
+        return not self.channel.connection.is_closed
 
     @property
     def needs_credentials(self) -> bool:
         """Whether the broker checked who its clients are when this client connected."""
-        return self._connection.needs_credentials
+        return self.channel.connection.needs_credentials
 
     @property
     def certificate_end_s(self) -> float | None:
         """When the certificate of the broker ends, in seconds since 1970; None without TLS."""
-        return self._connection.certificate_end_s
+        return self.channel.connection.certificate_end_s
 
     # --- Reading mailboxes ------------------------------------------------------------------------------------
 
@@ -104,17 +112,17 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         """
         if sealed_only:
             self.sealer.require_keys()
-        reading, key = self._read(), (mail_address, group_name)
+        reading, key = self.reading(), (mail_address, group_name)
         receive_loops.install()
         receiving = reading.inboxes.receive(key, timeout_s, Receiver.current(), sealed_only=sealed_only)
         return await run_on(reading.loop, receiving, partial(reading.inboxes.release, key))
 
-    def _read(self) -> Reading:
+    def reading(self) -> Reading:
         """The part of this client on the background thread."""
-        self._check_open()
+        self.channel.check_open()
         if self._reading is None or self._reading.process != process_number():
             thread = acquire()
-            self._reading = Reading(thread, self._on_loop(thread.loop))
+            self._reading = Reading(thread, self.on_loop(thread.loop))
         return self._reading
 
     async def submit(
@@ -135,8 +143,8 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
             payload, options = await self.objects.task_message(mail_address, payload, options, timeout_s)
             return await self.submit(mail_address, payload, timeout_s=timeout_s, **options)
         if (name := options.get("seal_for")) is not None:
-            return submitted_task(self, self._destination(mail_address), fields["task"], name, fields["sealed_id"])
-        return submitted_task(self, fields.get("mail_address") or self._destination(mail_address), fields["task"])
+            return submitted_task(self, self.channel.destination(mail_address), fields["task"], name, fields["sealed_id"])
+        return submitted_task(self, fields.get("mail_address") or self.channel.destination(mail_address), fields["task"])
 
     def task(self, id: str) -> Task:  # noqa: A002  # the name of the attribute
         """The task with this `id`, for example one that another process has submitted."""
@@ -161,11 +169,11 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         """The tasks of a mailbox, the latest change first, without their results."""
         check_options(filters, TaskFilters)
         reply = await self.command("TASK.LIST", mail_address, fields={**filters, "why": True}, timeout_s=timeout_s)
-        address = public_address(self._complete(mail_address))
+        address = public_address(self.channel.complete_address(mail_address))
         tasks = (task_status(f"{address}/{fields['task']}", fields) for fields in reply["tasks"])
         return TaskPage(tuple(tasks), reply.get("next"))
 
-    @accepts_handler
+    @accepts_handler(_handler_consumer)
     @accepts_older("max_wait_ms", "ack_wait_ms")
     def consume(self, mail_address: str, **options: Unpack[ConsumeOptions]) -> Consumer:
         """Read a mailbox in a loop: `async for message in client.consume(address)`.
@@ -175,10 +183,10 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         """
         return self._consumer(mail_address, options, lambda: None)
 
-    def _consumer(self, address: str, options: ConsumeOptions, new_function: Callable[[], Function | None]) -> Consumer:
+    def _consumer(self, address: str, options: ConsumeOptions, new_function: Callable[[], WorkerPlan | None]) -> Consumer:
         if is_pattern(str(address)):
-            return PatternConsumer(self, self._read, address, options, new_function)
-        return Consumer(self, self._read, address, options, new_function())
+            return PatternConsumer(self, self.reading, address, options, new_function)
+        return Consumer(self, self.reading, address, options, new_function())
 
     def work(
         self,
@@ -198,7 +206,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         A function without `async` runs in a thread. `await` returns only when the work ends, for example with an error
         of the mailbox. To work in the background, use `async with client.work(address, function): ...`
         """
-        return self._consumer(mail_address, options, partial(Function, function, concurrency))
+        return self._consumer(mail_address, options, lambda: WorkerPlan(Function(function, concurrency)))
 
     def watch(self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]) -> AsyncIterator[Message]:
         """All messages of a mailbox in the order of their ids, and then new ones as they arrive.
@@ -235,13 +243,13 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         `timeout_s`, the client closes in any case. A function of a worker can call this too: the client then closes when the
         function has ended. Any number of callers can wait for the end; the earliest timeout counts.
         """
-        if self._connection.is_closed and not self._closing.has_begun:
+        if self.channel.connection.is_closed and not self._closing.has_begun:
             return
         self._closing.begin(timeout_s)
         if runs_caller(self):
             return
         for consumer in tuple(self._reading.consumers) if self._reading else ():
-            if consumer._waits_for_caller:  # noqa: SLF001  # its loop cannot end while the caller waits here
+            if consumer.waits_for_caller:  # its loop cannot end while the caller waits here
                 await consumer.stop()
         await self._wait_closed()
 
@@ -258,8 +266,8 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
 
     async def _finish_work(self) -> None:
         await self._end_reading(is_handled=True)
-        self._is_closing = True
-        await self._connection.wait_idle()
+        self.channel.is_closing = True
+        await self.channel.connection.wait_idle()
 
     async def _close_now(self) -> None:
         await self._end_reading(is_handled=False)

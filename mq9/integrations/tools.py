@@ -383,7 +383,7 @@ async def _wait(task: Task, wait_s: float, answered: str) -> TaskEvent:
 async def _end_at_question(task: Task, waiting: asyncio.Timeout, answered: str) -> None:
     """The question of a subtask is no event of the task."""
     with suppress(Mq9Error):  # the events report it too
-        async for part in task._parts(None, questions=True):  # noqa: SLF001  # `stream` would download the result
+        async for part in task.reader.parts(None, questions=True):  # `stream` would download the result
             if part.kind == "question" and part.value.id != answered and not waiting.expired():
                 waiting.reschedule(0)
 

@@ -169,7 +169,7 @@ class MemoryServer:
 
     def elapse_sync(self, task: SyncTask, duration: Duration, *, timeout_s: float = 30.0) -> None:
         """`elapse` for a task of a synchronous client."""
-        task._wait(self.elapse(task._task, duration, timeout_s=timeout_s))  # noqa: SLF001  # on the loop of its client
+        task.run(lambda async_task: self.elapse(async_task, duration, timeout_s=timeout_s))  # on the loop of its client
 
     def stop(self) -> None:
         """Stop the server. Its messages are lost."""

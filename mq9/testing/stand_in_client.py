@@ -1,7 +1,5 @@
 """A real client whose requests go to the stand-in, and the worker of one run."""
 
-# ruff: noqa: SLF001  # this module replaces the parts of a client that need a broker
-
 from __future__ import annotations
 
 import asyncio
@@ -115,7 +113,7 @@ class StandInClient(Client):
 
     def __init__(self, simulation: Simulation, run: SimulatedRun | None = None) -> None:
         super().__init__(URL)
-        self._connection = _StandInConnection(simulation, run)
+        self._connection = self.channel.connection = _StandInConnection(simulation, run)
         self.objects = ObjectStore(self)
 
 
@@ -137,7 +135,7 @@ class _WatchedFunction(Function):
             raise
         finally:
             if run.has_crashed:
-                await task._open_run().waits.finish(FINISH_S)
+                await task.open_run().waits.finish(FINISH_S)
                 task.stopped_by = error("DELIVERY_LOST", msg_id=task.message.msg_id)
         return result
 
@@ -163,7 +161,7 @@ class SimulatedRun:
         self._lease = Lease(task.address, self.group_name, LEASE_S, lambda *_: None)
         self._lease.fence, self._lease.arrived_s = str(task.attempt), asyncio.get_running_loop().time()
         client = StandInClient(simulation, self)
-        self._message = client._received(task.address, self._delivered(), has_group=True)
+        self._message = client.channel.received(task.address, self._delivered(), has_group=True)
         self._message.set_source(self)
         self._undelivered = [self._message]
         self.function = _WatchedFunction(self)
@@ -206,7 +204,7 @@ class SimulatedRun:
         """Begin nothing new, and report no result. Steps that run can end: to repeat those is no mistake of the function."""
         if self.running is not None:
             self.has_crashed = True
-            self.running._open_run().waits.close()
+            self.running.open_run().waits.close()
 
     def on_returned(self) -> None:
         """The function has returned."""

@@ -145,7 +145,7 @@ async def test_failed_function_gets_its_message_again(client: mq9.Client, caplog
 async def test_final_error_of_any_class_fails_the_task(client: mq9.Client, box: mq9.Mailbox) -> None:
     async def function(_: str, task: mq9.RunningTask) -> None:
         failure = LookupError("too many turns")
-        task._link.final_errors += (failure,)
+        task.link.final_errors += (failure,)
         raise failure
 
     task = await client.submit(box, "job")

@@ -106,7 +106,7 @@ async def test_short_timeout_after_a_cancelled_call(client: mq9.Client, box: mq9
         pass
     waiting.cancel()
     await asyncio.wait([waiting])
-    fetching = next(iter(client._read().inboxes._inboxes.values()))._fetching
+    fetching = next(iter(client.reading().inboxes._inboxes.values()))._fetching
     with pytest.raises(mq9.RequestTimeout):
         await client.receive(box, timeout_s=0.05)
     assert fetching is not None

@@ -157,7 +157,11 @@ class Sizes(list[int]):
 
     generation = 1
 
-    def _set_window(self, token: bytes, _address: str, _group: str, size: int, *_: object) -> bytes:
+    @property
+    def channel(self):
+        return self
+
+    def set_window(self, token: bytes, _address: str, _group: str, size: int, *_: object) -> bytes:
         self.append(size)
         return token
 

@@ -107,7 +107,7 @@ async def test_model_learns_why_a_task_waits_and_gets_no_cleanup(shared_server: 
         assert await tools.check_task(task.id) == {"task": task.id, "state": "working", "waiting": "waits for the signal paid"}
         await task.cancel()
         reading = asyncio.create_task(tools.read_inbox(wait_s=60))
-        cleanup = client.task(f"{tools.address}/{(await task._get(details=True))['cleanup']}")
+        cleanup = client.task(f"{tools.address}/{(await task.reader.get(details=True))['cleanup']}")
         with pytest.raises(mq9.TaskFailed, match="cannot clean up"):
             await cleanup.result(timeout_s=60)
         await client.send(tools.address, "hello")

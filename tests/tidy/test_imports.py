@@ -24,7 +24,7 @@ LAYERS: Final = {
     # The Python client.
     "mq9.client.runtime": "",
     "mq9.client.data": "cryptography opentelemetry pydantic_core",
-    "mq9.client.transport": "anyio cryptography websockets",
+    "mq9.client.transport": "websockets",
     "mq9.client.requests": "",
     "mq9.client.consumers": "anyio",
     "mq9.client.tasks": "pydantic",

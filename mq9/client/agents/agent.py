@@ -26,7 +26,7 @@ from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import address_of, dead_letter_address
 
 if TYPE_CHECKING:
-    from mq9.client.client import Client
+    from mq9.client.agents.host import AgentHost
     from mq9.client.requests.commands import CommandClient
 
 log = logging.getLogger("mq9.client")
@@ -47,9 +47,16 @@ class Agent:
     """
 
     def __init__(
-        self, client: Client, name: str, description: str, *, mailbox: str | None = None, card: Mapping[str, Any] | None = None,
-        key: str | None = None, **limits: Unpack[MailboxSettings],
-    ) -> None:  # fmt: skip
+        self,
+        client: AgentHost,
+        name: str,
+        description: str,
+        *,
+        mailbox: str | None = None,
+        card: Mapping[str, Any] | None = None,
+        key: str | None = None,
+        **limits: Unpack[MailboxSettings],
+    ) -> None:
         check_options(limits, MailboxSettings)
         if not name.strip():
             raise error("INVALID_REQUEST", reason="an agent needs a name")
@@ -69,7 +76,7 @@ class Agent:
     async def __aenter__(self) -> Self:
         await self._look_for_others(self._client)
         await self._register()
-        reading = self._client._read()  # noqa: SLF001  # for this package
+        reading = self._client.reading()  # for this package
         self._heartbeats = Call(reading.loop, self._stay_registered(reading.client))
         return self
 

@@ -12,7 +12,7 @@ from mq9.protocol.address import address_for
 from mq9.protocol.agent_names import address_of, clean_name, dead_letter_address, hashed_address, owner_token
 
 if TYPE_CHECKING:
-    from mq9.client.client import Client
+    from mq9.client.requests.commands import CommandClient
 
 log = logging.getLogger("mq9.client")
 
@@ -23,7 +23,7 @@ RETRY_DELAY_S: Final = (1, 2, 5, 10, 30, 60, 120, 300)  # the last one repeats
 class AgentMailbox:
     """The mailbox of one agent. `chosen` is the address in the options of the agent, if there is one."""
 
-    def __init__(self, client: Client, name: str, chosen: str | None, key: str | None) -> None:
+    def __init__(self, client: CommandClient, name: str, chosen: str | None, key: str | None) -> None:
         self._client = client
         self._name = clean_name(name)
         self._chosen = chosen
@@ -73,7 +73,7 @@ class AgentMailbox:
 
     async def _info(self, address: str) -> MailboxInfo | None:
         try:
-            return await self._client._mailbox_info(address)  # noqa: SLF001  # for this package
+            return await self._client.channel.mailbox_info(address)  # for this package
         except (Forbidden, NotFound):
             return None
 
@@ -84,7 +84,7 @@ class AgentMailbox:
         )  # fmt: skip
 
     def _warn_if_public(self, mailbox: MailboxInfo) -> None:
-        if self._key and "~" not in mailbox.mail_address and not self._client.needs_credentials:
+        if self._key and "~" not in mailbox.mail_address and not self._client.channel.connection.needs_credentials:
             log.warning(
                 "every client can read the mailbox %s of the agent %s, because it has no owner. To make it private, remove it "
                 "when it is empty, and start the agent again", mailbox.mail_address, self._name,

@@ -47,6 +47,20 @@ WATCH_AFTER_S: Final = 0.5  # a cancellation would not stop a shorter run earlie
 TRACEBACK_CHARS_MAX: Final = 8000  # about what the broker keeps
 
 
+class WorkerPlan:
+    """A function as the `Work` of a consumer."""
+
+    def __init__(self, function: Function) -> None:
+        self.concurrency = function.concurrency
+        self._function = function
+
+    def start(self, consumer: Consumer, reading: Reading) -> Workers:
+        return Workers(consumer.owner, reading, consumer, self._function)
+
+    def close(self) -> None:
+        self._function.close()
+
+
 class Workers:
     """The workers of one consumer."""
 
@@ -82,9 +96,9 @@ class Workers:
             task = RunningTask(
                 self._client, message, partial(self._consumer.lease_of_attempt, message), self._reading, self._replace
             )
-            task._yields_place = not self._function.is_limit  # noqa: SLF001  # for this package
+            task.yields_place = not self._function.is_limit  # for this package
             try:
-                with trace_processing(self._consumer.mail_address, message, self._consumer.group_name):
+                with trace_processing(self._consumer.mail_address, message, self._consumer.group_name, waits=(RetryLater,)):
                     result = await self._run(worker, task, message)
                 if task.stopped_by is None:
                     await self._report(task, message, result)
@@ -246,7 +260,7 @@ class Workers:
 
 def _is_final(task: RunningTask, failure: Exception) -> bool:
     """Whether another run would repeat the work, and get this error again."""
-    if isinstance(failure, TaskFailed) or failure in task._link.final_errors:  # noqa: SLF001  # for this package
+    if isinstance(failure, TaskFailed) or failure in task.link.final_errors:  # for this package
         return True
     return isinstance(failure, Mq9Error) and failure.code == "POLICY_VIOLATION"
 

@@ -22,12 +22,10 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypedDict, TypeVar
 
 import anyio
 
-from mq9.client.agents.functions import Function
-from mq9.client.agents.workers import Workers
 from mq9.client.consumers.acks import AckSender
 from mq9.client.consumers.inflight import STALLED_S, InflightMessages, Returned
 from mq9.client.consumers.leases import Lease
@@ -37,7 +35,8 @@ from mq9.client.data.message import Message
 from mq9.client.data.sealing import refusal
 from mq9.client.data.times import Moment
 from mq9.client.data.wire import FetchOptions, check_options
-from mq9.client.requests.commands import Batch, CommandClient
+from mq9.client.requests.channel import Batch
+from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime.background import Signal, call_on, run_on
 from mq9.client.runtime.calls import Call
 from mq9.client.transport.retry import Closed, backoff_s
@@ -67,6 +66,28 @@ def runs_caller(client: CommandClient) -> bool:
     """Whether the caller is a function of a worker of this client."""
     consumer = _running_for.get()
     return consumer is not None and consumer.owner is client
+
+
+class RunningWorkers(Protocol):
+    """Takes the messages of a consumer, and reports their outcomes to it."""
+
+    async def run(self) -> None:
+        """Process messages until the consumer has no more."""
+
+    def stop_function(self, msg_id: int, reason: Mq9Error) -> None:
+        """The lease of this message is lost."""
+
+
+class Work(Protocol):
+    """What a consumer needs to run a function of the application. agents/workers.py implements it."""
+
+    concurrency: int
+
+    def start(self, consumer: Consumer, reading: Reading) -> RunningWorkers:
+        """Create the workers, on the event loop of the application."""
+
+    def close(self) -> None:
+        """The consumer has ended."""
 
 
 class ConsumeOptions(TypedDict, total=False):
@@ -107,7 +128,7 @@ class Consumer:
     with`, the consumer runs in the background and stops at the end of the block.
     """
 
-    _function: Function | None = None
+    _function: Work | None = None
     _pattern: Consumer | None = None  # of which this is a member: see patterns.py
     _work_task: asyncio.Task[None] | None = None  # runs the workers, or waits for the end of the loop
 
@@ -117,7 +138,7 @@ class Consumer:
         read: Callable[[], Reading],
         mail_address: str,
         options: ConsumeOptions,
-        function: Function | None,
+        function: Work | None,
     ) -> None:
         """`client` is that of the program, and `read` returns its part on the background thread."""
         check_options(options, ConsumeOptions)
@@ -154,7 +175,7 @@ class Consumer:
         self._ended = Signal()
         self._closed = Signal()  # later than `_ended`: the last FETCH has ended too
         self._unhandled: dict[str, list[Returned]] = {"release": [], "retry": []}  # by outcome
-        self._workers: Workers | None = None  # from `start` on, if there is a function
+        self._workers: RunningWorkers | None = None  # from `start` on, if there is a function
         self._loop_task: asyncio.Task[Any] | None = None  # the task whose `async for` loop handles a message
         # From `start` on:
         self._reading: Reading
@@ -179,7 +200,7 @@ class Consumer:
         self._program = asyncio.get_running_loop()
         self.is_running = True
         if self._function is not None:
-            self._workers = Workers(self.owner, self._reading, self, self._function)
+            self._workers = self._function.start(self, self._reading)
             self._window.worker = self._fetch_options["worker"] = f"{socket.gethostname()}:{os.getpid()}"
         self._work_task = asyncio.create_task(self._run_workers())
         self._work_task.add_done_callback(lambda _: self._has_worked.set())
@@ -237,7 +258,7 @@ class Consumer:
             raise self._failure
 
     @property
-    def _waits_for_caller(self) -> bool:
+    def waits_for_caller(self) -> bool:
         """Whether the current task has a message from the `async for` loop of this consumer."""
         return self._loop_task is asyncio.current_task()
 
@@ -249,7 +270,7 @@ class Consumer:
         calls `drain`, it does not wait for itself.
         """
         self.stop_fetching()
-        if self._function is None and (self._loop_task is None or self._waits_for_caller):
+        if self._function is None and (self._loop_task is None or self.waits_for_caller):
             await self.stop()
         elif self.is_running and _running_for.get() is not self:
             await self._ended.wait()  # the workers end by themselves; a loop in another task stops the consumer
@@ -600,7 +621,7 @@ class Consumer:
         """Acknowledge one message. Returns once the acknowledgement is durable.
         Returns False if another worker has the message, or will get it."""
         if self._reading.loop.is_closed():
-            self._client._check_open()  # noqa: SLF001  # raises the usual error
+            self._client.channel.check_open()  # raises the usual error
         return await run_on(self._reading.loop, self._ack(message))
 
     async def _ack(self, message: Message) -> bool:

@@ -10,8 +10,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from typing import Any
 
-from mq9.client.agents.functions import Function
-from mq9.client.consumers.consumer import ConsumeOptions, Consumer
+from mq9.client.consumers.consumer import ConsumeOptions, Consumer, Work
 from mq9.client.consumers.reading import Reading
 from mq9.client.data.message import Message
 from mq9.client.requests.commands import CommandClient
@@ -46,7 +45,7 @@ class PatternConsumer(Consumer):
         read: Callable[[], Reading],
         pattern: str,
         options: ConsumeOptions,
-        new_function: Callable[[], Function | None],
+        new_function: Callable[[], Work | None],
     ) -> None:
         super().__init__(client, read, pattern, options, new_function())
         self._new_function = new_function

@@ -191,7 +191,7 @@ class Inbox:
 
     async def ack(self, message: Message) -> bool:
         """Acknowledge the message. Returns False if another worker has it, or will get it."""
-        self._client._check_open()  # noqa: SLF001  # after that, the loop may have ended
+        self._client.channel.check_open()  # after that, the loop may have ended
         return await run_on(self._loop, self._acknowledge(message))
 
     async def _acknowledge(self, message: Message) -> bool:
@@ -205,7 +205,7 @@ class Inbox:
 
     async def nack(self, message: Message, *, delay_s: float | None = None, reason: str = "") -> None:
         """Return the message to the group; see `Message.nack`."""
-        self._client._check_open()  # noqa: SLF001  # as above
+        self._client.channel.check_open()  # as above
         await run_on(self._loop, self._return(message, outcome="retry", delay_s=delay_s, reason=reason))
 
     async def _return(self, message: Message, **options: Any) -> None:

@@ -25,7 +25,8 @@ from mq9.client.runtime.background import Signal
 from mq9.limits import FETCH_MESSAGES_MAX
 
 if TYPE_CHECKING:
-    from mq9.client.requests.commands import Batch, CommandClient
+    from mq9.client.requests.channel import Batch
+    from mq9.client.requests.commands import CommandClient
 
 BEYOND_WORKERS: Final = 16  # messages that the window holds while all workers are busy, so that they never wait for the network
 CLOSE_TIMEOUT_S: Final = 2.0
@@ -76,7 +77,7 @@ class Window:
         return 2 * self._size if self._workers <= self._size and 2 * self._size <= self._size_max else self._size + 1
 
     def _send(self, size: int) -> None:
-        set_window = self._client._set_window  # noqa: SLF001  # for this package
+        set_window = self._client.channel.set_window  # for this package
         self._token = set_window(self._token, self._mail_address, self._group_name, size, self._lease_s, self)
 
     def on_messages(self, batches: list[Batch]) -> None:
@@ -146,4 +147,4 @@ class Window:
 
     def forget(self) -> None:
         """After `close`: the window does not open again, so the connection expects nothing more for it."""
-        self._client._connection.exchange.end_request(self._token)  # noqa: SLF001  # for this package
+        self._client.channel.connection.exchange.end_request(self._token)  # for this package

@@ -13,23 +13,40 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
+from typing import Any, BinaryIO, Final, Protocol, Self
 
 from mq9.client.data.reference import PartChecker, Reference, too_large
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.blocking import FinishedBytes, also_blocking, finished, run_in_background
 from mq9.errors import Mq9Error, error
 
-if TYPE_CHECKING:
-    from mq9.client.requests.objects import ObjectStore
-
 LOADED_BYTES_MAX: Final = 256 * 1024 * 1024  # what the client holds in memory without an explicit request
+
+
+class ObjectSource(Protocol):
+    """What a download needs of a client."""
+
+    is_sync: bool
+
+    @property
+    def urls(self) -> list[str]:
+        """The servers that have the objects."""
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop of its connection."""
+
+    def would_deadlock(self) -> bool:
+        """Whether the connection needs the thread of the caller."""
+
+    async def get_parts(self, reference: Reference, first: int) -> list[bytes]:
+        """The next few parts, as the broker has them."""
 
 
 class Download:
     """The parts of one object."""
 
-    def __init__(self, store: ObjectStore, reference: Reference) -> None:
+    def __init__(self, store: ObjectSource, reference: Reference) -> None:
         self.store = store
         self.reference = reference
         self._checker = PartChecker(reference)
@@ -56,12 +73,12 @@ class Download:
         return run_in_background(self.read())
 
 
-def may_block(store: ObjectStore | None) -> bool:
+def may_block(store: ObjectSource | None) -> bool:
     """Whether the caller has no event loop, and can wait for a download from this store.
 
     A program that calls `run_until_complete` has not started the loop of its client yet.
     """
-    loop = None if store is None else store._connection.loop  # noqa: SLF001  # for this package
+    loop = None if store is None else store.loop  # for this package
     return running_loop() is None and (loop is None or loop.is_running() or loop.is_closed())
 
 
@@ -111,7 +128,7 @@ class Content(io.BufferedReader):
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
-    def _blocks_caller(self) -> bool:
+    def blocks_caller(self) -> bool:
         download = self._source.download
         return may_block(None if download is None else download.store)
 

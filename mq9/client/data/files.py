@@ -9,17 +9,14 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
-from mq9.client.data.content import Content, Download, may_block
+from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.reference import Reference, read_reference
 from mq9.client.runtime.blocking import FinishedBytes, also_blocking
 from mq9.errors import Mq9Error, error
-
-if TYPE_CHECKING:
-    from mq9.client.requests.objects import ObjectStore
 
 
 class File:
@@ -34,7 +31,7 @@ class File:
         known = getattr(self.source, "filename", None) or getattr(self.source, "name", None)
         self.name = name or (Path(known).name if isinstance(known, str) else "")
         self.media_type: str = media_type or getattr(source, "content_type", None) or ""
-        self.store: ObjectStore | None = None  # of a received file, whose `source` is a reference
+        self.store: ObjectSource | None = None  # of a received file, whose `source` is a reference
 
     def __repr__(self) -> str:
         return f"File({self.name!r})"
@@ -58,7 +55,7 @@ class File:
         """All of the content, in a function without `async`."""
         return self.open().read()
 
-    def _blocks_caller(self) -> bool:
+    def blocks_caller(self) -> bool:
         return may_block(self.store)
 
     @also_blocking(FinishedBytes)
@@ -80,7 +77,7 @@ class File:
         return core_schema.is_instance_schema(cls, serialization=writer)
 
 
-def stored_file(store: ObjectStore, reference: Reference) -> File:
+def stored_file(store: ObjectSource, reference: Reference) -> File:
     """The file that a reference stands for."""
     file = File(reference, name=reference.name, media_type=reference.media_type)
     file.store = store
@@ -92,7 +89,7 @@ def is_stored(value: Any) -> bool:
     return isinstance(value, File) and value.store is not None
 
 
-def with_files(value: Any, store: ObjectStore) -> Any:
+def with_files(value: Any, store: ObjectSource) -> Any:
     """A value from JSON, with a `File` for each reference."""
     if isinstance(value, list):
         return [with_files(item, store) for item in value]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 
 import msgspec
 
-from mq9.client.data.content import Content, Download, may_block
+from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.files import File, stored_file, with_files
 from mq9.client.data.older_forms import RenamedAttribute
 from mq9.client.data.reference import FILES, OBJECT, is_one_reference, read_reference, too_large
@@ -28,7 +28,6 @@ from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
     from mq9.client.data.sealing import Head
-    from mq9.client.requests.objects import ObjectStore
 
 Kind = TypeVar("Kind", bound="Message")
 
@@ -40,6 +39,13 @@ class Priority(StrEnum):
     URGENT = "urgent"
     NORMAL = "normal"
     LOW = "low"
+
+
+class RawReply(Protocol):
+    """A NATS message, as the transport returns it."""
+
+    data: bytes
+    headers: dict[str, str] | None
 
 
 class MessageSource(Protocol):
@@ -104,7 +110,7 @@ class Message:
     sealed_id: str = ""
     seal_error: str = ""
     _head: Head | None = field(default=None, repr=False, compare=False)
-    _objects: ObjectStore | None = field(default=None, repr=False, compare=False)
+    _objects: ObjectSource | None = field(default=None, repr=False, compare=False)
     _address: str = field(default="", repr=False, compare=False)
     _is_sync: bool = field(default=False, repr=False, compare=False)  # a synchronous client has returned it
 
@@ -175,7 +181,7 @@ class Message:
         """Write the content to a file, which appears only when it is complete. With `async`, await the result."""
         return self.open().save(path)
 
-    def _blocks_caller(self) -> bool:
+    def blocks_caller(self) -> bool:
         """A synchronous client also serves a thread that has an event loop, for example in a notebook."""
         if self._is_sync:
             return not isinstance(running_loop(), BackgroundLoop)
@@ -209,9 +215,28 @@ class Message:
         """
         await self._received_by().nack(self, delay_s=delay_s, reason=reason)
 
+    # --- For the client that has received the message ---------------------------------------------------------
+
     def set_source(self, source: MessageSource) -> None:
         """Set what `ack` and `nack` use."""
         self._source = source
+
+    def set_mail_address(self, mail_address: str) -> None:
+        """Set the public address of its mailbox."""
+        self._address = mail_address
+
+    def set_objects(self, objects: ObjectSource) -> None:
+        """Set where its files are downloaded from."""
+        self._objects = objects
+
+    def set_blocking(self) -> None:
+        """A synchronous client returns the message, so its methods wait for their results."""
+        self._is_sync = True
+
+    @property
+    def sealed_head(self) -> Head | None:
+        """The verified head of its envelope, if it was sealed."""
+        return self._head
 
     def _received_by(self) -> MessageSource:
         if self._source is None:

@@ -62,21 +62,22 @@ def _rename(arguments: dict[str, Any], older: str, method: str) -> None:
         arguments[new.implied] = True
 
 
-def accepts_handler(consume: Callable[Params, Result]) -> Callable[Params, Result]:
-    """`await client.consume(address, handler)` starts a consumer that calls `handler` in the background."""
+def accepts_handler(start: Callable[..., Any]) -> Callable[[Callable[Params, Result]], Callable[Params, Result]]:
+    """`await client.consume(address, handler)` calls `start`, for a consumer that runs `handler` in the background."""
 
-    @wraps(consume)
-    def call(*args: Params.args, **kwargs: Params.kwargs) -> Result:
-        handler = kwargs.pop("handler", None) or (args[2] if len(args) > 2 else None)
-        if handler is None:
-            return consume(*args[:2], **kwargs)  # type: ignore[arg-type]  # without the handler
-        warn("consume(address, handler)", "work(address, function)", stacklevel=3)
-        from mq9.client.compat import HandlerConsumer  # noqa: PLC0415  # it imports the client
+    def decorate(consume: Callable[Params, Result]) -> Callable[Params, Result]:
+        @wraps(consume)
+        def call(*args: Params.args, **kwargs: Params.kwargs) -> Result:
+            handler = kwargs.pop("handler", None) or (args[2] if len(args) > 2 else None)
+            if handler is None:
+                return consume(*args[:2], **kwargs)  # type: ignore[arg-type]  # without the handler
+            warn("consume(address, handler)", "work(address, function)", stacklevel=3)
+            mail_address = kwargs.pop("mail_address", None) or args[1]
+            return cast(Result, start(args[0], mail_address, handler, kwargs))
 
-        mail_address = kwargs.pop("mail_address", None) or args[1]
-        return cast(Result, HandlerConsumer(cast(Any, args[0]), cast(str, mail_address), cast(Any, handler), cast(Any, kwargs)))
+        return call
 
-    return call
+    return decorate
 
 
 class RenamedAttribute:

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from mq9.client.data.message import Message
-
-if TYPE_CHECKING:
-    from mq9.client.transport.pubsub import Msg
+from mq9.client.data.message import Message, RawReply
 
 _NO_SPAN: Final = nullcontext()
 
 
 @contextmanager
 def trace_request(
-    subject: str, payload: bytes, headers: dict[str, str], parts: list[Msg] | None
-) -> Iterator[Callable[[Msg], None]]:
+    subject: str, payload: bytes, headers: dict[str, str], parts: Sequence[RawReply] | None
+) -> Iterator[Callable[[RawReply], None]]:
     """Trace SEND, FETCH and ACK. Adds the context to `headers`. Yields the function that gets the reply."""
     from mq9 import tracing  # noqa: PLC0415  # needs OpenTelemetry
 
@@ -28,7 +25,7 @@ def trace_request(
         return
     with tracing.request_span(*target, payload, headers) as span:
 
-        def on_reply(msg: Msg) -> None:
+        def on_reply(msg: RawReply) -> None:
             if span.is_recording():
                 for part in parts or ():
                     tracing.add_link(span, part.headers or {}, (part.headers or {}).get("mq9-msg-id", ""))
@@ -45,11 +42,12 @@ def add_context(headers: dict[str, str]) -> None:
         propagate.inject(headers)
 
 
-def trace_processing(mail_address: str, message: Message, group_name: str) -> AbstractContextManager[object]:
-    """Continue the trace of the sender while a handler runs."""
+def trace_processing(
+    mail_address: str, message: Message, group_name: str, waits: tuple[type[Exception], ...] = ()
+) -> AbstractContextManager[object]:
+    """Continue the trace of the sender while a handler runs. The exceptions in `waits` are no errors."""
     if "opentelemetry.trace" not in sys.modules:
         return _NO_SPAN
-    from mq9.client.tasks.task import RetryLater  # noqa: PLC0415  # its module imports this one
     from mq9.tracing import process_span  # noqa: PLC0415  # needs OpenTelemetry
 
-    return process_span(mail_address, message, group_name, waits=(RetryLater,))
+    return process_span(mail_address, message, group_name, waits=waits)

@@ -22,13 +22,13 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import Any, Final, TypedDict
 
 import msgspec
 
-from mq9.client.data.message import Capability, Message, Priority
+from mq9.client.data.message import Capability, Message, Priority, RawReply
 from mq9.client.data.sealing import Sealer, header, new_head, new_id
 from mq9.client.data.spans import add_context
 from mq9.client.data.times import Duration, Moment, seconds, seconds_list
@@ -37,9 +37,6 @@ from mq9.errors import Mq9Error, error, from_reply
 from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_MAX
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.headers import HIDDEN_HEADERS, USUAL_DELIVERY
-
-if TYPE_CHECKING:
-    from mq9.client.transport.pubsub import Msg
 
 PREFIX: Final = "$mq9.AI."
 STATUS: Final = "Status"  # the header in which `read_headers` returns the number of a status line
@@ -559,7 +556,7 @@ def _sender_headers(headers: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in headers.items() if name.lower() not in HIDDEN_HEADERS} if headers else {}
 
 
-def fetched_messages(last: Msg, parts: list[Msg]) -> list[Message]:
+def fetched_messages(last: RawReply, parts: Sequence[RawReply]) -> list[Message]:
     """The messages of a FETCH reply in either form.
     `last` is the end marker of a stream, or the single JSON reply."""
     if last.headers and last.headers.get(STATUS) == STREAM_END:
@@ -578,7 +575,7 @@ class _LeaseLength(msgspec.Struct):
 _lease_length: Final = msgspec.json.Decoder(_LeaseLength)
 
 
-def lease_length_s(last: Msg, requested_ms: object) -> float:
+def lease_length_s(last: RawReply, requested_ms: object) -> float:
     """The length of the lease: as requested, or as the mailbox defines it. Older brokers do not say it."""
     if isinstance(requested_ms, int):
         return requested_ms / 1000

@@ -13,12 +13,12 @@ import msgspec
 from mq9.client.data.values import encode_json
 from mq9.client.durable.call_sites import use_of_ask
 from mq9.client.durable.questions import AnswerRules, AskOptions
-from mq9.client.runs.history import ANSWER, Call, check_name, input_json, unnamed_question
+from mq9.client.runs.history import ANSWER, Call, input_json, unnamed_question
 from mq9.client.runs.run import Run
 from mq9.client.runs.snapshots import Asked, Snapshot
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.task import TaskFailed
-from mq9.client.tasks.task_records import result_in
+from mq9.client.tasks.task_records import check_name, result_in
 
 _REF_BITS: Final = 48  # JSON keeps such a number exactly in every language
 
@@ -36,7 +36,7 @@ async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, opt
     if not run.link.current.task:
         raise TaskFailed(f"nobody can answer {question!r}, because the message was not sent with `submit`")
     question = msgspec.json.decode(encode_json(question, "question"))  # as the next run finds it
-    rules = AnswerRules(options, is_sealed=run.link.head is not None)
+    rules = AnswerRules(options, is_sealed=run.link.is_sealed)
     run.begin_wait("ask")
     if name is None:
         call = unnamed_question(run.history.secret, question)

@@ -31,9 +31,9 @@ class KeyedSteps:
     """Without `repeats_output`, a stored step does not emit its parts again: see `repeat_output`."""
 
     def __init__(self, task: RunningTask, *, repeats_output: bool = True) -> None:
-        self.loop: asyncio.AbstractEventLoop = task._link.loop
-        self.is_sealed = task._link.head is not None
-        self._task, self._link, self._run = task, task._link, task._open_run()
+        self.loop: asyncio.AbstractEventLoop = task.link.loop
+        self.is_sealed = task.link.is_sealed
+        self._task, self._link, self._run = task, task.link, task.open_run()
         self._repeats_output = repeats_output
 
     @property

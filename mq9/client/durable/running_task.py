@@ -74,7 +74,7 @@ class RunningTask:
     If the message belongs to no task, it has no caller and cannot wait, and `step` and `save` store nothing.
     """
 
-    _yields_place = False  # a parent calls `make_room` when its subtasks are blocked
+    yields_place = False  # a parent calls `make_room` when its subtasks are blocked
 
     def __init__(
         self, client: CommandClient, message: Message, lease: Callable[[], Lease | None], reading: Reading | None = None,
@@ -87,9 +87,9 @@ class RunningTask:
         self._snapshot: Any = None
         self._has_read_snapshot = False
         self.limit_end_s = math.inf  # when the time limit of the attempt ends, by `time.monotonic`
-        self._link = TaskLink(client, message, lease)
+        self.link = TaskLink(client, message, lease)
         self._cleanup_of = header(message.headers, CLEANUP_OF) if message.headers and message.task else None
-        self.is_loaded = self._link.head is None and (message.attempt == 1 or not message.task)  # nothing is saved
+        self.is_loaded = not self.link.is_sealed and (message.attempt == 1 or not message.task)  # nothing is saved
         self._reading = reading
         self._make_room = make_room
         self._has_updated_state = False  # with `update`
@@ -124,13 +124,13 @@ class RunningTask:
     def _step(
         self, name: str, function: Callable[..., Any], args: tuple[Any, ...], keywords: dict[str, Any], in_thread: InThread | None
     ) -> Coroutine[Any, Any, Any]:
-        self._link.check_running("step")
-        with self._link.own_call():
+        self.link.check_running("step")
+        with self.link.own_call():
             return self._begin_step(plan_step("step", name, function, args, keywords), in_thread)
 
     def _begin_step(self, plan: StepPlan, in_thread: InThread | None = None) -> Coroutine[Any, Any, Any]:
         """This is no coroutine, so that steps that run at the same time are counted in the order of their calls."""
-        run, call = self._open_run(), None
+        run, call = self.open_run(), None
         if self.id and run.step is None:
             run.become_durable()
             call = run.history.call(STEP, plan.name, plan.input, has_place=bool(plan.input) and run.is_in_function)
@@ -140,17 +140,17 @@ class RunningTask:
     def step_key(self) -> str:
         """Names the running step for other systems, as their idempotency key: the same text in each try and each run."""
         scope = current_step.get()
-        if scope is None or scope.link is not self._link:
-            with self._link.own_call():
+        if scope is None or scope.link is not self.link:
+            with self.link.own_call():
                 raise error("INVALID_REQUEST", reason="only the function of a step of a task has a `step_key`")
         return scope.key
 
     def count_model_call(self, model: str, *, input_tokens: int = 0, output_tokens: int = 0) -> None:
         """Inside a step: store with it that it has called a language model. The task shows the sum, with that of its subtasks."""
         scope = current_step.get()
-        with self._link.own_call():
+        with self.link.own_call():
             usage = checked_usage(input_tokens, output_tokens)
-            if scope is not None and scope.link is self._link:
+            if scope is not None and scope.link is self.link:
                 scope.model_calls.append((str(model), usage))
             elif self.id:
                 raise error("INVALID_REQUEST", reason="call `count_model_call` inside the step that calls the model")
@@ -160,18 +160,18 @@ class RunningTask:
 
         The task needs no worker meanwhile. The run ends here, and in the next one this call returns.
         """
-        self._link.check_running("sleep")
-        with self._link.own_call():
-            await sleeps.sleep(self._open_run(), name, duration, at)
+        self.link.check_running("sleep")
+        with self.link.own_call():
+            await sleeps.sleep(self.open_run(), name, duration, at)
 
     async def wait_for(self, name: str, *, timeout_s: Duration | None = None, default: Any = None, type: Any = None) -> Any:  # noqa: A002
         """The value of the next signal with this name, from `Task.signal`. The task waits for it without a worker.
 
         After `timeout_s`, this returns `default`; with 0, it only looks. With `type`, it ignores values that do not fit.
         """
-        self._link.check_running("wait_for")
-        self._signals = self._signals or Signals(self._open_run())
-        with self._link.own_call():
+        self.link.check_running("wait_for")
+        self._signals = self._signals or Signals(self.open_run())
+        with self.link.own_call():
             return await self._signals.wait_for(name, timeout_s, default, type)
 
     async def ask(self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]) -> Any:
@@ -180,18 +180,18 @@ class RunningTask:
         The run ends here. When the answer has arrived, the function starts again, and this call returns the answer.
         Without a `name`, the question must be the same in each run.
         """
-        self._link.check_running("ask")
-        with self._link.own_call():
-            return await asking.ask(self._open_run(), self._stored, question, name, asking.with_inferred_type(options))
+        self.link.check_running("ask")
+        with self.link.own_call():
+            return await asking.ask(self.open_run(), self._stored, question, name, asking.with_inferred_type(options))
 
     async def on_abort(self, name: str, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
         """Add a step that runs only if the task is canceled or fails, also while it waits. The last one runs first.
 
         The arguments are those of `step`. Call this before the step that it undoes, because the task can end during that step.
         """
-        self._link.check_running("on_abort")
-        with self._link.own_call():
-            await add_cleanup(self._open_run(), plan_step("on_abort", name, function, args, keywords), self._cleanups)
+        self.link.check_running("on_abort")
+        with self.link.own_call():
+            await add_cleanup(self.open_run(), plan_step("on_abort", name, function, args, keywords), self._cleanups)
 
     # --- For the function: other agents -----------------------------------------------------------------------
 
@@ -202,10 +202,10 @@ class RunningTask:
 
         In a later run, the same call returns the same subtask. If the payload can differ then, the call needs a `name`.
         """
-        self._link.check_running("submit")
+        self.link.check_running("submit")
         if self._subtasks is None:
-            self._subtasks = Subtasks(self._open_run(), self._live_output, self._give_up_place, yields_place=self._yields_place)
-        with self._link.own_call():
+            self._subtasks = Subtasks(self.open_run(), self._live_output, self._give_up_place, yields_place=self.yields_place)
+        with self.link.own_call():
             return await self._subtasks.submit(mail_address, payload, name, options)
 
     async def call(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> Any:
@@ -236,10 +236,10 @@ class RunningTask:
 
         The broker stores both or nothing. So the message arrives exactly once, even if this program crashes.
         """
-        if self._link.has_ended:
+        if self.link.has_ended:
             raise too_late("send")
-        with self._link.own_call():
-            send = new_send(self._link, mail_address, payload, options)
+        with self.link.own_call():
+            send = new_send(self.link, mail_address, payload, options)
         step = self._run and self._run.step
         (step.sends if step else self._sends).append(send)
 
@@ -260,12 +260,12 @@ class RunningTask:
 
         For a run that has read it, it replaces the steps and answers before it. So the function must continue from there.
         """
-        self._link.check_running("save")
-        with self._link.own_call():
+        self.link.check_running("save")
+        with self.link.own_call():
             value = _json(snapshot, "snapshot")
             self._snapshot = snapshot
             if self.id:
-                await self._save(self._open_run(), value)
+                await self._save(self.open_run(), value)
 
     async def _save(self, run: Run, value: msgspec.Raw) -> None:
         await run.waits.enter()
@@ -273,22 +273,22 @@ class RunningTask:
             await run.flush()
             sends, floor = await self._take_sends(), run.history.floor_for_snapshot()
             if not run.is_collecting:
-                first = None if self._link.first is self._link.current else self.message
-                await self._link.update(snapshot=self._stored.stored(value, first, floor=floor), sends=sends)
+                first = None if self.link.first is self.link.current else self.message
+                await self.link.update(snapshot=self._stored.stored(value, first, floor=floor), sends=sends)
                 self._stored.on_saved(self._snapshot, value, floor)
             run.on_saved(floor)
 
     async def progress(self, value: Any) -> None:
         """Tell everyone who watches the task how far it is. `value` is anything that JSON can represent."""
-        self._link.check_running("progress")
-        with self._link.own_call():
+        self.link.check_running("progress")
+        with self.link.own_call():
             event, run = _json(value, "progress"), self._run
             if self.id and run is None:
-                await self._link.update(event=event)
+                await self.link.update(event=event)
             elif self.id and run is not None and not run.is_repeating:
                 await run.waits.enter()
                 with run.waits.work():
-                    await self._link.update(event=event)
+                    await self.link.update(event=event)
 
     def emit(self, value: Any) -> None:
         """Add a part to the live output that `Task.stream` returns, for example some words of a model.
@@ -296,10 +296,10 @@ class RunningTask:
         This never waits, and any thread can call it. `value` is anything that JSON can represent, up to 64 KiB. The broker stores
         parts only with their step, so the result must be complete without them.
         """
-        if self._link.stopped_by is not None:  # this also ends a function in a thread
-            raise self._link.stopped_by.with_traceback(None)
+        if self.link.stopped_by is not None:  # this also ends a function in a thread
+            raise self.link.stopped_by.with_traceback(None)
         run = self._run
-        if self._link.has_ended:
+        if self.link.has_ended:
             raise too_late("emit")
         part = encode_json(value, "part")
         if self.id and not (run is not None and run.is_collecting):
@@ -310,11 +310,11 @@ class RunningTask:
     @property
     def stopped_by(self) -> Mq9Error | None:
         """Why the program must stop its work."""
-        return self._link.stopped_by
+        return self.link.stopped_by
 
     @stopped_by.setter
     def stopped_by(self, reason: Mq9Error | None) -> None:
-        self._link.stopped_by = reason
+        self.link.stopped_by = reason
 
     @property
     def is_suspended(self) -> bool:
@@ -324,11 +324,11 @@ class RunningTask:
     @property
     def is_acknowledged(self) -> bool:
         """Whether the function has acknowledged its message itself."""
-        return self._link.lease() is None and self.stopped_by is None
+        return self.link.lease() is None and self.stopped_by is None
 
     async def load(self) -> None:
         """Get what earlier runs have stored. Raises NOT_SEALED if the message and the snapshot do not belong together."""
-        link = self._link
+        link = self.link
         self._stored = stored = await load_snapshot(link)
         link.first.headers = {name: value for name, value in link.first.headers.items() if name != CONTINUED}
         self.message, self._snapshot, self.is_loaded = link.first, stored.value, True
@@ -336,7 +336,7 @@ class RunningTask:
             store = StepStore(link, link.name)
             self._run = self._new_run(store, await store.load() if stored.step_count else [])
 
-    async def _execute(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]]) -> Any:
+    async def execute(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]]) -> Any:
         """Run the function, or the clean-up of its task."""
         try:
             result = await (function(self) if self._cleanup_of is None else self._clean_up(function, self._cleanup_of))
@@ -352,7 +352,7 @@ class RunningTask:
         return result
 
     async def _clean_up(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], name: str) -> None:
-        link, own_run, store = self._link, self._open_run(), StepStore(self._link, name)
+        link, own_run, store = self.link, self.open_run(), StepStore(self.link, name)
         history = History(await store.load(), floor=0, secret=self.message.sealed_id, may_skip=lambda: False)
 
         async def has_all() -> bool:
@@ -370,7 +370,7 @@ class RunningTask:
     def end(self) -> None:
         """The function has ended. Calls that it has left running elsewhere get an error."""
         with self._lock:
-            self._link.has_ended = True
+            self.link.has_ended = True
         if self._run is not None:
             self._run.waits.close()
         if self._subtasks is not None:
@@ -400,7 +400,7 @@ class RunningTask:
         sends = await self._take_sends() if self._sends else None
         try:
             if self.id:
-                await store_result(self._link, result, sends)
+                await store_result(self.link, result, sends)
             elif sends:
                 await self.acknowledge(outcome="done", sends=sends)
         except (Closed, DeliveryLost, TaskEnded):
@@ -418,7 +418,7 @@ class RunningTask:
         """Report that another attempt would fail too."""
         reason = short_reason(failure.reason)
         fields: dict[str, Any] = {"reason": reason, "traceback": traceback}
-        if self._link.head is not None:  # only the caller gets the text
+        if self.link.is_sealed:  # only the caller gets the text
             fields = {"reason": TaskFailed.__name__, "result": _json(reason, "reason")}
         try:
             await self._end(failure.state, fields)
@@ -429,14 +429,14 @@ class RunningTask:
 
     async def _end(self, state: str, fields: dict[str, Any]) -> None:
         if self.id:
-            await self._link.update(state=state if state in UNFINISHED else "failed", **fields)
+            await self.link.update(state=state if state in UNFINISHED else "failed", **fields)
         else:
             await self.acknowledge(outcome="dead", reason=fields["reason"])
 
     async def acknowledge(self, **options: Any) -> None:
         """Report the outcome of the message; see `Client.ack`."""
-        client, msg_ids = self._link.client, [self._link.current.msg_id]
-        await self._link.repeat(
+        client, msg_ids = self.link.client, [self.link.current.msg_id]
+        await self.link.repeat(
             lambda lease: client.ack(lease.mail_address, lease.group_name, msg_ids, fence=lease.fence or None, **options)
         )
 
@@ -445,7 +445,7 @@ class RunningTask:
         fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(WAIT_S * 1000), "objects": True}
         while True:
             try:
-                await self._link.command("TASK.GET", fields)
+                await self.link.command("TASK.GET", fields)
             except (DeliveryLost, TaskEnded):
                 return
 
@@ -454,14 +454,15 @@ class RunningTask:
         values = {name: _json(value, name) if name in VALUES else value for name, value in fields.items()}
         if state != "working":
             await self.flush_output()
-        await self._link.update(state=state, **values)
+        await self.link.update(state=state, **values)
         self._has_updated_state = state != "working"
 
     # --- The parts of a run -----------------------------------------------------------------------------------
 
-    def _open_run(self) -> Run:
+    def open_run(self) -> Run:
+        """The history and the waits of this run. Most functions never need them."""
         if self._run is None:
-            self._run = self._new_run(StepStore(self._link, self._link.name), [])
+            self._run = self._new_run(StepStore(self.link, self.link.name), [])
         return self._run
 
     def _new_run(self, store: StepStore, rows: list[Row]) -> Run:
@@ -474,7 +475,7 @@ class RunningTask:
             secret=self.message.sealed_id,
             may_skip=lambda: self._has_read_snapshot,
         )
-        run = Run(self._link, store, history, Waits(self._hand_over, self._has_backlog, self._link.client.linger_s))
+        run = Run(self.link, store, history, Waits(self._hand_over, self._has_backlog, self.link.client.linger_s))
         if rows:
             run.become_durable()
         return run
@@ -482,14 +483,14 @@ class RunningTask:
     def _live_output(self) -> RunOutput:
         with self._lock:
             if self._output is None:
-                self._output = RunOutput(self._link, self._reading)
-                if self._link.has_ended:
+                self._output = RunOutput(self.link, self._reading)
+                if self.link.has_ended:
                     self._output.sender.close()
             return self._output
 
     def _in_thread(self, function: Callable[[], Any]) -> Awaitable[Any]:
         self._threads = self._threads or FunctionThreads(STEP_THREADS_MAX, "mq9-step")
-        return self._link.loop.run_in_executor(self._threads, function)
+        return self.link.loop.run_in_executor(self._threads, function)
 
     def _give_up_place(self) -> None:
         if self._make_room is not None:
@@ -500,17 +501,17 @@ class RunningTask:
         sends, self._sends = self._sends, []
         if self._run is not None and self._run.is_durable:
             sends = unsent(self._run, sends)
-        return await send_items(self._link, sends)
+        return await send_items(self.link, sends)
 
     async def _has_backlog(self) -> bool:
         try:
-            return bool((await self._link.read_queue()).get("backlog"))
+            return bool((await self.link.read_queue()).get("backlog"))
         except Mq9Error:  # the end of the run reports it
             return False
 
     async def _hand_over(self, waits: list[Wait]) -> None:
         """Give the task back to the broker, with what it waits for. Of several questions, the next runs ask the others."""
-        run, stored = self._open_run(), self._stored
+        run, stored = self.open_run(), self._stored
         asked = next((wait.question for wait in waits if wait.question is not None), None)
         await run.flush()
         fields: dict[str, Any] = {}
@@ -518,7 +519,7 @@ class RunningTask:
             self._sends = unsent(run, self._sends)  # they stay if the broker refuses the request
             fields["wait"] = wait_fields(waits, is_asking=asked is not None) or None
             fields["steps"] = [run.store.item(send.row) for send in self._sends if send.row is not None] or None
-        fields["sends"] = await send_items(self._link, self._sends)
+        fields["sends"] = await send_items(self.link, self._sends)
         # The next run repeats what a durable one has done to the saved object. Other runs store their changes with a question.
         is_as_saved = run.is_durable and self._snapshot is stored.value
         snapshot = partial(stored.stored, stored.json if is_as_saved else _json(self._snapshot, "snapshot"))
@@ -528,7 +529,7 @@ class RunningTask:
         elif stored.is_record:  # the next run gets the first message, and no answer
             fields["snapshot"] = snapshot(None)
         await self.flush_output()
-        await self._link.update(**fields)
+        await self.link.update(**fields)
 
 
 async def _hand_over_nothing(_: list[Wait]) -> None:

@@ -6,8 +6,9 @@ import time
 from typing import Final
 
 from mq9.client.data.times import Duration, Moment, moment_s, seconds
-from mq9.client.runs.history import SLEEP, check_name
+from mq9.client.runs.history import SLEEP
 from mq9.client.runs.run import Run
+from mq9.client.tasks.task_records import check_name
 from mq9.errors import error
 from mq9.limits import DELAY_S_MAX
 from mq9.protocol.duration import milliseconds
@@ -26,7 +27,7 @@ async def sleep(run: Run, name: str, duration: Duration | None, at: Moment | Non
         raise error("INVALID_REQUEST", reason=f"a sleep can last {DELAY_S_MAX // 86_400} days; sleep several times for more")
     run.begin_wait("sleep")
     run.become_durable()
-    call, is_sealed = run.history.call(SLEEP, name), run.link.head is not None
+    call, is_sealed = run.history.call(SLEEP, name), run.link.is_sealed
     row = await run.find(SLEEP, call)
     if row is None:
         await run.begin_new_work()

@@ -25,14 +25,14 @@ import msgspec
 
 from mq9.client.data.times import Duration, seconds, seconds_list
 from mq9.client.durable.step_types import Convert, declared_type, result_converter
-from mq9.client.runs.history import FAILURE, STEP, Call, Row, check_name, input_json
+from mq9.client.runs.history import FAILURE, STEP, Call, Row, input_json
 from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.run import Run, StepScope, current_step
 from mq9.client.runs.run_output import RunOutput, Source
 from mq9.client.runs.sends import send_items
 from mq9.client.runs.step_store import result_value
 from mq9.client.tasks.task import RetryLater, TaskFailed
-from mq9.client.tasks.task_records import result_in
+from mq9.client.tasks.task_records import check_name, result_in
 from mq9.errors import Mq9Error, error
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import describe, short_reason
@@ -182,7 +182,7 @@ class Step:
         row = call.row(FAILURE, {_NESTED_KEYS: not self._shares_key})
         if self._positions:
             row.value[_POSITIONS] = dict(self._positions)
-        row.error = type(failure).__name__ if run.link.head is not None else short_reason(describe(failure))
+        row.error = type(failure).__name__ if run.link.is_sealed else short_reason(describe(failure))
         final = self._final_failure(failure, number)
         if final is None and plan.attempts is not None:
             log.warning("try %d of the step %s has failed: %s", number, call.name, row.error)

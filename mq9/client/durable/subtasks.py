@@ -28,13 +28,13 @@ from mq9.client.data.sealing import new_id
 from mq9.client.data.values import FileInValue, encode_payload, is_file
 from mq9.client.data.wire import Payload, SendOptions, check_mailbox, send_item
 from mq9.client.requests.agent_addresses import find_agent
-from mq9.client.runs.history import RESULT, SUBTASK, Call, check_name, input_json
-from mq9.client.runs.live_output import Part
+from mq9.client.runs.history import RESULT, SUBTASK, Call, input_json
 from mq9.client.runs.run import Run
 from mq9.client.runs.run_output import RunOutput, Source
 from mq9.client.runs.sends import address_of
 from mq9.client.runs.waits import Wait
-from mq9.client.tasks.task import ENDED, Task, TaskFailed, TaskStatus, submitted_task
+from mq9.client.tasks.task import ENDED, Task, TaskFailed, TaskReader, TaskStatus, submitted_task
+from mq9.client.tasks.task_records import Part, check_name
 from mq9.errors import Mq9Error, NotFound, error
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.address import public_address
@@ -145,7 +145,7 @@ class Subtasks:
 
     async def _start(self, mail_address: str, key: str, payload: Payload, options: SendOptions, call: Call | None) -> _Child:
         run, client = self._run, self._client
-        used, address = client.own_mailboxes.get(mail_address), client._destination(mail_address)  # noqa: SLF001  # for this package
+        used, address = client.own_mailboxes.get(mail_address), client.channel.destination(mail_address)  # for this package
         if run.is_collecting:  # the function may need nothing but the object
             return _Child(f"{public_address(address)}/unknown", call)
         if child_round := self._round_of(key):
@@ -189,37 +189,25 @@ class Subtasks:
             self._watcher.cancel()
 
 
-class Subtask(Task):
-    """A child as its parent has it: `result` lets the run end while it waits, and `stream` knows what the parent passes on."""
+class _SubtaskReader(TaskReader):
+    """Records the outcome of a child in the history of its parent, which can be suspended while it waits."""
 
-    def __init__(self, run: Run, child: _Child, output: Callable[[], RunOutput]) -> None:
+    def __init__(self, run: Run, child: _Child) -> None:
         super().__init__(run.link.client, child.id)
         self._run = run
         self._child = child
-        self._output = output
         self._needs_row = child.outcome is None
-        self._passed_on = Source()
 
     @property
-    def _is_in_run(self) -> bool:
+    def is_in_run(self) -> bool:
         return not self._run.link.has_ended and asyncio.get_running_loop() is self._run.link.loop
 
-    async def result(self, *, timeout_s: float | None = None) -> Any:
-        outcome = self._child.outcome or {}
-        if "result" in outcome:
-            return outcome["result"]
-        if not self._is_in_run:
-            return await super().result(timeout_s=timeout_s)
-        status, has_files = await self._completed(timeout_s)
-        with self._run.waits.work():
-            return await self._result_of(status, has_files)
-
-    async def _completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
+    async def completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
         outcome = self._child.outcome or {}
         if "reason" in outcome:
             raise TaskFailed(outcome["reason"], state=outcome["state"])
-        if not self._is_in_run:
-            return await super()._completed(timeout_s)
+        if not self.is_in_run:
+            return await super().completed(timeout_s)
         try:
             status, has_files = await self._wait_for_end(timeout_s)
         except TaskFailed as failure:
@@ -230,7 +218,7 @@ class Subtask(Task):
         return status, has_files
 
     async def _wait_for_end(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
-        run, child, completed = self._run, self._child, partial(super()._completed, timeout_s)
+        run, child, completed = self._run, self._child, partial(super().completed, timeout_s)
         if child.outcome is None and run.is_collecting:
             await run.halt()
         await run.waits.enter()
@@ -238,18 +226,40 @@ class Subtask(Task):
             if timeout_s is not None or run.step is not None or not child.node:
                 return await completed()
             # On a slow connection, each run would otherwise end before it has the reply.
-            if child.is_known and run.is_durable and (reply := await self._get(limit=0))["state"] in ENDED:
-                return self._outcome(reply)
+            if child.is_known and run.is_durable and (reply := await self.get(limit=0))["state"] in ENDED:
+                return self.outcome(reply)
         return await run.waits.wait(Wait(child=child.node), completed)
 
     async def _record(self, outcome: dict[str, Any], failure: str = "") -> None:
         if self._needs_row and self._child.call is not None:
             self._needs_row = False
-            if self._seal is not None and self._run.link.head is None:  # the rows of a plain parent are plain
+            if self.seal is not None and not self._run.link.is_sealed:  # the rows of a plain parent are plain
                 outcome = {}
             row = self._child.call.row(RESULT, {"id": self.id, **outcome})
             row.error = failure
             await self._run.record(row)
+
+
+class Subtask(Task):
+    """A child as its parent has it: `result` lets the run end while it waits, and `stream` knows what the parent passes on."""
+
+    def __init__(self, run: Run, child: _Child, output: Callable[[], RunOutput]) -> None:
+        super().__init__(run.link.client, child.id)
+        self.reader: _SubtaskReader = _SubtaskReader(run, child)
+        self._run = run
+        self._child = child
+        self._output = output
+        self._passed_on = Source()
+
+    async def result(self, *, timeout_s: float | None = None) -> Any:
+        outcome = self._child.outcome or {}
+        if "result" in outcome:
+            return outcome["result"]
+        if not self.reader.is_in_run:
+            return await super().result(timeout_s=timeout_s)
+        status, has_files = await self.reader.completed(timeout_s)
+        with self._run.waits.work():
+            return await self.reader.result_of(status, has_files)
 
     async def stream(self, *, after: str | None = None, questions: bool = False) -> AsyncIterator[Part]:
         async for part in self._items(after, questions=questions):
@@ -260,7 +270,7 @@ class Subtask(Task):
         """`Task.stream`. The run does not end meanwhile, because its task would not continue for a part."""
         if not self._run.is_collecting:
             with self._run.waits.work():
-                async for part in self._parts(after, questions=questions):
+                async for part in self.reader.parts(after, questions=questions):
                     after = part.cursor
                     yield part
         try:

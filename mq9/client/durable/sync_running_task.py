@@ -14,12 +14,12 @@ from mq9.client.durable.asking import with_inferred_type
 from mq9.client.durable.questions import AskOptions
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.durable.subtasks import Subtask
-from mq9.client.runs.live_output import Part
 from mq9.client.runs.nested_keys import calling_thread
 from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.green import Handover
 from mq9.client.tasks.sync_task import SyncTask, Wait, iterate
+from mq9.client.tasks.task_records import Part
 
 Result = TypeVar("Result")
 
@@ -34,7 +34,7 @@ class SyncRunningTask:
         self.message = task.message
         self._snapshot = task._snapshot  # noqa: SLF001  # for this package
         self._task = task
-        self._link = task._link  # noqa: SLF001  # for this package
+        self._link = task.link  # for this package
 
     @property
     def snapshot(self) -> Any:

@@ -10,11 +10,12 @@ from typing import Any, Final
 
 from mq9.client.data.sealing import TaskSeal
 from mq9.client.data.times import Duration, seconds
-from mq9.client.runs.history import SIGNAL, WAIT, Call, check_name
+from mq9.client.runs.history import SIGNAL, WAIT, Call
 from mq9.client.runs.run import Run
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.inputs import value_converter
 from mq9.client.tasks.task import WAIT_S
+from mq9.client.tasks.task_records import check_name
 from mq9.errors import Mq9Error
 from mq9.protocol.duration import milliseconds
 
@@ -90,7 +91,7 @@ class Signals:
             try:
                 convert(signal.value)
             except ValueError as failure:
-                problem = "" if self._run.link.head is not None else f": {failure}"
+                problem = "" if self._run.link.is_sealed else f": {failure}"
                 log.warning("signal %d of a task does not have the type that `wait_for` needs%s", signal.number, problem)
             else:
                 return signal

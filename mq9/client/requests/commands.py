@@ -10,22 +10,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 import msgspec
 
-from mq9.client.data.message import AgentAddress, Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
+from mq9.client.data.message import Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
 from mq9.client.data.older_forms import accepts_older
-from mq9.client.data.results import as_receipt, read_mailbox_info, read_mailbox_page, read_receipt
+from mq9.client.data.results import as_receipt, read_mailbox_page, read_receipt
 from mq9.client.data.sealing import Head, Sealer, new_head, new_id
 from mq9.client.data.times import moment_s, seconds
 from mq9.client.data.values import is_file
 from mq9.client.data.wire import (
-    STATUS,
-    STREAM_END,
     AckOptions,
     DiscoverFilters,
     FetchOptions,
@@ -39,25 +36,22 @@ from mq9.client.data.wire import (
     check_options,
     encode_message,
     fetched_messages,
-    is_streamed,
     json_body,
     json_messages,
     lease_length_s,
     mailbox_fields,
     reply_fields,
     send_headers,
-    streamed_message,
     subject,
-    take_context,
     update_fields,
-    usual_message,
 )
 from mq9.client.requests.ack_ids import AckIds
 from mq9.client.requests.agent_addresses import Names, find_agent, finds_agent, knows_agent, looks_like_address, resolve
+from mq9.client.requests.channel import Batch, Channel, WindowEvents  # noqa: F401  # earlier releases had them here
 from mq9.client.requests.objects import ObjectStore
 from mq9.client.requests.repeats import RepeatedMessages
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
-from mq9.client.transport.retry import MODEL_PATIENCE, Attempts
+from mq9.client.transport.retry import MODEL_PATIENCE
 from mq9.errors import (
     AlreadyExists,
     DeliveryLost,
@@ -66,11 +60,9 @@ from mq9.errors import (
     NotFound,
     RequestError,
     UnavailableError,
-    error,
     from_reply,
 )
 from mq9.limits import FETCH_MESSAGES_DEFAULT
-from mq9.nats.replies import Delivery, publish, read_headers
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason
@@ -83,23 +75,6 @@ FETCH_WAIT_S: Final = 0.5
 
 Result = TypeVar("Result")
 EncodedMessage = tuple[bytes, dict[str, str]]  # as `encode_message` returns it
-# The messages of one lease. In a window: one message, and the subject for its outcome. Otherwise the subject is empty.
-Batch = tuple[list[Message], bytes]
-
-
-class WindowEvents(Protocol):
-    """What happens to a window."""
-
-    worker: str | None  # the name of the program, if it runs a function
-
-    def on_messages(self, batches: list[Batch]) -> None:
-        """Messages have arrived."""
-
-    def on_end(self) -> None:
-        """The broker has confirmed the end of the window."""
-
-    def on_lost(self, *, is_refused: bool = False) -> None:
-        """The window has ended by itself: the connection is lost, or the broker knows no windows."""
 
 
 class Leased(list[Message]):
@@ -124,12 +99,12 @@ class CommandClient:
         self.sealer = sealer or Sealer(options.get("key"), options.get("agents"), options.get("tenant"))
         self._connection = Connection(server_list(servers), options)
         self._options = options
+        self.channel = Channel(self, self._connection)
         self.objects = ObjectStore(self)
         self._ids = IdSource()
         self._ack_ids = AckIds(self._ids.next)
         self._reply_form = ReplyForm()
         self._repeated = RepeatedMessages()
-        self._is_closing = False
         self.own_mailboxes: dict[str, str] = {}  # complete addresses of agents that this client can read, by public address
         self.own_agents: dict[str, str] = {}  # the same by name
         self.names = Names()
@@ -139,7 +114,7 @@ class CommandClient:
         """The number of connections so far: 1 after connecting, and one more after each reconnect."""
         return self._connection.generation
 
-    def _on_loop(self, loop: asyncio.AbstractEventLoop) -> CommandClient:
+    def on_loop(self, loop: asyncio.AbstractEventLoop) -> CommandClient:
         """A client for the same broker whose connection belongs to `loop`: this one, or another one that connects on demand."""
         if self._connection.loop is loop:
             return self
@@ -150,41 +125,16 @@ class CommandClient:
 
     async def close(self) -> None:
         """Reject new calls, and close the connection now."""
-        self._is_closing = True
+        self.channel.is_closing = True
         await self._connection.close()
-
-    def _check_open(self) -> None:
-        """Raise an error if the client is closed, or not connected yet."""
-        if self._is_closing:
-            raise error("INVALID_REQUEST", reason="the client is closed")
-        self._connection.check_open()
-
-    def _attempts(self, timeout_s: float | None) -> Attempts:
-        if self._is_closing or self._connection.is_closed:
-            self._check_open()
-        return Attempts(self.timeout_s if timeout_s is None else timeout_s)
-
-    def _subject(self, command: str, mail_address: str, *arguments: str) -> str:
-        """The subject of a command for the owner of a mailbox. For the agents of this program, the public address is enough."""
-        return subject(command, self._complete(mail_address), *arguments)
-
-    def _complete(self, mail_address: str) -> str:
-        """The complete address, if this client or another one of the program runs the agent."""
-        own = self.own_mailboxes.get(mail_address)
-        return own or (mail_address.mailbox if isinstance(mail_address, AgentAddress) else mail_address)
-
-    def _destination(self, mail_address: str) -> str:
-        """The address for sending. It differs if the program uses a name, or the address of an earlier release."""
-        own = self.own_mailboxes.get(mail_address)
-        return public_address(own) if own else mail_address
 
     def _with_owner(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """The body of a command about an agent. If this program runs it, the broker gets the complete address."""
         mailbox = fields.get("mailbox") or self.own_agents.get(str(fields.get("name")))
-        return {**fields, "mailbox": self._complete(mailbox) if isinstance(mailbox, str) else mailbox}
+        return {**fields, "mailbox": self.channel.complete_address(mailbox) if isinstance(mailbox, str) else mailbox}
 
     async def _command(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
-        return await self._connection.call(self._attempts(timeout_s), subject_, json_body(fields), reply_fields)
+        return await self._connection.call(self.channel.attempts(timeout_s), subject_, json_body(fields), reply_fields)
 
     async def _model_command(self, name: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
         return await self._command(subject(name), fields, MODEL_PATIENCE * self.timeout_s if timeout_s is None else timeout_s)
@@ -209,25 +159,17 @@ class CommandClient:
         while True:
             used = self.own_mailboxes.get(address)
             try:
-                return await self._command_with(name, arguments, fields, headers, limit_s)
+                return await self.channel.command(name, arguments, fields, headers, limit_s)
             except (NotFound, Forbidden) as failure:
                 if not (address and await find_agent(self, address, failure, used)):
                     raise
-
-    def _command_with(
-        self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str] | None,
-        timeout_s: float,
-    ) -> Coroutine[Any, Any, dict[str, Any]]:  # fmt: skip
-        """`command` with any headers."""
-        target = self._subject(name, *arguments) if arguments else subject(name)
-        return self._connection.call(self._attempts(timeout_s), target, json_body(fields), reply_fields, headers)
 
     async def _remove(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> None:
         """Send a command that removes an agent, or something in a mailbox.
 
         If an earlier attempt lost its response, "not found" means success. A missing mailbox does not: the address can be wrong.
         """
-        attempts = self._attempts(timeout_s)
+        attempts = self.channel.attempts(timeout_s)
         try:
             await self._connection.call(attempts, subject_, json_body(fields), reply_fields)
         except NotFound as failure:
@@ -248,7 +190,7 @@ class CommandClient:
         Raises AlreadyExists if the mailbox exists, except with `exist_ok` or `public`; then `is_new` is False.
         """
         check_options(options, MailboxOptions)
-        attempts = self._attempts(timeout_s)
+        attempts = self.channel.attempts(timeout_s)
         ttl = math.ceil(seconds("ttl_s", options.pop("ttl_s", 0)))
         body = json_body({"name": name, "ttl": ttl, **mailbox_fields(options)})
         try:
@@ -276,18 +218,12 @@ class CommandClient:
         """Mailboxes whose address begins with `prefix`, sorted:
         the public ones, or all if the server allows it."""
         body = json_body({"prefix": prefix, "limit": limit, "after": after})
-        return await self._connection.call(self._attempts(timeout_s), subject("MAILBOX.LS"), body, read_mailbox_page)
+        return await self._connection.call(self.channel.attempts(timeout_s), subject("MAILBOX.LS"), body, read_mailbox_page)
 
     @finds_agent
     async def mailbox_info(self, mail_address: str, *, timeout_s: float | None = None) -> MailboxInfo:
         """The settings, sizes and consumer groups of one mailbox. Raises NotFound."""
-        return await self._mailbox_info(mail_address, timeout_s)
-
-    async def _mailbox_info(self, mail_address: str, timeout_s: float | None = None) -> MailboxInfo:
-        """As `mailbox_info`, but without a search for an agent."""
-        return await self._connection.call(
-            self._attempts(timeout_s), self._subject("MAILBOX.INFO", mail_address), b"", read_mailbox_info
-        )
+        return await self.channel.mailbox_info(mail_address, timeout_s)
 
     async def mailbox_update(
         self, mail_address: str, *, timeout_s: float | None = None, **settings: Unpack[MailboxSettings]
@@ -301,9 +237,9 @@ class CommandClient:
         """Remove a mailbox and all its messages. Raises NotFound."""
         if not looks_like_address(mail_address):
             await resolve(self, mail_address, timeout_s)
-        attempts, used = self._attempts(timeout_s), self.own_mailboxes.get(mail_address)
+        attempts, used = self.channel.attempts(timeout_s), self.own_mailboxes.get(mail_address)
         try:
-            await self._connection.call(attempts, self._subject("MAILBOX.REMOVE", mail_address), b"{}", reply_fields)
+            await self._connection.call(attempts, self.channel.subject("MAILBOX.REMOVE", mail_address), b"{}", reply_fields)
         except (NotFound, Forbidden) as failure:
             # If a lost attempt has removed the mailbox, its address can now be the name of an agent with another one.
             if await find_agent(self, mail_address, failure, used, by_name=not attempts.responses_lost):
@@ -314,7 +250,7 @@ class CommandClient:
     @finds_agent
     async def group_remove(self, mail_address: str, group_name: str, *, timeout_s: float | None = None) -> None:
         """Remove an unused consumer group. The mailbox then stores no messages for it any more. Raises NotFound."""
-        await self._remove(self._subject("GROUP.REMOVE", mail_address), {"group_name": group_name}, timeout_s)
+        await self._remove(self.channel.subject("GROUP.REMOVE", mail_address), {"group_name": group_name}, timeout_s)
 
     # --- Messages ---------------------------------------------------------------------------------------------
 
@@ -357,10 +293,10 @@ class CommandClient:
         else:
             target = subject("MSG.SEND", public_address(used) if used else mail_address)
         if (name := options.get("seal_for")) is not None:  # once for all attempts
-            head = head or new_head("message", self._destination(mail_address), new_id(options.get("msg_id")))
+            head = head or new_head("message", self.channel.destination(mail_address), new_id(options.get("msg_id")))
             raw, headers = self.sealer.seal_message(name, head, raw, headers)
         try:
-            fields = await self._connection.call(self._attempts(timeout_s), target, raw, reply_fields, headers)
+            fields = await self._connection.call(self.channel.attempts(timeout_s), target, raw, reply_fields, headers)
         except (NotFound, Forbidden) as failure:
             if not await find_agent(self, mail_address, failure, used):
                 raise
@@ -380,13 +316,13 @@ class CommandClient:
         This takes a fifth of the processor time of `send`. Every message needs the header `mq9-msg-id`, so that this method can
         repeat what the broker did not answer.
         """
-        used, target = self.own_mailboxes.get(mail_address), subject("MSG.SEND", self._destination(mail_address))
+        used, target = self.own_mailboxes.get(mail_address), subject("MSG.SEND", self.channel.destination(mail_address))
         results = await self._connection.request_all(target, messages, read_receipt, self.timeout_s)
         if results and isinstance(results[0], Mq9Error) and await find_agent(self, mail_address, results[0], used):
             return await self.send_run(mail_address, messages)
         failed = [index for index, result in enumerate(results) if isinstance(result, UnavailableError)]
         again = [
-            self._connection.call(self._attempts(None), target, messages[index][0], read_receipt, messages[index][1])
+            self._connection.call(self.channel.attempts(None), target, messages[index][0], read_receipt, messages[index][1])
             for index in failed
         ]
         for index, result in zip(failed, await asyncio.gather(*again, return_exceptions=True), strict=True):
@@ -422,8 +358,8 @@ class CommandClient:
         # On the wire, an empty group name means "no group". Every published SDK always sends `force_deliver`.
         body = {"group_name": group_name or None, "deliver": "earliest", "force_deliver": False, "encoding": "base64",
                 "tags": list(tags) if tags else None, **options}  # fmt: skip
-        attempts = self._attempts((self.timeout_s if timeout_s is None else timeout_s) + max_wait_s)
-        target = self._subject("MSG.FETCH", mail_address)
+        attempts = self.channel.attempts((self.timeout_s if timeout_s is None else timeout_s) + max_wait_s)
+        target = self.channel.subject("MSG.FETCH", mail_address)
 
         async def attempt() -> Leased:
             parts: list[Msg] = []
@@ -440,84 +376,8 @@ class CommandClient:
         if group_name and not hold:
             self._repeated.on_fetched(mail_address, group_name, messages)
         for message in messages:
-            self._received(mail_address, message, has_group=bool(group_name))
+            self.channel.received(mail_address, message, has_group=bool(group_name))
         return messages
-
-    def _set_window(
-        self, token: bytes, mail_address: str, group_name: str, size: int, lease_s: float, events: WindowEvents
-    ) -> bytes:
-        """Open a window, change its size, or end it with the size 0. Returns its token, which is empty for a new one.
-
-        Call it on the event loop of the connection, after a `fetch` for the same group.
-        """
-        exchange = self._connection.exchange
-        token = token or exchange.new_token()
-        if exchange.link is None:
-            events.on_lost()
-            return token
-        config = {"window": size, "num_msgs": size or 1, "max_wait_ms": 5000, "fence": True, "hold": True,
-                  "ack_wait_ms": _milliseconds(lease_s), **({"worker": events.worker} if events.worker else {})}  # fmt: skip
-        body = {"group_name": group_name, "deliver": "earliest", "force_deliver": False, "encoding": "base64", "config": config}
-
-        on_reply = partial(self._on_window_reply, token, mail_address, events)
-        exchange.open_request(token, self._subject("MSG.FETCH", mail_address), json_body(body), on_reply)
-        return token
-
-    def _on_window_reply(self, token: bytes, mail_address: str, events: WindowEvents, replies: list[Delivery] | Mq9Error) -> None:
-        if isinstance(replies, Mq9Error):
-            events.on_lost()
-            return
-        batches: list[Batch] = []
-        for reply in replies:
-            message = usual_message(reply.header, reply.payload)
-            if message is None and is_streamed(headers := read_headers(reply.header)):
-                message = streamed_message(headers, reply.payload)
-            if message is not None:
-                batches.append(([self._received(mail_address, message, has_group=True)], reply.reply))
-                continue
-            events.on_messages(batches)
-            batches = []
-            if headers.get(STATUS) != STREAM_END:
-                self._on_window_refused(token, mail_address, events, reply.payload)
-                return
-            events.on_end()
-        events.on_messages(batches)
-
-    def _on_window_refused(self, token: bytes, mail_address: str, events: WindowEvents, reply: bytes) -> None:
-        """The reply is an error, or that of a broker that knows no windows."""
-        self._connection.exchange.end_request(token)
-        try:
-            messages = json_messages(reply)
-        except Mq9Error as failure:
-            events.on_lost(is_refused=failure.code == "INVALID_REQUEST")
-        else:
-            events.on_messages([([self._received(mail_address, each, has_group=True) for each in messages], b"")])
-            events.on_lost(is_refused=True)
-
-    def _report(self, outcomes: list[bytes]) -> bool:
-        """Acknowledge messages of a window by their subjects for this. Returns False if the client is not connected.
-
-        The broker stores this within a moment, and does not reply.
-        """
-        exchange = self._connection.exchange
-        exchange.send(b"".join([publish(outcome, b"", b"", b"") for outcome in outcomes]))
-        return exchange.link is not None
-
-    def _received(self, mail_address: str, message: Message, *, has_group: bool) -> Message:
-        """The message for the program: opened, with its context, and with the complete id of its task."""
-        self._opened(mail_address, message, has_group=has_group)
-        if message.task:
-            message.task = f"{public_address(self._complete(mail_address))}/{message.task}"
-        return message
-
-    def _opened(self, mail_address: str, message: Message, *, has_group: bool = False) -> Message:
-        message._address = self.own_mailboxes.get(mail_address, mail_address).partition("~")[0]  # noqa: SLF001  # for this package
-        if message.headers:
-            self.sealer.open_message(message, self._complete(mail_address), has_group=has_group)
-            take_context(message)
-            if message.is_reference or message.has_files:
-                message._objects = self.objects  # noqa: SLF001  # for this package
-        return message
 
     @finds_agent
     async def ack(
@@ -536,7 +396,7 @@ class CommandClient:
         check_options(options, AckOptions)
         outcome = options.get("outcome", "done")
         fields = {
-            "group_name": group_name, "mail_address": self._destination(mail_address),
+            "group_name": group_name, "mail_address": self.channel.destination(mail_address),
             "outcome": None if outcome == "done" else outcome, "traceback": options.get("traceback"),
             "nack": outcome in ("retry", "release", "dead") or None,  # for brokers that do not know `outcome`
             "reason": short_reason(options.get("reason") or "") or None, "delay": options.get("delay_s"),
@@ -550,11 +410,13 @@ class CommandClient:
         lost: DeliveryLost | None = None
         selected = [msg_id] if options and isinstance(msg_id, int) else msg_id
         for selection in ack_selections(selected, has_sends=bool(options.get("sends"))):
-            attempts = self._attempts(timeout_s)
+            attempts = self.channel.attempts(timeout_s)
             body = json_body({**fields, **selection})
             try:
                 with self._ack_ids.headers_for(body) if needs_id else nullcontext() as headers:
-                    await self._connection.call(attempts, self._subject("MSG.ACK", mail_address), body, reply_fields, headers)
+                    await self._connection.call(
+                        attempts, self.channel.subject("MSG.ACK", mail_address), body, reply_fields, headers
+                    )
             except DeliveryLost as failure:
                 lost = failure  # the remaining requests may contain ids that the broker can acknowledge
         if lost is not None:
@@ -576,14 +438,14 @@ class CommandClient:
         in seconds or milliseconds since 1970. A query leases nothing and changes no group."""
         body = json_body({"key": key, "limit": limit, "since": since, "tags": list(tags) if tags else None, "encoding": "base64"})
         messages = await self._connection.call(
-            self._attempts(timeout_s), self._subject("MSG.QUERY", mail_address), body, json_messages
+            self.channel.attempts(timeout_s), self.channel.subject("MSG.QUERY", mail_address), body, json_messages
         )
-        return [self._opened(mail_address, message) for message in messages]
+        return [self.channel.opened(mail_address, message) for message in messages]
 
     @finds_agent
     async def delete(self, mail_address: str, msg_id: int, *, timeout_s: float | None = None) -> None:
         """Delete one message. Raises NotFound."""
-        await self._remove(self._subject("MSG.DELETE", mail_address, str(int(msg_id))), {}, timeout_s)
+        await self._remove(self.channel.subject("MSG.DELETE", mail_address, str(int(msg_id))), {}, timeout_s)
 
     # --- Agents -----------------------------------------------------------------------------------------------
 
@@ -638,7 +500,7 @@ class CommandClient:
 
         Raises UnavailableError if somebody else has changed the document meanwhile. Then read it and repeat the change.
         """
-        attempts = self._attempts(timeout_s)
+        attempts = self.channel.attempts(timeout_s)
         attempts.final = UnavailableError  # the same request would fail again
         body = json_body({"document": document, "previous": previous})
         await self._connection.call(attempts, subject("ACCESS.SET"), body, reply_fields)

@@ -102,12 +102,17 @@ class ObjectStore:
     def __init__(self, client: CommandClient) -> None:
         self.is_sync = False
         self._client = client
-        self._connection = client._connection  # noqa: SLF001  # for this package
+        self._connection = client.channel.connection  # for this package
         self.urls: list[str] = self._connection.urls
 
     @property
     def payload_max(self) -> int:
         return self._connection.payload_max
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop of the connection."""
+        return self._connection.loop
 
     def would_deadlock(self) -> bool:
         """Whether the connection needs the thread of the caller."""
@@ -187,7 +192,7 @@ class ObjectStore:
             began_s = time.monotonic()
             await all_results(put(*part) for part in parts)
             width = PARTS_IN_FLIGHT if (time.monotonic() - began_s) / len(parts) < SLOW_S / PARTS_IN_FLIGHT else 1
-        mailbox = public_address(self._client._destination(mail_address))  # noqa: SLF001  # for this package
+        mailbox = public_address(self._client.channel.destination(mail_address))  # for this package
         return Reference(
             id=object_id, mailbox=str(mailbox), size=size, parts=count, sha256=digest.hexdigest(), type=kind, key=key
         )
@@ -212,8 +217,8 @@ class ObjectStore:
 
     async def _get_part(self, reference: Reference, number: int) -> bytes:
         client, body = self._client, json_body({"id": reference.id, "part": number})
-        attempts = client._attempts(self._timeout_s)  # noqa: SLF001  # for this package
-        reply = await client._connection.call(attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields)  # noqa: SLF001
+        attempts = client.channel.attempts(self._timeout_s)  # for this package
+        reply = await client.channel.connection.call(attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields)
         try:
             return base64.b64decode(reply["data"], validate=True)
         except (TypeError, ValueError):
@@ -226,8 +231,8 @@ class ObjectStore:
 
 @finds_agent
 async def _put(client: CommandClient, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float) -> None:
-    target = subject("OBJECT.PUT", client._destination(mail_address))  # noqa: SLF001  # for this package
-    await client._connection.call(client._attempts(timeout_s), target, part, reply_fields, headers)  # noqa: SLF001
+    target = subject("OBJECT.PUT", client.channel.destination(mail_address))  # for this package
+    await client.channel.connection.call(client.channel.attempts(timeout_s), target, part, reply_fields, headers)
 
 
 def _check_size(size: int) -> None:

@@ -115,7 +115,7 @@ class ScheduleCommands(CommandClient):
     @finds_agent
     async def schedule_remove(self, mail_address: str, name: str = NAME_DEFAULT, *, timeout_s: float | None = None) -> None:
         """Remove a schedule. The messages of its earlier runs stay. Raises NotFound."""
-        await self._remove(self._subject("SCHEDULE.REMOVE", mail_address), {"name": name}, timeout_s)
+        await self._remove(self.channel.subject("SCHEDULE.REMOVE", mail_address), {"name": name}, timeout_s)
 
 
 def _when_field(when: object) -> dict[str, Any]:

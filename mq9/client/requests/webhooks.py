@@ -45,4 +45,4 @@ class WebhookCommands(CommandClient):
     @finds_agent
     async def webhook_remove(self, mail_address: str, *, timeout_s: float | None = None) -> None:
         """Remove the webhook of a mailbox. Raises NotFound."""
-        await self._remove(self._subject("WEBHOOK.REMOVE", mail_address), {}, timeout_s)
+        await self._remove(self.channel.subject("WEBHOOK.REMOVE", mail_address), {}, timeout_s)

@@ -14,8 +14,7 @@ import msgspec
 
 from mq9.client.data.files import File
 from mq9.client.data.sealing import stored_name
-from mq9.errors import error
-from mq9.limits import KEY_BYTES_MAX
+from mq9.client.tasks.task_records import check_name  # noqa: F401  # earlier releases had it here
 
 STEP: Final = "step"
 FAILURE: Final = "failure"
@@ -174,13 +173,6 @@ def unnamed_question(secret: str, question: Any) -> Call:
 
 def _digest(secret: str, json: bytes) -> str:
     return hashlib.sha256(secret.encode() + json).hexdigest()[:16]
-
-
-def check_name(name: object, call: str) -> None:
-    """Raise INVALID_REQUEST unless the program has passed a name."""
-    if not isinstance(name, str) or not 0 < len(name.encode(errors="replace")) <= KEY_BYTES_MAX:
-        reason = f"`{call}` needs a name first: a text of 1 to {KEY_BYTES_MAX} bytes, and not {name!r:.60}"
-        raise error("INVALID_REQUEST", reason=reason)
 
 
 def _outline(value: Any) -> Any:

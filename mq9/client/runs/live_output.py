@@ -22,6 +22,7 @@ from mq9.client.consumers.leases import Lease
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime import green
 from mq9.client.runtime.background import Signal, call_on
+from mq9.client.tasks.task_records import Part  # noqa: F401  # earlier releases had it here
 from mq9.client.transport.retry import Closed
 from mq9.errors import DeliveryLost, Mq9Error, TaskEnded, UnavailableError
 
@@ -31,44 +32,6 @@ PART_BYTES_MAX: Final = 64 * 1024  # as JSON; the limit of the broker
 REQUEST_PARTS_MAX: Final = 1000  # the limit of the broker
 REQUEST_BYTES_MAX: Final = 128 * 1024  # of the parts of one request; well below the maximum payload
 UNSENT_BYTES_MAX: Final = 1024 * 1024  # with more, the client drops the oldest parts
-
-
-class Part(msgspec.Struct, frozen=True):
-    """One item of `Task.stream`. With its `cursor` as `after`, a stream continues behind it.
-
-    kind      value
-    part      what the function has emitted
-    summary   the joined text of older parts; `omitted` counts those that are not in it
-    restart   None: the earlier parts are void, for example because a new attempt has begun
-    question  a `Question`, if the reader has asked for them
-    result    the result of the task; this is the last item
-    """
-
-    kind: str
-    value: Any = None
-    omitted: int = 0
-    cursor: str = ""
-
-    def __eq__(self, other: object) -> bool:
-        """Without the cursor, which a program cannot predict."""
-        return isinstance(other, Part) and (self.kind, self.value, self.omitted) == (other.kind, other.value, other.omitted)
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __hash__(self) -> int:
-        return hash((self.kind, self.value, self.omitted))
-
-    @property
-    def sse(self) -> str:
-        """The item as a server-sent event, with `value` in JSON. A browser returns the cursor as `Last-Event-ID`."""
-        data = msgspec.json.encode(self.value, enc_hook=lambda file: {"name": file.name, "size": file.size})
-        return f"id: {self.cursor}\nevent: {self.kind}\ndata: {data.decode()}\n\n"
-
-    @property
-    def text(self) -> str:
-        """The text that this item adds to the output; empty for other values, a restart and the result."""
-        return self.value if isinstance(self.value, str) and self.kind in ("part", "summary") else ""
 
 
 class PartSender:

@@ -22,6 +22,10 @@ from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.usage import Usage
 
 
+class WaitInsideStep(TaskFailed):
+    """The function of a step has called something that can suspend the task."""
+
+
 class StepScope(NamedTuple):
     """The try of a step in which code runs."""
 
@@ -37,7 +41,7 @@ class StepScope(NamedTuple):
         """For the row of this try. The broker gets no name of a sealed task."""
         if not self.model_calls:
             return {}
-        names = "" if self.link.head is not None else ", ".join({name: None for name, _ in self.model_calls if name})
+        names = "" if self.link.is_sealed else ", ".join({name: None for name, _ in self.model_calls if name})
         model = {"model": names.encode(errors="replace")[:KEY_BYTES_MAX].decode(errors="ignore")} if names else {}
         return {"usage": sum((usage for _, usage in self.model_calls), Usage()), **model}
 
@@ -82,7 +86,9 @@ class Run:
         if not self.link.current.task:
             raise TaskFailed(f"`{call}` needs a task, but the message was not sent with `submit`")
         if self.step is not None:
-            raise TaskFailed(f"`{call}` cannot be inside a step, because the step would begin again: call it between two steps")
+            raise WaitInsideStep(
+                f"`{call}` cannot be inside a step, because the step would begin again: call it between two steps"
+            )
 
     def stable_key(self, call: Call) -> str:
         """Names a call for other systems: the same text in each run, and another one for each call."""
@@ -101,7 +107,7 @@ class Run:
         await self.waits.enter()
         at_place = partial(self.history.at_place, kind, call)
         if self.history.equal(kind, call) is None and not self.is_in_function and at_place() is not None:
-            await self.waits.let_others_pass(at_place)
+            await self.waits.yield_to_other_branches(at_place)
 
     async def value(self, row: Row) -> dict[str, Any]:
         """The value of a row."""

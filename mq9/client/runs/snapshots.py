@@ -134,7 +134,7 @@ async def load_snapshot(link: TaskLink) -> Snapshot:
         if is_continued:
             snapshot.interrupted = snapshot.answered.pop()
         else:
-            is_default = link.head is None and header(current.headers, "mq9-default")
+            is_default = not link.is_sealed and header(current.headers, "mq9-default")
             last.row.value = result_value(current.value, "answer") | ({"default": True} if is_default else {})
             last.until_ms = 0
     return snapshot
@@ -159,7 +159,7 @@ def _first_message(link: TaskLink, item: dict[str, Any], first_id: str) -> Messa
     message = message_from(item)
     take_context(message)
     if message.is_reference or message.has_files:
-        message._objects = link.client.objects  # noqa: SLF001  # for this package
+        message.set_objects(link.client.objects)
     message.sender, message.sealed_id = link.current.sender, first_id
     return message
 

@@ -42,7 +42,8 @@ class TaskLink:
     def __init__(self, client: CommandClient, message: Message, lease: Callable[[], Lease | None]) -> None:
         self.client = client
         self.current = self.first = message
-        self.head = message._head  # noqa: SLF001  # for this package
+        self.head = message.sealed_head
+        self.is_sealed = self.head is not None
         self.lease = lease
         self.loop = asyncio.get_running_loop()
         self.function = asyncio.current_task()  # runs the function, or waits for its thread
@@ -170,7 +171,7 @@ class TaskLink:
         self, lease: Lease, name: str, task: str, fields: dict[str, Any], headers: dict[str, str] | None
     ) -> Coroutine[Any, Any, dict[str, Any]]:
         limit_s = self.client.timeout_s + fields.get("max_wait_ms", 0) / 1000
-        return self.client._command_with(name, (lease.mail_address, task), fields, headers, limit_s)  # noqa: SLF001  # internal
+        return self.client.channel.command(name, (lease.mail_address, task), fields, headers, limit_s)  # internal
 
     async def repeat(self, request: Callable[[Lease], Coroutine[Any, Any, Result]], *, waits_for_room: bool = False) -> Result:
         """Send a request, and repeat it until the broker has replied or the lease has ended.

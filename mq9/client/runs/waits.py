@@ -40,18 +40,18 @@ class Wait:
 
 
 class Waits:
-    """`hand_over` gives the waits to the broker. `is_in_a_hurry` says whether it cannot wait for `linger_s`."""
+    """`hand_over` gives the waits to the broker. `must_suspend_now` says whether it cannot wait for `linger_s`."""
 
     def __init__(
-        self, hand_over: Callable[[list[Wait]], Awaitable[None]], is_in_a_hurry: Callable[[], Awaitable[bool]], linger_s: float
+        self, hand_over: Callable[[list[Wait]], Awaitable[None]], must_suspend_now: Callable[[], Awaitable[bool]], linger_s: float
     ) -> None:
         self.linger_s = linger_s
         self.is_suspended = False
         self.function: asyncio.Task[Any] | None = None  # the end of the run cancels it. None: only `at_once` ends the run
         self._hand_over = hand_over
-        self._is_in_a_hurry = is_in_a_hurry
+        self._must_suspend_now = must_suspend_now
         self._work_count = 0
-        self._patient_count = 0  # the part of this work that is in `let_others_pass`
+        self._patient_count = 0  # the part of this work that is in `yield_to_other_branches`
         self._quiet_count = 0  # how often only such work was left
         self._has_no_work = asyncio.Event()
         self._waits: dict[Wait, asyncio.Future[Any]] = {}  # with their outcomes
@@ -85,7 +85,7 @@ class Waits:
         finally:
             self._add_work(-1)
 
-    async def let_others_pass(self, is_needed: Callable[[], object]) -> None:
+    async def yield_to_other_branches(self, is_needed: Callable[[], object]) -> None:
         """Wait until the other branches have had no work for a pause. All branches that do this continue together."""
         quiet_count, was_quiet = self._quiet_count, False
         self._patient_count += 1
@@ -155,7 +155,7 @@ class Waits:
     async def _watch(self) -> None:
         await asyncio.sleep(SETTLE_S)
         has_question = any(wait.question is not None for wait in self._waits)
-        if not has_question and not await self._is_in_a_hurry():
+        if not has_question and not await self._must_suspend_now():
             await asyncio.sleep(self.linger_s - SETTLE_S)
         if not any(future.done() for future in self._waits.values()):  # otherwise its branch is about to continue
             self._begin_end()

@@ -75,7 +75,7 @@ def finished(_result: None = None) -> Finished:
 class Blockable(Protocol):
     """An object with methods that `also_blocking` has decorated."""
 
-    def _blocks_caller(self) -> bool:
+    def blocks_caller(self) -> bool:
         """Whether the caller has no `async`, and the work can proceed while it waits."""
 
 
@@ -93,7 +93,7 @@ class _Method:
         @wraps(method)
         def call(owner: Blockable, /, *args: Any, **kwargs: Any) -> Any:
             work = method(owner, *args, **kwargs)
-            return finish(run_in_background(work)) if owner._blocks_caller() else work  # noqa: SLF001  # for this module
+            return finish(run_in_background(work)) if owner.blocks_caller() else work  # for this module
 
         self._method = method
         self._call = call

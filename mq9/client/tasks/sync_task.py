@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from typing import Any, Protocol, TypeVar
 
 from mq9.client.data.content import Content
 from mq9.client.data.times import Duration, Moment
 from mq9.client.data.wire import Payload
-from mq9.client.runs.live_output import Part
 from mq9.client.tasks.task import Task, TaskEvent, TaskStatus
-from mq9.client.tasks.task_records import Attempt, Question, Step, TaskNode
+from mq9.client.tasks.task_records import Attempt, Part, Question, Step, TaskNode
 from mq9.limits import TOKEN_TTL_S
-
-if TYPE_CHECKING:
-    from mq9.client.sync import SyncClient
 
 Result = TypeVar("Result")
 
@@ -26,15 +22,25 @@ class Wait(Protocol):
     def __call__(self, work: Coroutine[Any, Any, Result]) -> Result: ...
 
 
+class Runner(Protocol):
+    """What a task needs of a `SyncClient`."""
+
+    def run(self, call: Callable[[Any], Coroutine[Any, Any, Result]]) -> Result: ...
+
+
 class SyncTask:
     """A task; see `Task`."""
 
-    def __init__(self, client: SyncClient | Wait, task: Task) -> None:
+    def __init__(self, client: Runner | Wait, task: Task) -> None:
         self.id = task.id
         self.index = task.index
         self.question = task.question
-        self._wait: Wait = client if callable(client) else client._run  # noqa: SLF001  # for this package
+        self._wait: Wait = client if callable(client) else lambda work: client.run(lambda _: work)  # for this package
         self._task = task
+
+    def run(self, call: Callable[[Task], Coroutine[Any, Any, Result]]) -> Result:
+        """Run `call(task)` on the event loop of the client, and return its result."""
+        return self._wait(call(self._task))
 
     def status(self) -> TaskStatus:
         """The state of the task now; see `Task.status`."""

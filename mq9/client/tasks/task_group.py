@@ -180,7 +180,7 @@ class GroupSender:
 
     @property
     def _destination(self) -> str:
-        return self._client._destination(self._address)  # noqa: SLF001  # for this package
+        return self._client.channel.destination(self._address)  # for this package
 
     def _batches(self) -> Iterator[range]:
         """The indexes of the tasks that are sent together."""
@@ -202,7 +202,9 @@ class GroupSender:
         headers = {**headers, "mq9-msg-id": client.next_id(), "mq9-task": "new", "mq9-task-group": f"{group}.{index}"}
         target = subject("MSG.SEND", self._destination)
         with _naming(index):
-            await client._connection.call(client._attempts(timeout_s), target, raw, reply_fields, headers)  # noqa: SLF001  # as above
+            await client.channel.connection.call(
+                client.channel.attempts(timeout_s), target, raw, reply_fields, headers
+            )  # as above
 
 
 def payload_list(payloads: object) -> list[Payload]:

@@ -8,6 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9.errors import error
+from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.usage import Usage
 
 _VALUE_FIELDS: Final = frozenset({"result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"})  # see decision 0094
@@ -90,3 +92,48 @@ def step_from(fields: dict[str, Any]) -> Step:
 def result_in(value: dict[str, Any]) -> Any:
     """The result in the value of a row."""
     return base64.b64decode(value["result"]) if value.get("bytes") else value.get("result")
+
+
+class Part(msgspec.Struct, frozen=True):
+    """One item of `Task.stream`. With its `cursor` as `after`, a stream continues behind it.
+
+    kind      value
+    part      what the function has emitted
+    summary   the joined text of older parts; `omitted` counts those that are not in it
+    restart   None: the earlier parts are void, for example because a new attempt has begun
+    question  a `Question`, if the reader has asked for them
+    result    the result of the task; this is the last item
+    """
+
+    kind: str
+    value: Any = None
+    omitted: int = 0
+    cursor: str = ""
+
+    def __eq__(self, other: object) -> bool:
+        """Without the cursor, which a program cannot predict."""
+        return isinstance(other, Part) and (self.kind, self.value, self.omitted) == (other.kind, other.value, other.omitted)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash((self.kind, self.value, self.omitted))
+
+    @property
+    def sse(self) -> str:
+        """The item as a server-sent event, with `value` in JSON. A browser returns the cursor as `Last-Event-ID`."""
+        data = msgspec.json.encode(self.value, enc_hook=lambda file: {"name": file.name, "size": file.size})
+        return f"id: {self.cursor}\nevent: {self.kind}\ndata: {data.decode()}\n\n"
+
+    @property
+    def text(self) -> str:
+        """The text that this item adds to the output; empty for other values, a restart and the result."""
+        return self.value if isinstance(self.value, str) and self.kind in ("part", "summary") else ""
+
+
+def check_name(name: object, call: str) -> None:
+    """Raise INVALID_REQUEST unless the program has passed a name."""
+    if not isinstance(name, str) or not 0 < len(name.encode(errors="replace")) <= KEY_BYTES_MAX:
+        reason = f"`{call}` needs a name first: a text of 1 to {KEY_BYTES_MAX} bytes, and not {name!r:.60}"
+        raise error("INVALID_REQUEST", reason=reason)

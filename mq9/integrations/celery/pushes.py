@@ -12,7 +12,7 @@ from collections.abc import Callable
 from mq9.client.consumers.acks import CONFIRM_S
 from mq9.client.consumers.leases import Lease
 from mq9.client.consumers.window import Window
-from mq9.client.requests.commands import Batch
+from mq9.client.requests.channel import Batch
 from mq9.errors import Mq9Error
 from mq9.integrations.celery.link import Link
 
@@ -63,7 +63,7 @@ class Pushes:
         self._open.remove(lease.outcome)
         if outcome != "done" or not self._window.is_open:
             return False
-        self._link.client._report([lease.outcome])  # noqa: SLF001  # our client
+        self._link.client.channel.report_outcomes([lease.outcome])  # our client
         self._unconfirmed.append((lease, msg_id))
         if self._confirming is None or self._confirming.done():
             self._confirming = self._link.spawn(self._confirm())

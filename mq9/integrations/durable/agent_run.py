@@ -23,6 +23,7 @@ from mq9.client.agents.functions import current_task
 from mq9.client.data.values import encode_json
 from mq9.client.durable.keyed_steps import KeyedSteps
 from mq9.client.durable.running_task import RunningTask
+from mq9.client.runs.run import WaitInsideStep
 from mq9.client.tasks.task import TaskFailed
 from mq9.errors import error
 from mq9.integrations.durable.budget import Budget
@@ -282,12 +283,8 @@ class AgentRun:
                 return await function()
             except passing as signal:
                 raise _Passing(signal) from None
-            except TaskFailed as failure:
-                if "cannot be inside a step" in failure.reason:
-                    raise TaskFailed(
-                        f'the tool {call.name} waits: pass tools_with_steps=["{call.name}"] to the adapter'
-                    ) from None
-                raise
+            except WaitInsideStep:
+                raise TaskFailed(f'the tool {call.name} waits: pass tools_with_steps=["{call.name}"] to the adapter') from None
 
     async def call_other(self, name: str, function: Callable[[], Awaitable[Any]], *, key: str) -> Any:
         """A step for other code that the framework calls, such as a guardrail. Calls with the same key keep their order."""

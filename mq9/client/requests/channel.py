@@ -1,0 +1,183 @@
+"""`Channel`: what higher layers and integrations use for requests that have no method in commands.py.
+
+It provides deadlines, addresses, the connection, and the decoding of messages. It never searches for an agent by its name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+from mq9.client.data.message import AgentAddress, MailboxInfo, Message
+from mq9.client.data.results import read_mailbox_info
+from mq9.client.data.wire import (
+    STATUS,
+    STREAM_END,
+    is_streamed,
+    json_body,
+    json_messages,
+    reply_fields,
+    streamed_message,
+    subject,
+    take_context,
+    usual_message,
+)
+from mq9.client.transport.connection import Connection
+from mq9.client.transport.retry import Attempts
+from mq9.errors import (
+    Mq9Error,
+    error,
+)
+from mq9.nats.replies import Delivery, publish, read_headers
+from mq9.protocol.address import public_address
+from mq9.protocol.duration import milliseconds
+
+if TYPE_CHECKING:
+    from mq9.client.requests.commands import CommandClient
+
+# The messages of one lease. In a window: one message, and the subject for its outcome. Otherwise the subject is empty.
+Batch = tuple[list[Message], bytes]
+
+
+class WindowEvents(Protocol):
+    """What happens to a window."""
+
+    worker: str | None  # the name of the program, if it runs a function
+
+    def on_messages(self, batches: list[Batch]) -> None:
+        """Messages have arrived."""
+
+    def on_end(self) -> None:
+        """The broker has confirmed the end of the window."""
+
+    def on_lost(self, *, is_refused: bool = False) -> None:
+        """The window has ended by itself: the connection is lost, or the broker knows no windows."""
+
+
+class Channel:
+    """The low-level interface of one client."""
+
+    def __init__(self, client: CommandClient, connection: Connection) -> None:
+        self.connection = connection
+        self.is_closing = False  # new calls are rejected
+        self._client = client
+
+    def check_open(self) -> None:
+        """Raise an error if the client is closed, or not connected yet."""
+        if self.is_closing:
+            raise error("INVALID_REQUEST", reason="the client is closed")
+        self.connection.check_open()
+
+    def attempts(self, timeout_s: float | None) -> Attempts:
+        """The deadline and the retries of one call. Raises an error if the client is closed."""
+        if self.is_closing or self.connection.is_closed:
+            self.check_open()
+        return Attempts(self._client.timeout_s if timeout_s is None else timeout_s)
+
+    def subject(self, command: str, mail_address: str, *arguments: str) -> str:
+        """The subject of a command for the owner of a mailbox. For the agents of this program, the public address is enough."""
+        return subject(command, self.complete_address(mail_address), *arguments)
+
+    def complete_address(self, mail_address: str) -> str:
+        """The complete address, if this client or another one of the program runs the agent."""
+        own = self._client.own_mailboxes.get(mail_address)
+        return own or (mail_address.mailbox if isinstance(mail_address, AgentAddress) else mail_address)
+
+    def destination(self, mail_address: str) -> str:
+        """The address for sending. It differs if the program uses a name, or the address of an earlier release."""
+        own = self._client.own_mailboxes.get(mail_address)
+        return public_address(own) if own else mail_address
+
+    def command(
+        self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str] | None,
+        timeout_s: float,
+    ) -> Coroutine[Any, Any, dict[str, Any]]:  # fmt: skip
+        """Send a command with any headers, and return the fields of its reply."""
+        target = self.subject(name, *arguments) if arguments else subject(name)
+        return self.connection.call(self.attempts(timeout_s), target, json_body(fields), reply_fields, headers)
+
+    async def mailbox_info(self, mail_address: str, timeout_s: float | None = None) -> MailboxInfo:
+        """The settings, sizes and consumer groups of the mailbox with exactly this address."""
+        return await self.connection.call(
+            self.attempts(timeout_s), self.subject("MAILBOX.INFO", mail_address), b"", read_mailbox_info
+        )
+
+    def report_outcomes(self, outcomes: list[bytes]) -> bool:
+        """Acknowledge messages of a window by their subjects for this. Returns False if the client is not connected.
+
+        The broker stores this within a moment, and does not reply.
+        """
+        exchange = self.connection.exchange
+        exchange.send(b"".join([publish(outcome, b"", b"", b"") for outcome in outcomes]))
+        return exchange.link is not None
+
+    def received(self, mail_address: str, message: Message, *, has_group: bool) -> Message:
+        """The message for the program: opened, with its context, and with the complete id of its task."""
+        self.opened(mail_address, message, has_group=has_group)
+        if message.task:
+            message.task = f"{public_address(self.complete_address(mail_address))}/{message.task}"
+        return message
+
+    def opened(self, mail_address: str, message: Message, *, has_group: bool = False) -> Message:
+        """The message with its mailbox and files, and decrypted if it is sealed."""
+        message.set_mail_address(self._client.own_mailboxes.get(mail_address, mail_address).partition("~")[0])
+        if message.headers:
+            self._client.sealer.open_message(message, self.complete_address(mail_address), has_group=has_group)
+            take_context(message)
+            if message.is_reference or message.has_files:
+                message.set_objects(self._client.objects)
+        return message
+
+    # --- Windows ----------------------------------------------------------------------------------------------
+
+    def set_window(
+        self, token: bytes, mail_address: str, group_name: str, size: int, lease_s: float, events: WindowEvents
+    ) -> bytes:
+        """Open a window, change its size, or end it with the size 0. Returns its token, which is empty for a new one.
+
+        Call it on the event loop of the connection, after a `fetch` for the same group.
+        """
+        exchange = self.connection.exchange
+        token = token or exchange.new_token()
+        if exchange.link is None:
+            events.on_lost()
+            return token
+        config = {"window": size, "num_msgs": size or 1, "max_wait_ms": 5000, "fence": True, "hold": True,
+                  "ack_wait_ms": milliseconds(lease_s), **({"worker": events.worker} if events.worker else {})}  # fmt: skip
+        body = {"group_name": group_name, "deliver": "earliest", "force_deliver": False, "encoding": "base64", "config": config}
+
+        on_reply = partial(self._on_window_reply, token, mail_address, events)
+        exchange.open_request(token, self.subject("MSG.FETCH", mail_address), json_body(body), on_reply)
+        return token
+
+    def _on_window_reply(self, token: bytes, mail_address: str, events: WindowEvents, replies: list[Delivery] | Mq9Error) -> None:
+        if isinstance(replies, Mq9Error):
+            events.on_lost()
+            return
+        batches: list[Batch] = []
+        for reply in replies:
+            message = usual_message(reply.header, reply.payload)
+            if message is None and is_streamed(headers := read_headers(reply.header)):
+                message = streamed_message(headers, reply.payload)
+            if message is not None:
+                batches.append(([self.received(mail_address, message, has_group=True)], reply.reply))
+                continue
+            events.on_messages(batches)
+            batches = []
+            if headers.get(STATUS) != STREAM_END:
+                self._on_window_refused(token, mail_address, events, reply.payload)
+                return
+            events.on_end()
+        events.on_messages(batches)
+
+    def _on_window_refused(self, token: bytes, mail_address: str, events: WindowEvents, reply: bytes) -> None:
+        """The reply is an error, or that of a broker that knows no windows."""
+        self.connection.exchange.end_request(token)
+        try:
+            messages = json_messages(reply)
+        except Mq9Error as failure:
+            events.on_lost(is_refused=failure.code == "INVALID_REQUEST")
+        else:
+            events.on_messages([([self.received(mail_address, each, has_group=True) for each in messages], b"")])
+            events.on_lost(is_refused=True)
