@@ -49,6 +49,10 @@ class Session:
     tls_ca: Annotated[str, connection_option(env="MQ9_TLS_CA", help="Trusted certificates (PEM); enables TLS.")] = ""
     tls_cert: Annotated[str, connection_option(env="MQ9_TLS_CERT", help="Client certificate (PEM).")] = ""
     tls_key: Annotated[str, connection_option(env="MQ9_TLS_KEY", help="Private key (PEM) of --tls-cert.")] = ""
+    tls_first: Annotated[bool, connection_option(env=[], show_envvar=False, help="Begin with the TLS handshake at once.")] = False
+    announced_servers: Annotated[
+        str, connection_option(env="MQ9_ANNOUNCED_SERVERS", help="Addresses that brokers announce: auto, follow or ignore.")
+    ] = ""
     key_file: Annotated[str, connection_option(env="MQ9_KEY", help="Own key for sealed messages, see `mq9 key`.")] = ""
     agents_file: Annotated[str, connection_option(env="MQ9_AGENTS", help="Public keys of the agents, for sealed messages.")] = ""
     timeout: Annotated[float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Deadline of each request.")] = 5.0
@@ -73,6 +77,8 @@ class Session:
             "key": self.key_file or None,
             "agents": self.agents_file or None,
             "connect_timeout_s": self.timeout,
+            "tls_first": self.tls_first,
+            "announced_servers": self.announced_servers,
             **self._tls_files(),
         }
 

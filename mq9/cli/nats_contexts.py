@@ -12,7 +12,7 @@ from mq9.text_files import decode_text
 
 URL_DEFAULT: Final = "nats://127.0.0.1:4222"
 # These select the server or the credentials in a way that mq9 does not know. Without them, a command could use the wrong ones.
-UNKNOWN: Final = ("nsc", "socks_proxy", "inbox_prefix", "user_jwt", "tls_first", "windows_cert_store")
+UNKNOWN: Final = ("nsc", "socks_proxy", "inbox_prefix", "user_jwt", "windows_cert_store")
 
 
 def names() -> list[str]:
@@ -37,6 +37,7 @@ def read(name: str) -> dict[str, Any]:
         credentials = {"creds": _expanded(key)}
     files = {f"tls_{name}": _expanded(found.get(name) or "") for name in ("ca", "cert", "key")}
     options = {"server": found.get("url") or URL_DEFAULT, "token": found.get("token"), **credentials, **files}
+    options["tls_first"] = found.get("tls_first")
     return {option: value for option, value in options.items() if value}
 
 

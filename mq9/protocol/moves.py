@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-INBOX_SUFFIX: Final = "-move"  # ends the name of the inbox of a client that wants suggestions
+# Ends the name of the inbox of a client that wants suggestions. With only "-move", it would leave its path (decision 0144).
+INBOX_SUFFIX: Final = "-p-move"
 SUGGESTION: Final = b"move"  # the last token of the subject in this inbox that gets them; the payload is `host:port`
 LEAVE: Final = b"$mq9.AI.CONNECTION.MOVE"  # the client follows: the broker sends its last replies, and closes the connection

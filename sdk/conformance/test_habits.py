@@ -12,7 +12,6 @@ import pytest
 
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sdks import PROGRAMS, driver_command
-from tests.client.server import ScriptedServer
 from tests.conftest import MakeServer
 from tests.interop.programs import JVM, directory
 from tests.support.certificates import Authority
@@ -99,15 +98,3 @@ async def test_csharp_transports(csharp: list[str], start_server: MakeServer, tm
             with pytest.raises(DriverError, match=error):
                 await driver.connect(url, **options)
         await driver.close_clients()
-
-
-async def test_csharp_finds_announced_servers(csharp: list[str]) -> None:
-    """After the end of its server, the client connects to another one of the cluster, with the credentials of the first."""
-    with closing(Driver("csharp", csharp)) as driver:
-        driver.attach()
-        async with ScriptedServer() as second:
-            async with ScriptedServer(connect_urls=["no address", second.address]) as first:
-                client = await driver.connect(f"nats://anna:secret@{first.address}", timeout_s=15)
-            await client.mailbox_list()
-            assert [(each["user"], each["pass"]) for each in second.connects] == [("anna", "secret")]
-            await client.close()

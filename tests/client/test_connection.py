@@ -41,7 +41,8 @@ async def test_client_reconnects_after_any_error(error: str) -> None:
 
 async def test_client_finds_the_other_servers_of_a_cluster() -> None:
     """It uses them with the same credentials when its first server ends, or wants to end."""
-    async with ScriptedServer() as second, ScriptedServer(connect_urls=[second.address]) as first:
+    async with ScriptedServer(cluster="a") as second, ScriptedServer(cluster="a") as first:
+        first.info["connect_urls"] = [first.address]
         async with mq9.connect(f"nats://a:b@{first.address}", **FAST) as client:
             first.send(b'INFO {"ldm":true,"connect_urls":["%b"]}\r\n' % second.address.encode())
             await client.mailbox_list()

@@ -12,7 +12,7 @@ import random
 import secrets
 import ssl
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from itertools import cycle
 from typing import Any, Final
 
@@ -28,6 +28,7 @@ from mq9.errors import Mq9Error, error
 from mq9.limits import PEER_CHUNK_BYTES, PEER_DIAL_PAUSE_S_MAX, PEER_FRAME_BYTES_MAX, PEER_SILENCE_S_MAX, PENDING_BYTES_MAX
 from mq9.nats import replies, seeds
 from mq9.nats.frames import Ping, ProtocolError
+from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING, is_clear_text
 from mq9.peers import Endpoint
 from mq9.settings import Settings, host_port, is_local
 
@@ -90,6 +91,8 @@ class Dialer:
                 await self._serve(endpoint, connection)
             except TimeoutError:
                 problem = f"no reply within {PEER_SILENCE_S_MAX:g} s"
+                if connection.writer is not None and not (connection.greeting or endpoint.needs_tls):
+                    problem += f": {NO_GREETING}"
             except (OSError, ProtocolError, Mq9Error, _Refusal) as failure:
                 problem = one_line(str(failure)) or type(failure).__name__
             except Exception:  # a bug must not end the broker, or the attempts
@@ -105,8 +108,8 @@ class Dialer:
 
     async def _serve(self, endpoint: Endpoint, connection: _Connection) -> None:
         async with asyncio.timeout(PEER_SILENCE_S_MAX) as deadline:
-            reader, connection.writer = await asyncio.open_connection(endpoint.host, endpoint.port, limit=replies.LINE_BYTES_MAX)
-            await self._say_hello(endpoint, reader, connection)
+            reader = await self._greet(endpoint, connection, may_be_tls_first=endpoint.needs_tls)
+            await self._say_hello(endpoint, connection)
             async with aclosing(_frames(reader)) as frames:
                 async for frame in frames:
                     if isinstance(frame, replies.Delivery) and frame.sid == _LINK and connection.link is None:
@@ -115,19 +118,45 @@ class Dialer:
                     else:
                         connection.on_frame(frame)
 
-    async def _say_hello(self, endpoint: Endpoint, reader: asyncio.StreamReader, connection: _Connection) -> None:
+    async def _greet(self, endpoint: Endpoint, connection: _Connection, *, may_be_tls_first: bool) -> asyncio.StreamReader:
+        """Connect, and read the first line. A load balancer that terminates TLS sends it only after the handshake."""
+        reader, connection.writer = await asyncio.open_connection(endpoint.host, endpoint.port, limit=replies.LINE_BYTES_MAX)
+        try:
+            async with asyncio.timeout(GREETING_WAIT_S if may_be_tls_first else None):
+                connection.greeting = await _first_line(reader)
+        except TimeoutError:
+            if not may_be_tls_first:
+                raise
+            connection.writer.transport.abort()  # clear text that has just arrived must not count as a part of TLS
+            return await self._greet_in_tls(endpoint, connection)
+        return reader
+
+    async def _greet_in_tls(self, endpoint: Endpoint, connection: _Connection) -> asyncio.StreamReader:
+        try:
+            reader, connection.writer = await asyncio.open_connection(
+                endpoint.host, endpoint.port, ssl=self._tls(), limit=replies.LINE_BYTES_MAX
+            )
+        except ssl.SSLError as failure:
+            if not is_clear_text(failure):
+                raise
+            return await self._greet(endpoint, connection, may_be_tls_first=False)  # the peer was only slow
+        connection.greeting = await _first_line(reader)
+        return reader
+
+    async def _say_hello(self, endpoint: Endpoint, connection: _Connection) -> None:
         assert connection.writer is not None
         try:
-            [info] = replies.ReplyParser().feed(await reader.readline())
+            [info] = replies.ReplyParser().feed(connection.greeting)
         except (ValueError, ProtocolError):
             info = Ping()
         if isinstance(info, replies.ServerError):
             raise _Refusal(info.text)
         if not isinstance(info, replies.Info):
             raise _Refusal("no broker has answered: it does not run, or this is not its port for clients")
-        if info.fields.get("tls_required"):
+        has_tls = connection.writer.get_extra_info("ssl_object") is not None
+        if info.fields.get("tls_required") and not has_tls:
             await connection.writer.start_tls(self._tls(), server_hostname=endpoint.host)
-        elif endpoint.needs_tls:
+        elif endpoint.needs_tls and not has_tls:
             raise _Refusal("the peer has no TLS: start it with --tls-cert, or write nats:// in --peers")
         limit = info.fields.get("max_payload")
         connection.chunk_bytes = min(limit, PEER_CHUNK_BYTES) if isinstance(limit, int) and limit > 0 else PEER_CHUNK_BYTES
@@ -159,6 +188,12 @@ class Dialer:
         connection.link = self._federation.open_link(connection, Actor(hello.name, method, address), hello.release)
 
 
+async def _first_line(reader: asyncio.StreamReader) -> bytes:
+    with suppress(ValueError):  # it is too long
+        return await reader.readline()
+    return b""
+
+
 async def _frames(reader: asyncio.StreamReader) -> AsyncGenerator[replies.ServerFrame, None]:
     parser, incomplete = replies.ReplyParser(), 0
     while data := await reader.read(_READ_BYTES):
@@ -176,6 +211,7 @@ class _Connection:
 
     def __init__(self) -> None:
         self.writer: asyncio.StreamWriter | None = None
+        self.greeting = b""
         self.link: Link | None = None
         self.chunk_bytes = PEER_CHUNK_BYTES
         self.inbox = b"_INBOX." + secrets.token_hex(16).encode()  # a client of the peer that knew it could write into the link

@@ -3,8 +3,9 @@
     connection.py  connects, reconnects and closes
     exchange.py    requests and their replies
     pubsub.py      core publish and subscribe
+    dialer.py      opens the next link; race.py tries several servers
     link.py        one connection to one server
-    servers.py     the servers to which the client can connect
+    paths.py       the servers to which the client may connect
 
 It belongs to the event loop that opened it. Another running loop of the process can use it too, and if the loop has ended, the
 next one that needs the connection opens it again; so does a process that was created by `fork`.
@@ -20,36 +21,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import logging
-import math
-import random
 import ssl
 import sys
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
-from os import PathLike
-from typing import Any, Final, TypedDict, TypeVar
+from typing import Final, TypeVar
 
 from mq9.access.tenants import inbox_prefix
-from mq9.certificates import Files, Renewed, client_tls
 from mq9.client.data.wire import NO_RESPONDERS, STATUS
 from mq9.client.runtime.background import process_number, run_on
 from mq9.client.runtime.green import log_in_program
-from mq9.client.transport.credentials import signed_fields
+from mq9.client.transport.connect_options import CONNECT_TIMEOUT_S, ConnectOptions
+from mq9.client.transport.dialer import Dialer
 from mq9.client.transport.exchange import Exchange
 from mq9.client.transport.link import Link
 from mq9.client.transport.pubsub import Msg, PubSub
 from mq9.client.transport.retry import Attempts, Closed, LinkRejected, ResponseLost
-from mq9.client.transport.servers import Server, Servers, other_server, redacted, server_list
-from mq9.client.transport.turns import connecting
+from mq9.client.transport.servers import Server, other_server, redacted, server_list
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from mq9.nats.replies import Delivery, header_block, publish, read_headers
 from mq9.protocol.address import hide_owner_tokens
 from mq9.protocol.moves import LEAVE
 
-__all__ = ["DEFAULT_URL", "ConnectOptions", "Connection", "nats_connection", "redacted", "server_list"]
+__all__ = ["CONNECT_TIMEOUT_S", "DEFAULT_URL", "ConnectOptions", "Connection", "nats_connection", "redacted", "server_list"]
 
 log = logging.getLogger("mq9.client")
 
@@ -58,7 +54,6 @@ Result = TypeVar("Result")
 DEFAULT_URL: Final = "nats://127.0.0.1:4222"
 NOT_CONNECTED: Final = "not connected yet: write `async with mq9.connect() as client:` or `client = await mq9.connect()`"
 SILENCE_S: Final = 2.0  # see ConnectOptions
-CONNECT_TIMEOUT_S: Final = 5.0
 MOVE_PAUSE_S: Final = 60.0  # between two suggestions that the client follows
 LEAVE_TIMEOUT_S: Final = 2.0  # a broker closes the connection one second after LEAVE at the latest
 SUBJECT_BYTES_MAX: Final = 1024  # four times the longest address; servers close the connection after a line of 4 KiB
@@ -71,39 +66,6 @@ def _filter_log(record: logging.LogRecord) -> bool:
 
 
 log.addFilter(_filter_log)  # for the whole package, which uses one log
-
-
-class ConnectOptions(TypedDict, total=False):
-    """How to connect. Times are in seconds.
-
-    `credentials` is a `.creds` file, or a file with the seed of an nkey; it needs the package cryptography.
-    `reconnect_attempts` below 0 (the default) means no limit. `tls_ca`, `tls_cert` and `tls_key` are PEM files; the client reads
-    them again when it reconnects, because certificates are renewed. `tls` is an SSLContext, which replaces them. Without all of
-    these, the client trusts the certificates of the operating system if the server requires TLS. When requests wait and no data
-    arrives for `silence_s`, the client sends a PING. If the PONG takes longer than `silence_s` again, the client reconnects.
-
-    `key` is the key file of this program for sealed messages, and `agents` the list of public keys; each is a file or its
-    content. Without them, the client uses the variables MQ9_KEY and MQ9_AGENTS.
-    """
-
-    name: str
-    user: str | None
-    password: str | None
-    token: str | None
-    credentials: str | None
-    tls: ssl.SSLContext | None
-    tls_ca: str | None
-    tls_cert: str | None
-    tls_key: str | None
-    tls_hostname: str | None
-    connect_timeout_s: float
-    reconnect_attempts: int
-    reconnect_delay_s: float
-    silence_s: float
-    inbox_prefix: str
-    tenant: str | None
-    key: str | PathLike[str] | None
-    agents: str | PathLike[str] | None
 
 
 @contextlib.asynccontextmanager
@@ -128,9 +90,7 @@ class Connection:
         self.urls = urls
         self.payload_max: int = PAYLOAD_BYTES_MAX  # of the latest server
         self._options = options
-        self._servers = Servers(urls)
-        self._last_failure: Exception | None = None
-        self._certificates: Renewed[ssl.SSLContext] | None = None
+        self.dialer = Dialer(urls, options, self)
         self._next_move_s = 0.0
         # The following belong to one event loop. `_begin` creates them.
         self._process = -1
@@ -147,7 +107,7 @@ class Connection:
         """Belong to this event loop, and forget what another one has sent."""
         self._process = process_number()
         self.loop = asyncio.get_running_loop()
-        self._certificates = self._certificates or _read_certificates(self._options)
+        self.dialer.read_certificates()
         self.exchange = Exchange(self._inboxes, self.nats, self._on_suggestion)
         self._moving, self._next_link, self._waiting = None, None, 0
 
@@ -157,21 +117,13 @@ class Connection:
         if not self.is_closed and self.loop is asyncio.get_running_loop():  # as in `async with await mq9.connect()`
             return
         self._begin()
-        try:
-            # A wrong address fails soon, because there are few attempts.
-            async with connecting(), asyncio.timeout(self._timeout_s):
-                link = await self._connect(max(1, self._options.get("reconnect_attempts", 1)), is_first=True)
-        except TimeoutError as failure:
-            raise self._connect_error(self._last_failure or failure) from failure
-        if link is None:
-            assert self._last_failure is not None
-            raise self._connect_error(self._last_failure) from self._last_failure
-        self._start(link)
+        self._start(await self.dialer.connect())
 
     def open_on_demand(self, other: Connection) -> None:
         """Connect with the first request, if the `other` connection of the program is open."""
         self.is_closed, self.payload_max = other.is_closed, other.payload_max
         self.nats.stats = other.nats.stats
+        self.dialer.servers.learn_from(other.dialer.servers)
 
     def _start(self, link: Link | None) -> None:
         self.is_closed = False
@@ -238,23 +190,23 @@ class Connection:
             raise self._closed_error()
 
     def _closed_error(self) -> Mq9Error:
-        reason = NOT_CONNECTED if self.loop is None else f"the connection to {self._where} is closed"
+        reason = NOT_CONNECTED if self.loop is None else f"the connection to {self.dialer.where} is closed"
         return Closed("UNAVAILABLE", f"unavailable: {reason}", status=409)
 
     # --- Connecting -----------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
         """Reconnect whenever the link is lost."""
-        attempts = self._options.get("reconnect_attempts", -1)
         watcher = asyncio.create_task(self._watch())
         try:
             while True:
                 if (former := self.exchange.link) is not None:
                     await asyncio.wait([former.lost])
                     self.exchange.on_link_lost(_response_lost(former))
+                    self.dialer.servers.avoid(former.server)
                 link, self._next_link = self._next_link, None
                 if link is None or link.lost.done():
-                    link = await self._connect(math.inf if attempts < 0 else attempts, is_first=False)
+                    link = await self.dialer.reconnect()
                 if link is None:
                     break
                 self._on_link(link)
@@ -268,88 +220,8 @@ class Connection:
     def _on_link(self, link: Link) -> None:
         self.generation += 1
         self.payload_max = link.info.get("max_payload", PAYLOAD_BYTES_MAX)
+        self.dialer.servers.on_link(link)
         self.exchange.on_link(link)
-
-    async def _connect(self, rounds: float, *, is_first: bool) -> Link | None:
-        """The first link that becomes ready, or None after `rounds` through all servers."""
-        count = 0
-        while count < rounds:
-            if count:
-                # Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
-                await asyncio.sleep(self._options.get("reconnect_delay_s", 0.25) * random.uniform(0.9, 1.1))
-            count += 1
-            for server in self._servers.round():
-                try:
-                    async with contextlib.nullcontext() if is_first else connecting():
-                        return await self._connect_to(server)
-                except OSError as failure:  # TimeoutError and SSLError too
-                    log.debug("cannot connect to %s: %r", server.url, failure)
-                    self._last_failure = failure
-                    if is_first and (_is_auth_error(failure) or isinstance(failure, ssl.SSLError)):
-                        # A retry cannot help, and servers delay the answer to each wrong password.
-                        return None
-        return None
-
-    async def _connect_to(self, server: Server) -> Link:
-        options = self._options
-        if self._certificates is not None and not issubclass(type(self._certificates.latest()), ssl.SSLContext):
-            self._certificates = _read_certificates(options)  # monkey patching has replaced the class
-        tls = options.get("tls") if self._certificates is None else self._certificates.latest()
-        if tls is None and any(url.startswith(("tls://", "wss://")) for url in self.urls):
-            tls = ssl.create_default_context()
-        tls_name = options.get("tls_hostname") or server.tls_name or server.host
-        link = Link(server, self)
-        async with asyncio.timeout(self._timeout_s / len(self.urls)):
-            await link.open(tls, tls_name, partial(self.connect_fields, server))
-        return link
-
-    @property
-    def _timeout_s(self) -> float:
-        return self._options.get("connect_timeout_s", CONNECT_TIMEOUT_S)
-
-    def connect_fields(self, server: Server, info: Mapping[str, Any]) -> dict[str, object]:
-        """The fields of CONNECT. A server without `auth_required` may still give more permissions to known users."""
-        given = self._options
-        version = sys.modules["mq9"].__version__  # not an import, because this package imports the client
-        fields: dict[str, object] = {
-            "verbose": False, "pedantic": False, "echo": True, "headers": True, "no_responders": True, "protocol": 1,
-            "lang": "python3", "version": version, "name": given.get("name", "mq9-python"),
-        }  # fmt: skip
-        if (file := given.get("credentials")) and info.get("nonce"):  # without a nonce, the server knows no nkeys
-            fields.update(self._signed_fields(file, str(info["nonce"])))
-        user, password, token = given.get("user"), given.get("password"), given.get("token")
-        if user is None or password is None:
-            user, password = server.user, server.password
-            if user is not None and password is None:
-                token = token or user  # as in `nats://TOKEN@host`
-        if token is not None and password is None:
-            return {**fields, "auth_token": token}
-        return {**fields, "user": user, "pass": password} if user is not None else fields
-
-    def _signed_fields(self, file: str, nonce: str) -> dict[str, str]:
-        """Programs replace the file while the client runs. So after the first connection, an error is a reason to try again."""
-        try:
-            return signed_fields(file, nonce)
-        except Mq9Error as failure:
-            if self.generation:
-                raise ConnectionError(failure.text) from failure
-            raise
-
-    def _connect_error(self, cause: Exception) -> Mq9Error:
-        if _is_auth_error(cause):
-            names = ("token", "user", "credentials", "tls_cert", "tls")
-            if not any(map(self._options.get, names)) and not any("@" in url for url in self.urls):
-                advice = "pass some, or set MQ9_TOKEN and name this server in MQ9_URL"
-                return error("FORBIDDEN", reason=f"the server needs credentials, and the client has sent none: {advice}")
-            return error("FORBIDDEN", reason="the server rejected these credentials")
-        if f"[Errno {errno.ECONNREFUSED}]" in str(cause):  # asyncio joins the errors of several addresses to one text
-            return error("UNAVAILABLE", reason=f"no server at {self._where}: start one with `mq9 server`")
-        return error("UNAVAILABLE", reason=f"cannot connect to {self._where}: {str(cause) or type(cause).__name__}")
-
-    @property
-    def _where(self) -> str:
-        """The servers, for messages."""
-        return ", ".join(map(redacted, self.urls))
 
     @property
     def is_online(self) -> bool:
@@ -372,7 +244,7 @@ class Connection:
     def _on_suggestion(self, payload: bytes) -> None:
         link, address = self.exchange.link, payload.decode(errors="replace")
         now_s = asyncio.get_running_loop().time()
-        if link is None or now_s < self._next_move_s:
+        if link is None or now_s < self._next_move_s or not self.dialer.servers.may_follow:
             return
         is_announced = address in (link.info.get("connect_urls") or ())  # other clients can publish to the inbox too
         if is_announced and (server := other_server(link.server, address)) is not None:
@@ -381,14 +253,11 @@ class Connection:
 
     async def _move(self, link: Link, server: Server) -> None:
         """Until the other broker has accepted the login, nothing changes for the program. `_run` continues with its link."""
-        try:
-            async with connecting():
-                other = await self._connect_to(server)
-        except (OSError, Mq9Error) as failure:
-            log.debug("cannot move to %s: %r", server.url, failure)
+        other = await self.dialer.try_server(server, asyncio.Lock())
+        if other is None:
             return
         exchange = self.exchange
-        if exchange.link is not link or not _is_same_cluster(link, other.info):
+        if exchange.link is not link:
             other.abort()
             return
         exchange.flush()
@@ -408,15 +277,11 @@ class Connection:
 
     # --- Events of the link ---------------------------------------------------------------------------------------
 
-    def on_info(self, server: Server, info: dict[str, Any]) -> None:
-        """The server announces the other servers, or wants to stop."""
-        if self.exchange.link is not None and not _is_same_cluster(self.exchange.link, info):
-            return  # a suggested address leads somewhere else from here
-        self._servers.on_info(server, info)
-        if self.exchange.link is not None:  # a server can change its limit
-            self.payload_max = self.exchange.link.info.get("max_payload", PAYLOAD_BYTES_MAX)
-        if info.get("ldm"):
-            self._servers.avoid(server)
+    def on_info(self, link: Link) -> None:
+        """The server announces the other servers, or changes its limit. Only the link in use is believed."""
+        if link is self.exchange.link:
+            self.dialer.servers.on_info(link)
+            self.payload_max = link.info.get("max_payload", PAYLOAD_BYTES_MAX)
 
     def on_server_error(self, text: str) -> None:
         self.exchange.on_server_error(text)
@@ -444,7 +309,7 @@ class Connection:
             link.ping()
             await asyncio.sleep(silence_s)
             if link.received == received and not link.lost.done():
-                log.warning("no response from %s; reconnecting", self._where)
+                log.warning("no response from %s; reconnecting", self.dialer.where)
                 link.abort()
                 await asyncio.wait([link.lost])
 
@@ -455,7 +320,8 @@ class Connection:
         self.check_open()
         if self.exchange.link is not None and not self._waiting:
             return
-        attempts.set_blocked(f"not connected to {self._where}")
+        cause = str(self.dialer.last_failure or "")
+        attempts.set_blocked(f"not connected to {self.dialer.where}" + (f" ({cause})" if cause else ""))
         await self._wait_in_line()
         attempts.set_blocked("")
 
@@ -557,7 +423,7 @@ class Connection:
 
     def _check_responder(self, reply: Delivery, subject: str) -> None:
         if not reply.payload and read_headers(reply.header).get(STATUS) == NO_RESPONDERS:
-            raise error("UNAVAILABLE", reason=f"{self._where} has no mq9 broker that answers on {subject}")
+            raise error("UNAVAILABLE", reason=f"{self.dialer.where} has no mq9 broker that answers on {subject}")
 
     async def request_all(
         self, subject: str, messages: Iterable[tuple[bytes, dict[str, str]]], decode: Callable[[bytes], Result], timeout_s: float
@@ -594,18 +460,6 @@ class Connection:
             return failure
 
 
-def _read_certificates(options: ConnectOptions) -> Renewed[ssl.SSLContext] | None:
-    """Those in the files of the options. Raises INVALID_REQUEST if a file cannot be used."""
-    files = Files(options.get("tls_cert") or "", options.get("tls_key") or "", options.get("tls_ca") or "")
-    if not any(files):
-        return None
-    if options.get("tls") is not None:
-        raise error("INVALID_REQUEST", reason="`tls` replaces `tls_ca`, `tls_cert` and `tls_key`: use only one of both")
-    if files.key and not files.cert:
-        raise error("INVALID_REQUEST", reason="`tls_key` needs `tls_cert`")
-    return Renewed(files, client_tls)
-
-
 def _check_sizes(subject: str, headers: dict[str, str] | None, header: bytes, payload: bytes, payload_max: int) -> None:
     """A server closes the connection of a client that exceeds its limits, so the client must know them."""
     subject_bytes = len(subject.encode())
@@ -618,14 +472,6 @@ def _check_sizes(subject: str, headers: dict[str, str] | None, header: bytes, pa
     if len(header) + len(payload) > payload_max:
         size = f"{len(payload)} + {len(header)} header" if len(payload) <= payload_max else len(payload)
         raise error("PAYLOAD_TOO_LARGE", size=size, limit=payload_max)
-
-
-def _is_same_cluster(link: Link, info: Mapping[str, Any]) -> bool:
-    return link.info.get("cluster") == info.get("cluster")
-
-
-def _is_auth_error(failure: Exception) -> bool:
-    return "authorization" in str(failure).lower()
 
 
 def _response_lost(link: Link) -> Mq9Error:

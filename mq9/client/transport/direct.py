@@ -86,15 +86,22 @@ class Direct:
         open_sockets.add(self._socket.fileno())
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._frames = self._read_frames()
+        if link.is_tls_first:
+            self._start_tls(link)
         info = self._next(replies.Info).fields
-        if link.tls is not None:
-            self._socket = link.tls[0].wrap_socket(self._socket, server_hostname=link.tls[1], do_handshake_on_connect=False)
-            self._socket.do_handshake()
+        greeting = replies.connect(self._connection.dialer.connect_fields(link.server, info))
+        if not link.is_tls_first:
+            self._start_tls(link)
         self._inbox = f"{self._connection.nats.new_inbox()}.".encode()
-        greeting = replies.connect(self._connection.connect_fields(link.server, info))
         self._socket.sendall(greeting + replies.subscribe(self._inbox + b"*", b"", b"1") + replies.PING)
         self._next(Pong)
         call_on(link.lost.get_loop(), self._close_when_idle, link, self._socket)
+
+    def _start_tls(self, link: Link) -> None:
+        assert self._socket is not None
+        if link.tls is not None:
+            self._socket = link.tls[0].wrap_socket(self._socket, server_hostname=link.tls[1], do_handshake_on_connect=False)
+            self._socket.do_handshake()
 
     def _request(self, subject: str, payload: bytes, headers: dict[str, str], then: bytes) -> bytes | None:
         assert self._socket is not None

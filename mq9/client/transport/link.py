@@ -2,7 +2,8 @@
 
 A `Link` never reconnects: connection.py opens the next one.
 
-    open socket -> INFO -> TLS, if the server requires it -> CONNECT, PING -> PONG: the link is ready
+    greet:   open socket -> TLS, if it comes first -> INFO
+    log_in:  TLS, if either side requires it -> CONNECT, PING -> PONG: the link is ready
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import asyncio
 import logging
 import ssl
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from mq9.client.runtime.background import open_sockets
@@ -19,6 +20,7 @@ from mq9.client.transport.servers import Server
 from mq9.nats import replies
 from mq9.nats.frames import Ping, Pong, ProtocolError
 from mq9.nats.replies import PING, PONG, Delivery, Info, ReplyParser, ServerError
+from mq9.nats.tls_first import is_clear_text
 
 if TYPE_CHECKING:
     from mq9.client.transport.websocket import WebSocket
@@ -46,6 +48,13 @@ class TlsMissing(ConnectionError):
         super().__init__("the server has no TLS")
 
 
+class NotTlsFirst(ConnectionError):
+    """The client has begun with the TLS handshake, and the server with clear text."""
+
+    def __init__(self) -> None:
+        super().__init__("the server does not expect TLS first")
+
+
 class Rejected(ConnectionError):
     """The server has ended the handshake with this error."""
 
@@ -56,7 +65,7 @@ class LinkEvents(Protocol):
     def on_deliveries(self, deliveries: list[Delivery]) -> None:
         """Messages have arrived."""
 
-    def on_info(self, server: Server, info: dict[str, Any]) -> None:
+    def on_info(self, link: Link) -> None:
         """The server has sent INFO."""
 
     def on_server_error(self, text: str) -> None:
@@ -73,7 +82,10 @@ class Link(asyncio.BufferedProtocol):
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.last_error = ""  # why the link is lost, for example the text of the last -ERR
         self.server_errors = 0  # how many -ERR the server has sent
-        self.tls: tuple[ssl.SSLContext, str] | None = None  # after INFO, with the name in the certificate
+        self.tls: tuple[ssl.SSLContext, str] | None = None  # with the name in the certificate
+        self.is_tls_first = False
+        self.local_port = 0  # until the socket is connected
+        self.remote = ("", 0)  # IP address and port
         self._loop = asyncio.get_running_loop()
         self._events = events
         self._parser = ReplyParser()
@@ -85,40 +97,58 @@ class Link(asyncio.BufferedProtocol):
 
     # --- Opening --------------------------------------------------------------------------------------------------
 
-    async def open(
-        self, tls: ssl.SSLContext | None, tls_name: str, connect_fields: Callable[[dict[str, Any]], Mapping[str, object]]
-    ) -> None:
-        """Connect, and send CONNECT with the fields for the INFO of the server. With `tls`, the client sends nothing without TLS.
+    async def greet(self, tls: ssl.SSLContext | None, tls_name: str, tls_after_s: float | None) -> None:
+        """Connect, and wait for INFO. With `tls`, begin the handshake if the server is silent for `tls_after_s`.
 
-        Raises OSError: also for a server that rejects the client, or has no certificate that the client trusts.
+        Raises OSError, for example NotTlsFirst.
         """
         loop, server = self._loop, self.server
         try:
             if server.is_websocket:
-                from mq9.client.transport.websocket import WebSocket  # noqa: PLC0415  # few programs need it
-
-                self._websocket = WebSocket(server)
-                context = (tls or ssl.create_default_context()) if server.scheme == "wss" else None
-                name = tls_name if context else None
-                await loop.create_connection(lambda: self, server.host, server.port, ssl=context, server_hostname=name)
-                self._write_websocket()
+                await self._open_websocket(tls, tls_name)
+            elif tls is not None and tls_after_s == 0:
+                await loop.create_connection(lambda: self, server.host, server.port, ssl=tls, server_hostname=tls_name)
+                self.tls = (tls, tls_name)
             else:
                 await loop.create_connection(lambda: self, server.host, server.port)
+                await asyncio.wait([self._has_info, self.lost], timeout=tls_after_s, return_when=asyncio.FIRST_COMPLETED)
+                if tls is not None and not self.received:
+                    await self._start_tls(tls, tls_name)
+            self.is_tls_first = self.tls is not None
             await self._until(self._has_info)
-            if not server.is_websocket:
-                await self._start_tls(tls, tls_name)
-            self.write(replies.connect(connect_fields(self.info)), PING)
-            await self._until(self._next_pong())
-        except BaseException:  # also after a cancellation, the socket must close
-            self.abort()
+        except BaseException as failure:  # also after a cancellation, the socket must close
+            self.discard()
+            if is_clear_text(failure):
+                raise (TlsMissing if server.is_websocket else NotTlsFirst) from failure
             raise
 
+    async def _open_websocket(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
+        from mq9.client.transport.websocket import WebSocket  # noqa: PLC0415  # few programs need it
+
+        server = self.server
+        self._websocket = WebSocket(server)
+        context = (tls or ssl.create_default_context()) if server.scheme == "wss" else None
+        name = tls_name if context else None
+        await self._loop.create_connection(lambda: self, server.host, server.port, ssl=context, server_hostname=name)
+        self._write_websocket()
+
+    async def log_in(self, tls: ssl.SSLContext | None, tls_name: str, fields: Mapping[str, object]) -> None:
+        """Send CONNECT. With `tls`, the client sends nothing without TLS.
+
+        Raises OSError: also for a server that rejects the client, or has no certificate that the client trusts.
+        """
+        if self.server_errors:
+            raise Rejected(self.last_error)
+        if not (self.server.is_websocket or self.is_tls_first):
+            is_offered = self.info.get("tls_required") or self.info.get("tls_available")
+            if tls is not None and not is_offered:
+                raise TlsMissing
+            if tls is not None or self.info.get("tls_required"):
+                await self._start_tls(tls, tls_name)
+        self.write(replies.connect(fields), PING)
+        await self._until(self._next_pong())
+
     async def _start_tls(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
-        is_offered = self.info.get("tls_required") or self.info.get("tls_available")
-        if tls is not None and not is_offered:
-            raise TlsMissing
-        if tls is None and not self.info.get("tls_required"):
-            return
         if self._transport is None or self._transport.is_closing():  # uvloop would raise RuntimeError
             raise ConnectionResetError("the server closed the connection")
         context = tls or ssl.create_default_context()
@@ -174,6 +204,8 @@ class Link(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)
         self._descriptor = transport.get_extra_info("socket").fileno()
         open_sockets.add(self._descriptor)
+        self.local_port = (transport.get_extra_info("sockname") or ("", 0))[1]
+        self.remote = (transport.get_extra_info("peername") or ("", 0))[:2]  # a socket that was reset has none
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return _read_buffer.view
@@ -209,7 +241,7 @@ class Link(asyncio.BufferedProtocol):
                     pong.set_result(None)
             case Info():
                 self.info = frame.fields
-                self._events.on_info(self.server, frame.fields)
+                self._events.on_info(self)
                 if not self._has_info.done():
                     self._has_info.set_result(None)
             case ServerError():
@@ -220,6 +252,7 @@ class Link(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         open_sockets.discard(self._descriptor)
+        self._descriptor = -1
         if exc is not None and not self.last_error:
             self.last_error = str(exc) or type(exc).__name__
         for pong in self._pongs:
@@ -242,6 +275,11 @@ class Link(asyncio.BufferedProtocol):
         """Close now, and discard the data that the socket has not accepted."""
         if self._transport is not None:
             self._transport.abort()
+
+    def discard(self) -> None:
+        """`abort` for a link that is not ready. During a TLS handshake, the transport would not report its end."""
+        self.abort()
+        self.connection_lost(None)
 
     async def close(self) -> None:
         """Close when everything is sent, or after CLOSE_TIMEOUT_S."""

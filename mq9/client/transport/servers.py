@@ -1,13 +1,12 @@
-"""The servers to which a client can connect: those of the program, and those that the servers themselves announce."""
+"""The addresses of servers: the URLs of the program, and what the servers themselves announce."""
 
 from __future__ import annotations
 
-import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
-from typing import Any, Final
-from urllib.parse import SplitResult, unquote, urlsplit
+from typing import Final
+from urllib.parse import unquote, urlsplit
 
 from mq9.errors import Mq9Error, error
 
@@ -25,6 +24,7 @@ class Server:
     user: str | None = field(default=None, repr=False)
     password: str | None = field(default=None, repr=False)
     tls_name: str = ""  # the name in the certificate, if it is not the host
+    is_announced: bool = False
 
     @property
     def is_websocket(self) -> bool:
@@ -66,7 +66,7 @@ def are_among(urls: list[str], servers: str) -> bool:
 
 
 def _place(url: str) -> tuple[str, str, int]:
-    server = _server(urlsplit(url))
+    server = parse_server(url)
     return server.scheme, "127.0.0.1" if server.host == "localhost" else server.host, server.port
 
 
@@ -74,36 +74,6 @@ def redacted(url: str) -> str:
     """`url` without user, password and token, for messages and logs."""
     scheme, _, rest = url.partition("://")
     return f"{scheme}://{rest.rpartition('@')[2].partition('?')[0]}"
-
-
-class Servers:
-    """All known servers, in a random order, so that many clients use them evenly."""
-
-    def __init__(self, urls: Iterable[str]) -> None:
-        self._given = [_server(urlsplit(url)) for url in urls]
-        self._announced: list[Server] = []
-        random.shuffle(self._given)
-
-    def round(self) -> Iterator[Server]:
-        """Each server once, those of the program first. They are the only ones that certainly belong to it."""
-        yield from tuple(self._given)
-        yield from tuple(self._announced)
-
-    def on_info(self, server: Server, info: dict[str, Any]) -> None:
-        """Remember the other servers of the cluster. They have the credentials and the transport of this one."""
-        if "connect_urls" not in info:
-            return
-        known = {(each.host, each.port) for each in self._given}
-        others = [other_server(server, address) for address in info["connect_urls"] or ()]
-        self._announced = [each for each in others if each is not None and (each.host, each.port) not in known]
-        random.shuffle(self._announced)
-
-    def avoid(self, server: Server) -> None:
-        """Try this server last, because it wants to stop."""
-        for servers in (self._given, self._announced):
-            if server in servers:
-                servers.remove(server)
-                servers.append(server)
 
 
 def other_server(server: Server, address: str) -> Server | None:
@@ -114,10 +84,12 @@ def other_server(server: Server, address: str) -> Server | None:
     except ValueError:
         return None
     tls_name = (server.tls_name or server.host) if _is_ip(host) else ""  # a certificate rarely contains an IP address
-    return replace(server, host=host, port=port, path="", tls_name=tls_name) if host else None
+    return replace(server, host=host, port=port, path="", tls_name=tls_name, is_announced=True) if host else None
 
 
-def _server(url: SplitResult) -> Server:
+def parse_server(text: str) -> Server:
+    """The server at a URL of `server_list`."""
+    url = urlsplit(text)
     path = f"{url.path}?{url.query}" if url.query else url.path
     user, password = (None if part is None else unquote(part) for part in (url.username, url.password))
     return Server(url.scheme, url.hostname or "", url.port or DEFAULT_PORTS[url.scheme], path, user, password)

@@ -16,7 +16,7 @@ SECRET_OPTIONS: Final = ("token", "password", "credentials", "tls_key", "keyfile
 
 _has_scheme: Final = re.compile(r"(?i)mq9s?://").search
 _is_place: Final = re.compile(r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?::\d{1,5})?+,?)*(?:/[\w-]*)?").fullmatch  # hosts and namespace
-_is_public_option: Final = re.compile(r"(?:\w+_s|priorities|tls_ca|tls_cert|tls_hostname)=[\w./-]*").fullmatch
+_is_public_option: Final = re.compile(r"(?:\w+_s|priorities|announced_servers|tls_ca|tls_cert|tls_hostname)=[\w./-]*").fullmatch
 _split_urls: Final = re.compile(r";(?=\s*\w+://)").split
 _match_user: Final = re.compile(r"(?!mq9_)[\w.-]+:(?=.)").match
 

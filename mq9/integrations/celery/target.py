@@ -26,7 +26,8 @@ NAME_CHARS_MAX: Final = 64  # with the namespace, the kind and a number, an addr
 NAMESPACE_CHARS_MAX: Final = 32
 HASH_CHARS: Final = 16
 
-CONNECT_OPTIONS: Final = ("token", "user", "password", "credentials", "tls", "tls_ca", "tls_cert", "tls_key", "tls_hostname")
+TLS_OPTIONS: Final = ("tls", "tls_ca", "tls_cert", "tls_key", "tls_hostname")
+CONNECT_OPTIONS: Final = ("token", "user", "password", "credentials", "announced_servers", *TLS_OPTIONS)
 DURATIONS: Final = ("timeout_s", "lease_s", "eta_in_worker_s")
 OPTIONS: Final = (*CONNECT_OPTIONS, *DURATIONS, "priorities")
 # The keys of `broker_use_ssl`. For Redis, they begin with `ssl_`.

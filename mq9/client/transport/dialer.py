@@ -1,0 +1,211 @@
+"""Opens the next link of a connection: selects the server and the kind of TLS, and logs in (decision 0144)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import math
+import ssl
+import sys
+from collections.abc import Mapping
+from typing import Any, Final
+
+from mq9.certificates import Files, Renewed, client_tls
+from mq9.client.transport.connect_options import CONNECT_TIMEOUT_S, ConnectOptions
+from mq9.client.transport.credentials import signed_fields
+from mq9.client.transport.link import Link, LinkEvents, NotTlsFirst
+from mq9.client.transport.paths import Servers
+from mq9.client.transport.race import Race
+from mq9.client.transport.servers import Server, redacted
+from mq9.client.transport.turns import connecting
+from mq9.errors import Mq9Error, error
+from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING
+
+log = logging.getLogger("mq9.client")
+
+GREETING_SHARE: Final = 0.4  # of `connect_timeout_s`, in a reconnect; then a load balancer can select another broker
+
+
+class Dialer:
+    """See the module."""
+
+    def __init__(self, urls: list[str], options: ConnectOptions, events: LinkEvents) -> None:
+        if options.get("tls_first") and any(url.lower().startswith("ws://") for url in urls):
+            raise error("INVALID_REQUEST", reason="`tls_first` needs TLS: write wss:// instead of ws://")
+        self.servers = Servers(urls, options.get("announced_servers"))
+        self.last_failure: OSError | None = None  # at a configured address
+        self._urls = urls
+        self._options = options
+        self._events = events
+        self._timeout_s = options.get("connect_timeout_s", CONNECT_TIMEOUT_S)
+        self._pause_s = options.get("reconnect_delay_s", 0.25)
+        self._certificates: Renewed[ssl.SSLContext] | None = None
+        self._was_connected = False
+
+    def read_certificates(self) -> None:
+        """Raises INVALID_REQUEST if a file of the options cannot be used."""
+        self._certificates = self._certificates or _read_certificates(self._options)
+
+    async def connect(self) -> Link:
+        """The first link. Raises UNAVAILABLE or FORBIDDEN; a wrong address fails soon, because there are few attempts."""
+        rounds = max(1, self._options.get("reconnect_attempts", 1))
+        try:
+            async with connecting(), asyncio.timeout(self._timeout_s):
+                link = await Race(self._try_first, rounds, self._pause_s).run(self.servers.configured)
+                link = link or await Race(self.try_server, 1, self._pause_s).run(self.servers.announced)
+        except TimeoutError as failure:
+            raise self._connect_error(self.last_failure or failure) from failure
+        if link is None:
+            assert self.last_failure is not None
+            raise self._connect_error(self.last_failure) from self.last_failure
+        return link
+
+    async def reconnect(self) -> Link | None:
+        """The next link, or None after `reconnect_attempts`."""
+        self.last_failure = None
+        attempts = self._options.get("reconnect_attempts", -1)
+        race = Race(self.try_server, math.inf if attempts < 0 else attempts, self._pause_s)
+        return await race.run(self.servers.configured + self.servers.announced)
+
+    async def _try_first(self, server: Server, login: asyncio.Lock) -> Link | None:
+        try:
+            return await self._open(server, login, greeting_s=None)
+        except OSError as failure:
+            self._on_failure(server, failure)
+            if _is_auth_error(failure) or isinstance(failure, ssl.SSLError):
+                # A retry cannot help, and servers delay the answer to each wrong password.
+                raise self._connect_error(failure) from failure
+            return None
+
+    async def try_server(self, server: Server, login: asyncio.Lock) -> Link | None:
+        """One attempt of a reconnect or a move."""
+        if server.is_announced and not self.servers.may_follow:
+            return None
+        try:
+            async with connecting(server.url):
+                return await self._open(server, login, greeting_s=GREETING_SHARE * self._timeout_s)
+        except OSError as failure:  # TimeoutError and SSLError too
+            self._on_failure(server, failure)
+            return None
+
+    def _on_failure(self, server: Server, failure: OSError) -> None:
+        log.debug("cannot connect to %s: %r", server.url, failure)
+        if not server.is_announced and (str(failure) or self.last_failure is None):  # a timeout has no text
+            self.last_failure = failure
+
+    async def _open(self, server: Server, login: asyncio.Lock, greeting_s: float | None) -> Link:
+        tls = self._tls(server)
+        async with asyncio.timeout(greeting_s):
+            link = await self._greet(server, tls)
+        try:
+            async with login, asyncio.timeout(self._timeout_s / len(self._urls)):
+                await link.log_in(tls, self._tls_name(server), self.connect_fields(server, link.info))
+        except BaseException:  # also after a cancellation, the socket must close
+            link.discard()
+            if link.info.get("ldm") and not (self._was_connected or server.is_announced):
+                self.servers.on_link(link)  # a broker that rejects new clients names the others
+            raise
+        self._was_connected = True
+        if link.is_tls_first:
+            self.servers.tls_first.add(server)
+        return link
+
+    async def _greet(self, server: Server, tls: ssl.SSLContext | None) -> Link:
+        """A link that has got INFO, before or after the TLS handshake."""
+        if self._options.get("tls_first"):
+            return await self._dial(server, tls, tls_after_s=0)
+        try:
+            return await self._dial(server, tls, tls_after_s=0 if server in self.servers.tls_first else GREETING_WAIT_S)
+        except NotTlsFirst:
+            self.servers.tls_first.discard(server)
+        return await self._dial(server, tls, tls_after_s=None)
+
+    async def _dial(self, server: Server, tls: ssl.SSLContext | None, tls_after_s: float | None) -> Link:
+        link = Link(server, self._events)
+        try:
+            await link.greet(tls, self._tls_name(server), tls_after_s)
+        except asyncio.CancelledError:  # the time is over
+            if link.local_port and not link.received:
+                may_need_tls = tls is None and not server.is_websocket
+                self._on_failure(server, ConnectionError(NO_GREETING if may_need_tls else "the server sent no greeting"))
+            raise
+        return link
+
+    def _tls(self, server: Server) -> ssl.SSLContext | None:
+        """None if the client does not require TLS."""
+        options = self._options
+        if self._certificates is not None and not issubclass(type(self._certificates.latest()), ssl.SSLContext):
+            self._certificates = _read_certificates(options)  # monkey patching has replaced the class
+        tls = options.get("tls") if self._certificates is None else self._certificates.latest()
+        has_tls_url = any(each.scheme in ("tls", "wss") for each in self.servers.configured)
+        if tls is None and (has_tls_url or options.get("tls_first") or self.servers.needs_tls(server)):
+            return ssl.create_default_context()
+        return tls
+
+    def _tls_name(self, server: Server) -> str:
+        return self._options.get("tls_hostname") or server.tls_name or server.host
+
+    def connect_fields(self, server: Server, info: Mapping[str, Any]) -> dict[str, object]:
+        """The fields of CONNECT. A server without `auth_required` may still give more permissions to known users.
+
+        Raises ConnectionError if this INFO is not from the cluster that has announced the server.
+        """
+        self.servers.check(server, info)
+        given = self._options
+        version = sys.modules["mq9"].__version__  # not an import, because this package imports the client
+        fields: dict[str, object] = {
+            "verbose": False, "pedantic": False, "echo": True, "headers": True, "no_responders": True, "protocol": 1,
+            "lang": "python3", "version": version, "name": given.get("name", "mq9-python"),
+        }  # fmt: skip
+        if (file := given.get("credentials")) and info.get("nonce"):  # without a nonce, the server knows no nkeys
+            fields.update(self._signed_fields(file, str(info["nonce"])))
+        user, password, token = given.get("user"), given.get("password"), given.get("token")
+        if user is None or password is None:
+            user, password = server.user, server.password
+            if user is not None and password is None:
+                token = token or user  # as in `nats://TOKEN@host`
+        if token is not None and password is None:
+            return {**fields, "auth_token": token}
+        return {**fields, "user": user, "pass": password} if user is not None else fields
+
+    def _signed_fields(self, file: str, nonce: str) -> dict[str, str]:
+        """Programs replace the file while the client runs. So after the first connection, an error is a reason to try again."""
+        try:
+            return signed_fields(file, nonce)
+        except Mq9Error as failure:
+            if self._was_connected:
+                raise ConnectionError(failure.text) from failure
+            raise
+
+    def _connect_error(self, cause: Exception) -> Mq9Error:
+        if _is_auth_error(cause):
+            names = ("token", "user", "credentials", "tls_cert", "tls")
+            if not any(map(self._options.get, names)) and not any("@" in url for url in self._urls):
+                advice = "pass some, or set MQ9_TOKEN and name this server in MQ9_URL"
+                return error("FORBIDDEN", reason=f"the server needs credentials, and the client has sent none: {advice}")
+            return error("FORBIDDEN", reason="the server rejected these credentials")
+        if f"[Errno {errno.ECONNREFUSED}]" in str(cause):  # asyncio joins the errors of several addresses to one text
+            return error("UNAVAILABLE", reason=f"no server at {self.where}: start one with `mq9 server`")
+        return error("UNAVAILABLE", reason=f"cannot connect to {self.where}: {str(cause) or type(cause).__name__}")
+
+    @property
+    def where(self) -> str:
+        """The servers, for messages."""
+        return ", ".join(map(redacted, self._urls))
+
+
+def _read_certificates(options: ConnectOptions) -> Renewed[ssl.SSLContext] | None:
+    """Those in the files of the options. Raises INVALID_REQUEST if a file cannot be used."""
+    files = Files(options.get("tls_cert") or "", options.get("tls_key") or "", options.get("tls_ca") or "")
+    if not any(files):
+        return None
+    if options.get("tls") is not None:
+        raise error("INVALID_REQUEST", reason="`tls` replaces `tls_ca`, `tls_cert` and `tls_key`: use only one of both")
+    if files.key and not files.cert:
+        raise error("INVALID_REQUEST", reason="`tls_key` needs `tls_cert`")
+    return Renewed(files, client_tls)
+
+
+def _is_auth_error(failure: Exception) -> bool:
+    return "authorization" in str(failure).lower()

@@ -1,0 +1,15 @@
+"""How a client finds out whether TLS comes before INFO, as with a load balancer that terminates TLS (decision 0144)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+GREETING_WAIT_S: Final = 0.25  # a server that is silent for so long probably waits for the handshake
+NO_GREETING: Final = "the server sent no greeting: if it expects TLS first, use tls://"
+
+_CLEAR_TEXT: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")  # by the version of OpenSSL
+
+
+def is_clear_text(failure: BaseException) -> bool:
+    """Whether a handshake has failed because the answer was not TLS."""
+    return getattr(failure, "reason", "") in _CLEAR_TEXT
