@@ -23,7 +23,7 @@ ALIASES: Final = {
     "mq9.client.message": "mq9.client.data.message",
     "mq9.client.older_forms": "mq9.client.data.older_forms",
     "mq9.client.reference": "mq9.client.data.reference",
-    "mq9.client.results": "mq9.client.data.results",
+    "mq9.client.results": "mq9.client.data.wire",
     "mq9.client.sealing": "mq9.client.data.sealing",
     "mq9.client.spans": "mq9.client.data.spans",
     "mq9.client.times": "mq9.client.data.times",

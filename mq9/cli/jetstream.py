@@ -38,7 +38,7 @@ async def call_api(client: Client, call: str, name: str = "", /, **fields: objec
 
     subject = f"$JS.API.{call}.{name}" if name else f"$JS.API.{call}"
     body = json.dumps(fields).encode() if fields else b""
-    return await client.channel.connection.call(client.channel.attempts(None), subject, body, decode)  # no mailbox
+    return await client.channel.connection.call(client.channel.attempts(None), subject, body, decode)
 
 
 def _error(failure: dict[str, Any], name: str) -> Mq9Error:

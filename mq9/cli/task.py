@@ -447,7 +447,7 @@ async def group_answer(
     async def matching(tasks: AsyncIterator[Task]) -> AsyncIterator[Task]:
         seen: set[tuple[int | None, str]] = set()  # a task or one of its subtasks can ask the same again
         async for task in tasks:
-            asker = task.index, task.asked.id.partition(".")[0] if task.asked else ""  # as above
+            asker = task.index, task.asked.id.partition(".")[0] if task.asked else ""
             if asker not in seen and question.casefold() in one_line(task.question).casefold():
                 seen.add(asker)
                 yield task

@@ -39,7 +39,7 @@ async def watch(
     """Print what has happened to a task, then new events and steps until it has ended, and then its result."""
     async with session.client() as client:
         task = client.task(task_id)
-        details = await task.reader.get(after=max(0, after - 1), limit=1, details=True)  # as in `show`
+        details = await task.reader.get(after=max(0, after - 1), limit=1, details=True)
         timeline = _Timeline(StepReader(client, task, details), details["generation"], as_json=session.json)
         await timeline.read_steps()
         if after:

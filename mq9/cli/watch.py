@@ -112,7 +112,7 @@ async def _pushed_messages(session: MailboxSession, address: str) -> Messages:
         await connection.subscribe(subject("MAILBOX.MSG", address) + ".*", cb=queue.put)
         while True:
             pushed = await queue.get()
-            message = client.channel.opened(address, streamed_message(pushed.headers or {}, pushed.data))  # as `watch`
+            message = client.channel.opened(address, streamed_message(pushed.headers or {}, pushed.data))
             last_id, last_time_ms = last.get(message.priority, (0, 0))
             # Ids ascend within a priority.
             # In a mailbox that was removed and created again, they restart with a later time.

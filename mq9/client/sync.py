@@ -71,7 +71,7 @@ def _with_sync_messages(
 
 def _sync_message(message: Message) -> Message:
     """The message, whose methods from now on wait for their results."""
-    message.set_blocking()  # for this package
+    message.set_blocking()
     return message
 
 

@@ -233,7 +233,11 @@ class FullBroker:
     def next_id(self) -> str:
         return "id"
 
-    async def _command_with(self, name: str, arguments: object, fields: dict[str, Any], *_: object) -> dict[str, Any]:
+    @property
+    def channel(self):
+        return self
+
+    async def command(self, name: str, arguments: object, fields: dict[str, Any], *_: object) -> dict[str, Any]:
         if self.failures:
             raise self.failures.pop()
         self.requests.append(fields)

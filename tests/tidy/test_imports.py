@@ -31,7 +31,7 @@ LAYERS: Final = {
     "mq9.client.runs": "",
     "mq9.client.durable": "",
     "mq9.client.agents": "",
-    "mq9.client.* mq9.__init__": "",
+    "mq9.client.* mq9.adapters mq9.__init__": "",
     "mq9.integrations": "a2a agents amqp celery google kombu langchain_core langgraph mcp openai opentelemetry pydantic "
     "pydantic_ai pydantic_core starlette uvicorn",
     "meta_service": "aiohttp anyio google grpc lmdb prometheus_client pysyncobj",
@@ -62,10 +62,12 @@ LIBRARIES: Final = [{"msgspec", *names.split()} for names in LAYERS.values()]
 EXTENSIONS: Final = ("broker_node.protocols", "broker_node.features")
 PROCESS: Final = ("broker_node", "broker_node.process")
 CORE: Final = "broker_node.core"
+ADAPTERS: Final = [f"mq9.integrations.{name}" for name in ("durable", "langgraph", "openai_agents", "pydantic_ai")]
 
 # Folders that must not use a lower one: separate programs, and parts of the cluster that know nothing of each other.
 SEPARATE: Final = {
     "meta_service": ("mq9.client", "mq9.integrations"),
+    **dict.fromkeys(ADAPTERS, ("mq9.client", "mq9.protocol")),  # they use the public names of mq9 and mq9.adapters
     "broker_node": ("meta_service", "mq9.client", "mq9.integrations"),
     "broker_node.features": ("broker_node.protocols",),
     "broker_node.cluster.transport": ("broker_node.cluster.replication", "broker_node.cluster.membership"),
@@ -127,6 +129,7 @@ def test_imports_go_down() -> None:
         ("broker_node.features.new.rows", "broker_node.protocols.jetstream.streams"),
         ("mq9.client.consumers.consumer", "mq9.client.agents.workers"),
         ("mq9.client.agents.agent", "mq9.client.client"),
+        ("mq9.integrations.langgraph.worker", "mq9.client.runs.run"),
         ("mq9.client.client", "broker_node.base.timers"),
     ],
 )

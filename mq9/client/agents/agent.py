@@ -76,7 +76,7 @@ class Agent:
     async def __aenter__(self) -> Self:
         await self._look_for_others(self._client)
         await self._register()
-        reading = self._client.reading()  # for this package
+        reading = self._client.reading()
         self._heartbeats = Call(reading.loop, self._stay_registered(reading.client))
         return self
 

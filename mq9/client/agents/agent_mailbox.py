@@ -73,7 +73,7 @@ class AgentMailbox:
 
     async def _info(self, address: str) -> MailboxInfo | None:
         try:
-            return await self._client.channel.mailbox_info(address)  # for this package
+            return await self._client.channel.mailbox_info(address)
         except (Forbidden, NotFound):
             return None
 

@@ -54,7 +54,7 @@ def current_task() -> Any:
     if task is None:
         reason = "`current_task` needs the function of a worker; a new thread needs its context: `contextvars.copy_context().run`"
         raise error("INVALID_REQUEST", reason=reason)
-    return task if running_loop() is task.link.loop else SyncRunningTask(task)  # for this package
+    return task if running_loop() is task.link.loop else SyncRunningTask(task)
 
 
 class Function:
@@ -81,7 +81,7 @@ class Function:
         """Run the function for the message of a task, and return its result."""
         token = _running.set(task)
         try:
-            return await task.execute(self._call_with)  # for this package
+            return await task.execute(self._call_with)
         finally:
             _running.reset(token)
 
@@ -128,7 +128,7 @@ class Function:
 
     def _call(self, task: RunningTask, arguments: list[Any]) -> tuple[Any, BaseException | None]:
         """Run the function in a thread. A future could not contain every exception, for example StopIteration."""
-        task.link.function_thread = threading.get_ident()  # for this package
+        task.link.function_thread = threading.get_ident()
         try:
             return self._function(*arguments), None
         except StopIteration as failure:

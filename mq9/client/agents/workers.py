@@ -96,7 +96,7 @@ class Workers:
             task = RunningTask(
                 self._client, message, partial(self._consumer.lease_of_attempt, message), self._reading, self._replace
             )
-            task.yields_place = not self._function.is_limit  # for this package
+            task.yields_place = not self._function.is_limit
             try:
                 with trace_processing(self._consumer.mail_address, message, self._consumer.group_name, waits=(RetryLater,)):
                     result = await self._run(worker, task, message)
@@ -260,7 +260,7 @@ class Workers:
 
 def _is_final(task: RunningTask, failure: Exception) -> bool:
     """Whether another run would repeat the work, and get this error again."""
-    if isinstance(failure, TaskFailed) or failure in task.link.final_errors:  # for this package
+    if isinstance(failure, TaskFailed) or failure in task.link.final_errors:
         return True
     return isinstance(failure, Mq9Error) and failure.code == "POLICY_VIOLATION"
 

@@ -119,7 +119,7 @@ class AckSender:
         self._reported_over = self._client.generation
         messages, outcomes, has_others = self._inflight.reportable(self._waiters)
         if messages:
-            if not self._client.channel.report_outcomes(outcomes):  # for this package
+            if not self._client.channel.report_outcomes(outcomes):
                 return False
             self._inflight.on_reported(*messages)
             if self._timer is None:

@@ -77,7 +77,7 @@ class Window:
         return 2 * self._size if self._workers <= self._size and 2 * self._size <= self._size_max else self._size + 1
 
     def _send(self, size: int) -> None:
-        set_window = self._client.channel.set_window  # for this package
+        set_window = self._client.channel.set_window
         self._token = set_window(self._token, self._mail_address, self._group_name, size, self._lease_s, self)
 
     def on_messages(self, batches: list[Batch]) -> None:
@@ -147,4 +147,4 @@ class Window:
 
     def forget(self) -> None:
         """After `close`: the window does not open again, so the connection expects nothing more for it."""
-        self._client.channel.connection.exchange.end_request(self._token)  # for this package
+        self._client.channel.connection.exchange.end_request(self._token)

@@ -78,7 +78,7 @@ def may_block(store: ObjectSource | None) -> bool:
 
     A program that calls `run_until_complete` has not started the loop of its client yet.
     """
-    loop = None if store is None else store.loop  # for this package
+    loop = None if store is None else store.loop
     return running_loop() is None and (loop is None or loop.is_running() or loop.is_closed())
 
 

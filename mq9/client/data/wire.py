@@ -28,7 +28,7 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
-from mq9.client.data.message import Capability, Message, Priority, RawReply
+from mq9.client.data.message import Capability, MailboxInfo, MailboxPage, Message, Priority, RawReply, Receipt
 from mq9.client.data.sealing import Sealer, header, new_head, new_id
 from mq9.client.data.spans import add_context
 from mq9.client.data.times import Duration, Moment, seconds, seconds_list
@@ -554,6 +554,27 @@ def _integer(text: str | None) -> int:
 def _sender_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """The headers that the sender set."""
     return {name: value for name, value in headers.items() if name.lower() not in HIDDEN_HEADERS} if headers else {}
+
+
+def read_receipt(data: bytes) -> Receipt:
+    """The reply to a SEND."""
+    return as_receipt(reply_fields(data))
+
+
+def as_receipt(fields: Mapping[str, Any]) -> Receipt:
+    """The same from its fields."""
+    duplicate, quarantined = bool(fields.get("duplicate")), bool(fields.get("quarantined"))
+    return Receipt(fields["msg_id"], duplicate=duplicate, quarantined=quarantined, delay_id=fields.get("delay_id") or "")
+
+
+def read_mailbox_page(data: bytes) -> MailboxPage:
+    """The reply to MAILBOX.LS."""
+    return msgspec.convert(reply_fields(data), MailboxPage)
+
+
+def read_mailbox_info(data: bytes) -> MailboxInfo:
+    """The reply to MAILBOX.INFO."""
+    return msgspec.convert(reply_fields(data), MailboxInfo)
 
 
 def fetched_messages(last: RawReply, parts: Sequence[RawReply]) -> list[Message]:

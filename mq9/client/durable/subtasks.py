@@ -145,7 +145,7 @@ class Subtasks:
 
     async def _start(self, mail_address: str, key: str, payload: Payload, options: SendOptions, call: Call | None) -> _Child:
         run, client = self._run, self._client
-        used, address = client.own_mailboxes.get(mail_address), client.channel.destination(mail_address)  # for this package
+        used, address = client.own_mailboxes.get(mail_address), client.channel.destination(mail_address)
         if run.is_collecting:  # the function may need nothing but the object
             return _Child(f"{public_address(address)}/unknown", call)
         if child_round := self._round_of(key):

@@ -34,7 +34,7 @@ class SyncRunningTask:
         self.message = task.message
         self._snapshot = task._snapshot  # noqa: SLF001  # for this package
         self._task = task
-        self._link = task.link  # for this package
+        self._link = task.link
 
     @property
     def snapshot(self) -> Any:

@@ -145,7 +145,7 @@ async def open_with_key(client: CommandClient, address: str) -> bool:
     complete = f"{address}~{owner_token(key, address)}"
     try:
         if key and "~" not in address and address not in client.own_mailboxes:
-            await client.channel.mailbox_info(complete)  # for this package
+            await client.channel.mailbox_info(complete)
             client.own_mailboxes[address] = complete
             return True
     except (Forbidden, NotFound):

@@ -10,13 +10,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from mq9.client.data.message import AgentAddress, MailboxInfo, Message
-from mq9.client.data.results import read_mailbox_info
 from mq9.client.data.wire import (
     STATUS,
     STREAM_END,
     is_streamed,
     json_body,
     json_messages,
+    read_mailbox_info,
     reply_fields,
     streamed_message,
     subject,

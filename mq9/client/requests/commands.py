@@ -18,7 +18,6 @@ import msgspec
 
 from mq9.client.data.message import Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
 from mq9.client.data.older_forms import accepts_older
-from mq9.client.data.results import as_receipt, read_mailbox_page, read_receipt
 from mq9.client.data.sealing import Head, Sealer, new_head, new_id
 from mq9.client.data.times import moment_s, seconds
 from mq9.client.data.values import is_file
@@ -33,6 +32,7 @@ from mq9.client.data.wire import (
     ReplyForm,
     SendOptions,
     ack_selections,
+    as_receipt,
     check_options,
     encode_message,
     fetched_messages,
@@ -40,6 +40,8 @@ from mq9.client.data.wire import (
     json_messages,
     lease_length_s,
     mailbox_fields,
+    read_mailbox_page,
+    read_receipt,
     reply_fields,
     send_headers,
     subject,

@@ -102,7 +102,7 @@ class ObjectStore:
     def __init__(self, client: CommandClient) -> None:
         self.is_sync = False
         self._client = client
-        self._connection = client.channel.connection  # for this package
+        self._connection = client.channel.connection
         self.urls: list[str] = self._connection.urls
 
     @property
@@ -192,7 +192,7 @@ class ObjectStore:
             began_s = time.monotonic()
             await all_results(put(*part) for part in parts)
             width = PARTS_IN_FLIGHT if (time.monotonic() - began_s) / len(parts) < SLOW_S / PARTS_IN_FLIGHT else 1
-        mailbox = public_address(self._client.channel.destination(mail_address))  # for this package
+        mailbox = public_address(self._client.channel.destination(mail_address))
         return Reference(
             id=object_id, mailbox=str(mailbox), size=size, parts=count, sha256=digest.hexdigest(), type=kind, key=key
         )
@@ -217,7 +217,7 @@ class ObjectStore:
 
     async def _get_part(self, reference: Reference, number: int) -> bytes:
         client, body = self._client, json_body({"id": reference.id, "part": number})
-        attempts = client.channel.attempts(self._timeout_s)  # for this package
+        attempts = client.channel.attempts(self._timeout_s)
         reply = await client.channel.connection.call(attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields)
         try:
             return base64.b64decode(reply["data"], validate=True)
@@ -231,7 +231,7 @@ class ObjectStore:
 
 @finds_agent
 async def _put(client: CommandClient, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float) -> None:
-    target = subject("OBJECT.PUT", client.channel.destination(mail_address))  # for this package
+    target = subject("OBJECT.PUT", client.channel.destination(mail_address))
     await client.channel.connection.call(client.channel.attempts(timeout_s), target, part, reply_fields, headers)
 
 

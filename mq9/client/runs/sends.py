@@ -61,4 +61,4 @@ def _input_of(send: Send) -> bytes:
 async def address_of(link: TaskLink, text: str) -> str:
     """The address, if the text is a name. The broker would report a wrong address in a body too late."""
     await link.repeat(lambda _: resolve(link.client, text))
-    return link.client.channel.destination(text)  # for this package
+    return link.client.channel.destination(text)

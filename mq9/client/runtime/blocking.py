@@ -93,7 +93,7 @@ class _Method:
         @wraps(method)
         def call(owner: Blockable, /, *args: Any, **kwargs: Any) -> Any:
             work = method(owner, *args, **kwargs)
-            return finish(run_in_background(work)) if owner.blocks_caller() else work  # for this module
+            return finish(run_in_background(work)) if owner.blocks_caller() else work
 
         self._method = method
         self._call = call

@@ -35,7 +35,7 @@ class SyncTask:
         self.id = task.id
         self.index = task.index
         self.question = task.question
-        self._wait: Wait = client if callable(client) else lambda work: client.run(lambda _: work)  # for this package
+        self._wait: Wait = client if callable(client) else lambda work: client.run(lambda _: work)
         self._task = task
 
     def run(self, call: Callable[[Task], Coroutine[Any, Any, Result]]) -> Result:

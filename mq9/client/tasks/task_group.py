@@ -180,7 +180,7 @@ class GroupSender:
 
     @property
     def _destination(self) -> str:
-        return self._client.channel.destination(self._address)  # for this package
+        return self._client.channel.destination(self._address)
 
     def _batches(self) -> Iterator[range]:
         """The indexes of the tasks that are sent together."""

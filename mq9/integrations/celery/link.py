@@ -69,7 +69,7 @@ class Link:
 
     def _begin(self) -> None:
         self.client = Client(self.target.servers, timeout_s=self.target.timeout_s, **self.target.connect_options)
-        self._direct = Direct(self.client.channel.connection)  # our client
+        self._direct = Direct(self.client.channel.connection)
         self._thread, self._opening, self._process = acquire(), asyncio.Lock(), process_number()
 
     @property
@@ -80,15 +80,15 @@ class Link:
     @property
     def is_online(self) -> bool:
         """Whether a broker is connected at this moment."""
-        return self.client.is_connected and self.client.channel.connection.is_online  # our client
+        return self.client.is_connected and self.client.channel.connection.is_online
 
     @property
     def nats(self) -> PubSub:
-        return self.client.channel.connection.nats  # our client
+        return self.client.channel.connection.nats
 
     def server_errors(self) -> tuple[int, str]:
         """How many errors the present broker has sent, and the last one. It rejects a subscription only in this way."""
-        link = self.client.channel.connection.exchange.link  # our client
+        link = self.client.channel.connection.exchange.link
         return (link.server_errors, link.last_error) if link else (0, "")
 
     def call(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: Any, is_patient: bool = False) -> Result:
@@ -158,7 +158,7 @@ class Link:
 
     async def wait_reconnected(self, generation: int) -> None:
         """Wait until the client has a later connection than this one, or is closed."""
-        exchange = self.client.channel.connection.exchange  # our client
+        exchange = self.client.channel.connection.exchange
         while self.client.is_connected and self.client.generation == generation:
             await (asyncio.wait([exchange.link.lost]) if exchange.link else exchange.connected.wait())
 

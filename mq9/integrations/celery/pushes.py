@@ -63,7 +63,7 @@ class Pushes:
         self._open.remove(lease.outcome)
         if outcome != "done" or not self._window.is_open:
             return False
-        self._link.client.channel.report_outcomes([lease.outcome])  # our client
+        self._link.client.channel.report_outcomes([lease.outcome])
         self._unconfirmed.append((lease, msg_id))
         if self._confirming is None or self._confirming.done():
             self._confirming = self._link.spawn(self._confirm())

@@ -58,7 +58,7 @@ async def delayed_tasks(link: Link, queue: str, worker: str) -> list[Envelope]:
             while after != "" and len(envelopes) < LISTED_MAX:
                 page = await link.client.command("MSG.DELAYED", address, fields={"after": after})
                 for item in page["messages"]:
-                    message = link.client.channel.opened(address, message_from(item))  # our client
+                    message = link.client.channel.opened(address, message_from(item))
                     envelopes.append(read_envelope((await message.loaded()).payload))
                 after = page["next"]
     return [each for each in envelopes if each and isinstance(each.get("headers"), dict)]

@@ -19,20 +19,14 @@ from typing import Any, Final, NamedTuple, TypedDict
 
 import msgspec
 
-from mq9.client.agents.functions import current_task
-from mq9.client.data.values import encode_json
-from mq9.client.durable.keyed_steps import KeyedSteps
-from mq9.client.durable.running_task import RunningTask
-from mq9.client.runs.run import WaitInsideStep
-from mq9.client.tasks.task import TaskFailed
+from mq9 import RunningTask, TaskFailed, Usage, current_task
+from mq9.adapters import KeyedSteps, WaitInsideStep, encode_json, public_address
 from mq9.errors import error
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.conversation import Earlier, read_earlier, store_history
 from mq9.integrations.durable.failures import Failures
 from mq9.integrations.durable.spans import gen_ai_span
 from mq9.integrations.tools import shown
-from mq9.protocol.address import public_address
-from mq9.protocol.usage import Usage
 
 REFUSAL: Final = "The user has refused this call."  # for the model
 _ARGUMENT_CHARS_MAX: Final = 10_000  # with these, a question fits into an event

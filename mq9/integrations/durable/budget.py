@@ -6,10 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from mq9.client.data.sealing import header
-from mq9.client.tasks.task import TaskFailed
+from mq9 import TaskFailed, Usage
+from mq9.adapters import header
 from mq9.errors import error
-from mq9.protocol.usage import Usage
 
 CALLS_HEADER: Final = "budget-model-calls"
 TOKENS_HEADER: Final = "budget-tokens"

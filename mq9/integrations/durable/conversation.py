@@ -13,11 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.data.message import Message
-from mq9.client.data.sealing import header
-from mq9.client.data.wire import CONTEXT
-from mq9.client.durable.keyed_steps import HISTORY, KeyedSteps
-from mq9.client.tasks.task import TaskFailed
+from mq9 import Message, TaskFailed
+from mq9.adapters import CONTEXT, HISTORY, KeyedSteps, header
 from mq9.errors import Mq9Error, NotFound
 
 log = logging.getLogger("mq9.client")

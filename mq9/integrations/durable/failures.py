@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from mq9.client.tasks.task import RetryLater, TaskFailed
+from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 
 _REFUSED_STATUSES: Final = (400, 404, 413, 422)  # of HTTP: the request is too long or not valid, or the model does not exist

@@ -7,8 +7,7 @@ from typing import Any, Final
 
 from langgraph.types import Interrupt
 
-from mq9.client.durable.answer_use import AnswerUse, parsed, required_consent
-from mq9.client.durable.questions import AnswerRules, AskOptions
+from mq9.adapters import AnswerRules, AnswerUse, AskOptions, parsed, required_consent
 
 _JSON_TYPES: Final = ("boolean", "integer", "number", "string", "object", "array")
 

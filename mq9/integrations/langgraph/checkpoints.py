@@ -30,9 +30,8 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from mq9.client.durable.keyed_steps import GRAPH, KeyedSteps
-from mq9.client.durable.running_task import RunningTask
-from mq9.client.runtime.background import running_loop
+from mq9 import RunningTask
+from mq9.adapters import GRAPH, KeyedSteps, running_loop
 from mq9.errors import error
 
 Result = TypeVar("Result")

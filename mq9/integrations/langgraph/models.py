@@ -28,9 +28,8 @@ from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp
 from pydantic_core import to_jsonable_python
 
-from mq9.client.durable.keyed_steps import FAILED_NODE
-from mq9.client.runtime.background import running_loop
-from mq9.client.tasks.task import RetryLater
+from mq9 import RetryLater
+from mq9.adapters import FAILED_NODE, running_loop
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply
 from mq9.integrations.langgraph.questions import is_caused_by_answer

@@ -19,17 +19,12 @@ from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 from pydantic_core import to_jsonable_python
 
-from mq9.client.durable.answer_use import AnswerUse, parsed
-from mq9.client.durable.call_sites import CallSite
-from mq9.client.durable.keyed_steps import QUESTION_NOTE
-from mq9.client.durable.questions import AskOptions
-from mq9.client.runtime.background import running_loop
-from mq9.client.tasks.task import TaskFailed
+from mq9 import TaskFailed
+from mq9.adapters import QUESTION_NOTE, AnswerUse, AskOptions, CallSite, consent_in, parsed, running_loop
 from mq9.integrations.durable.agent_run import AgentRun
 from mq9.integrations.langgraph.answers import answer_rules, resume_value
 from mq9.integrations.langgraph.breakpoints import AnyGraph
 from mq9.integrations.langgraph.tools import tool_nodes, with_subgraphs
-from mq9.protocol.consent import consent_in
 
 log = logging.getLogger("mq9.integrations")
 

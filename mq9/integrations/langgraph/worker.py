@@ -20,7 +20,7 @@ from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 from pydantic_core import to_jsonable_python
 
-from mq9.client.durable.running_task import RunningTask
+from mq9 import RunningTask
 from mq9.errors import error
 from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, split_options
 from mq9.integrations.langgraph.breakpoints import find_breakpoints

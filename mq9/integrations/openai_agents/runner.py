@@ -26,7 +26,7 @@ from agents import (
 )
 from pydantic_core import to_jsonable_python
 
-from mq9.client.tasks.task import TaskFailed
+from mq9 import TaskFailed
 from mq9.errors import error
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Framework, ToolCall, open_run, prompt_of, split_options
 from mq9.integrations.openai_agents.models import StepProvider, step_model

@@ -10,7 +10,7 @@ from typing import Any
 from agents import CustomTool, FunctionTool, Tool
 from agents.tool_context import ToolContext
 
-from mq9.client.tasks.task import TaskFailed
+from mq9 import TaskFailed
 from mq9.integrations.durable.agent_run import AgentRun, ToolCall
 from mq9.integrations.openai_agents.tools import awaited, step_tool, with_invoker
 

@@ -34,7 +34,7 @@ from openai.types.responses import ResponseFunctionToolCall
 from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
 
-from mq9.client.tasks.task import RetryLater, TaskFailed
+from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, ask_agent, tool_name_for
 

@@ -1,0 +1,37 @@
+"""The public interface for adapters of agent frameworks. docs/reference/frameworks.md describes it.
+
+The adapters in mq9/integrations import nothing else from the client, except the names of `mq9` itself.
+"""
+
+from mq9.client.data.sealing import header
+from mq9.client.data.values import encode_json
+from mq9.client.data.wire import CONTEXT
+from mq9.client.durable.answer_use import AnswerUse, parsed, required_consent
+from mq9.client.durable.call_sites import CallSite
+from mq9.client.durable.keyed_steps import FAILED_NODE, GRAPH, HISTORY, QUESTION_NOTE, KeyedSteps
+from mq9.client.durable.questions import AnswerRules, AskOptions
+from mq9.client.runs.run import WaitInsideStep
+from mq9.client.runtime.background import running_loop
+from mq9.protocol.address import public_address
+from mq9.protocol.consent import consent_in
+
+__all__ = [
+    "CONTEXT",
+    "FAILED_NODE",
+    "GRAPH",
+    "HISTORY",
+    "QUESTION_NOTE",
+    "AnswerRules",
+    "AnswerUse",
+    "AskOptions",
+    "CallSite",
+    "KeyedSteps",
+    "WaitInsideStep",
+    "consent_in",
+    "encode_json",
+    "header",
+    "parsed",
+    "public_address",
+    "required_consent",
+    "running_loop",
+]
