@@ -213,6 +213,12 @@ class Settings:
     tls_key: str = setting("", "Private key file (PEM) of --tls-cert.")
     tls_ca: str = setting("", "Certificates (PEM) of the authorities that sign client certificates.")
     tls_verify: bool = setting(False, "Require a client certificate signed by --tls-ca.")
+    tls_first: bool = setting(False, "NATS clients begin with the TLS handshake, and get INFO after it. Needs --tls-cert.")
+    tls_first_fallback_s: float = setting(0.0, "With --tls-first: a client that is silent this long gets INFO first; 0: never.")
+    tls_terminated: bool = setting(False, "A load balancer terminates TLS: INFO has `tls_available`, which nats.go requires.")
+    proxy_networks: str = setting(
+        "", "Load balancers that send the PROXY protocol to the ports for clients, and must do so: 10.0.0.5,10.1.0.0/24."
+    )
     ws_host: str = setting("127.0.0.1", "Address for WebSocket clients.")
     ws_port: int = setting(-1, "Port for WebSocket clients (wss with --tls-cert, else ws); -1: off, 0: any free port.")
     ws_advertise: str = setting(
@@ -353,6 +359,7 @@ _RANGES: Ranges = {
     "archive_after_s": (0, 1 << 40),
     "archive_upload_after_s": (0, 1 << 40),
     "dedup_window_s": (limits.DEDUP_WINDOW_S_MIN, limits.DEDUP_WINDOW_S_MAX),
+    "tls_first_fallback_s": (0, limits.TLS_HANDSHAKE_TIMEOUT_S),
     "ping_interval_s": (0.01, 1e9),
     "write_deadline_s": (0.01, 1e9),
 }
@@ -370,7 +377,7 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
         settings,
         cluster_token=without_line_break(settings.cluster_token),
         embedding_key=without_line_break(settings.embedding_key),
-        client_advertise=NO_ADDRESS if settings.client_advertise == "none" else settings.client_advertise,
+        client_advertise=NO_ADDRESS if settings.client_advertise.strip().lower() == "none" else settings.client_advertise,
     )
     restored = Path(settings.data_dir, RESTORED_ACCESS_FILE)
     if not (settings.access_file or settings.node_id) and settings.storage == "lmdb" and isfile(restored):  # noqa: PTH113  # `Path.is_file` raises for a folder without permission
@@ -380,6 +387,7 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
     check_archive(settings)
     check_ports(settings)
     parse_networks(settings.webhook_networks, flag("webhook_networks"))
+    parse_networks(settings.proxy_networks, flag("proxy_networks"))
     parse_peers(settings.cluster_name, settings.peers, settings.peer_key)
     return settings
 
@@ -423,6 +431,7 @@ def check_access(settings: Settings) -> None:
         f"--kafka-host {settings.kafka_host} needs --kafka-advertise: clients cannot connect to it": (
             settings.kafka_port < 0 or not is_kafka_address_unknown
         ),
+        "--tls-first-fallback-s needs --tls-first": settings.tls_first or not settings.tls_first_fallback_s,
         "--ws-advertise must be host:port": _is_empty_or_address(settings.ws_advertise),
         "--oauth-issuer, --oauth-audience and --oauth-keys go together": all(oauth) or not any(oauth),
         "--oauth-issuer needs --access-file: without a grant, an access token permits nothing": (

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from broker_node.access.control import ClientAccess
 from broker_node.base.intake import Usage
+from broker_node.clients.arrival import NO_HEADER, UNEXPECTED_HEADER
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.connection import Connection
 from broker_node.clients.farewell import Farewell
@@ -39,13 +40,15 @@ _VERIFICATION_S: Final = 0.1  # of a password, on a busy processor
 
 
 class Refusal(Enum):
-    """Why the broker does not serve a client. The texts are those of nats-server."""
+    """Why the broker does not serve a client. The texts are those of nats-server, where it has one."""
 
     LATE = "Authentication Timeout"
     WRONG_CREDENTIALS = "Authorization Violation"
     REVOKED = "User Authentication Revoked"
     EXPIRED = "User Authentication Expired"
     TOO_MANY_CONNECTIONS = "maximum account active connections exceeded"
+    NO_PROXY_HEADER = NO_HEADER
+    UNEXPECTED_PROXY_HEADER = UNEXPECTED_HEADER
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -255,6 +258,9 @@ class BaseSession(ABC, Generic[F]):
 
     def _log_in(self, options: ConnectOptions) -> None:
         """Check the credentials of a CONNECT. `_on_logged_in` or `refuse` follows."""
+        if refusal := self.link.arrival.refusal:
+            self.refuse(Refusal(refusal))
+            return
         result = self._manager.auth.authenticate(options, self._permissions.nonce, self.link.client_certificate())
         if not isinstance(result, PasswordCheck):
             self._on_verified(options, result)

@@ -32,7 +32,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, cast
 
 from broker_node.base.counters import Traffic
+from broker_node.clients.arrival import Arrival
 from broker_node.clients.flusher import Flusher
+from broker_node.clients.proxy_header import plain_address
 from mq9 import limits
 from mq9.clock import Clock
 from mq9.nats import encoder
@@ -51,6 +53,8 @@ class Timing:
     tick_s: float = 0.25
     authenticate_s: float = limits.PREAUTH_TIMEOUT_S
     handshake_s: float = limits.TLS_HANDSHAKE_TIMEOUT_S
+    proxy_header_s: float = 3.0  # the minimum in the specification of the PROXY protocol
+    proxy_greeting_s: float = 1.0  # the same before INFO, for which NATS clients wait only 2 s
     monitor_request_s: float = limits.MONITOR_REQUEST_S
     linger_s: float = limits.LINGER_S
 
@@ -115,6 +119,7 @@ class Connection(asyncio.Protocol):
     make_session: Callable[..., Any] | None = None  # the class of its session; None: that for NATS
     login_bytes_max: int = limits.CONNECT_BYTES_MAX
     is_websocket: bool = False
+    arrival: Arrival = field(default_factory=Arrival)
     out_bytes: int = 0  # written to the transport
     pending_bytes: int = 0  # in `_out` and in the transport
     is_stopped: bool = False  # the session must stop processing frames: the connection closes, or many replies wait
@@ -140,7 +145,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(int(self.tls_info() is not None), 0)  # see `on_tls_established`
-        address, port = (self._transport.get_extra_info("peername") or ("", 0))[:2]
+        address, port = self.arrival.peer(transport)
         self._session, rejection = self._manager.open_session(self, address, port)
         if rejection is not None:
             self._transport.write(rejection)
@@ -388,6 +393,13 @@ class Connection(asyncio.Protocol):
         """(version, cipher suite) of a TLS connection."""
         tls = self._transport.get_extra_info("ssl_object") if self._transport is not None else None
         return (tls.version() or "", (tls.cipher() or ("",))[0]) if tls is not None else None
+
+    def local_address(self) -> str:
+        """The IP address at which the broker has accepted the connection; empty if it is unknown."""
+        if self._transport is None or self._transport.is_closing():
+            return ""
+        name = self._transport.get_extra_info("sockname")
+        return str(plain_address(name[0])) if name else ""
 
     def client_certificate(self) -> Mapping[str, Any] | None:
         """The certificate of the client, if the server demanded one."""

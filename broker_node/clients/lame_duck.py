@@ -1,7 +1,7 @@
 """Sends the clients to other servers while this one cannot serve, and accepts them again later.
 
-The server notifies its clients, rejects new ones, and closes those that stay, one by one. A server that stops (server.py) closes
-them in the same way, but first serves them for a while, and stops listening. farewell.py finds the moment for each client.
+The server notifies its clients, stops listening, and closes those that stay, one by one. A server that stops (server.py) closes
+them in the same way, but first serves them for a while. farewell.py finds the moment for each client.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.memory import available_bytes
 from broker_node.base.timers import TimerHeap
+from broker_node.clients.arrival import Mismatches
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.base_session import AnySession, Refusal
 from broker_node.clients.connection import Connection, LingeringSocket, ServerEvents, Timing
@@ -45,7 +46,7 @@ LIFE_SIGN_S: Final = 1.0  # between two signs of life to a client that is slowed
 
 
 class Handshake(Protocol):
-    """A connection that has no session before its TLS handshake is complete."""
+    """A connection that has no session before its PROXY header or TLS handshake is complete."""
 
     def abort_handshake(self) -> None: ...
 
@@ -65,6 +66,7 @@ class ConnectionManager:
         self.auth = Authenticator(settings, broker.access)
         broker.access.on_changed = self._on_access_changed
         self.auth_errors = ErrorSchedule()
+        self.mismatches = Mismatches(clock)
         self.traffic = Traffic()
         self.timers = TimerHeap(on_earlier=ignore_result, on_damaged=ignore_result)  # run by `sweep`
         memory = settings.max_memory or available_bytes()

@@ -23,6 +23,7 @@ class SessionState(msgspec.Struct, kw_only=True):
     chosen_tenant: str
     subscriptions: list[tuple[Subscribe, int]]  # each with the number of messages after which it ends, or 0
     waits: list[Publish]  # commands that have no reply yet. In a tenant, they have their full addresses
+    proxied: tuple[str, int] | None = None  # see `Arrival`
 
 
 def state_of(session: Session, waits: list[Publish]) -> SessionState:
@@ -45,6 +46,7 @@ def state_of(session: Session, waits: list[Publish]) -> SessionState:
         chosen_tenant=session._chosen_tenant,
         subscriptions=[(Subscribe(sub.subject, sub.queue, sub.sid), max(0, sub.limit - sub.delivered)) for sub in subs],
         waits=waits,
+        proxied=session.link.arrival.proxied,
     )
 
 

@@ -46,6 +46,7 @@ class PassedConnection(Connection):
 
     def __init__(self, manager: ConnectionManager, state: SessionState) -> None:
         super().__init__(manager)
+        self.arrival.proxied = state.proxied
         self._state = state
 
     def _greet(self) -> None:

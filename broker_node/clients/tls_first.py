@@ -1,79 +1,65 @@
-"""TLS for the protocols that begin with the handshake: WebSocket and MQTT. A NATS client first gets INFO in clear text."""
+"""TLS for the protocols that begin with the handshake. Without --tls-first, a NATS client first gets INFO in clear text."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import socket
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Final, cast
+from functools import partial
+from typing import Final
 
+from broker_node.clients.arrival import TLS_HELLO, WITHOUT_TLS, peek_within
+from broker_node.clients.connection import Connection
 from broker_node.clients.manager import ConnectionManager
+from broker_node.clients.prelude import Prelude
+from mq9.nats import encoder
 
 log = logging.getLogger("mq9.clients")
 
-_WITHOUT_TLS: Final = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST")  # errors of OpenSSL
+EXPECTS_TLS_FIRST: Final = "the server expects TLS first (--tls-first): use tls://, and begin with the handshake"
 
 
-def take_socket(transport: asyncio.BaseTransport) -> socket.socket:
-    """End a new transport, and keep its socket. With `start_tls`, the event loop would read the first bytes before TLS."""
-    plain = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
-    cast(asyncio.Transport, transport).abort()
-    return plain
-
-
-class TlsFirst(asyncio.Protocol):
-    """A socket until its handshake is done. It counts as a connection, so that silent ones have a limit too."""
+class TlsFirst(Prelude):
+    """A socket until its handshake is done."""
 
     def __init__(
         self, manager: ConnectionManager, context: ssl.SSLContext, timeout_s: float, make_protocol: Callable[[], asyncio.Protocol]
     ) -> None:
         """`make_protocol` returns what gets the decrypted bytes."""
-        self._manager = manager
+        super().__init__(manager)
         self._context = context
         self._timeout_s = timeout_s
         self._make_protocol = make_protocol
-        self._address = ""
-        self._plain: socket.socket
-        self._handshake: asyncio.Task[None]
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        if self._manager.add_handshake(self):
-            self._address = (transport.get_extra_info("peername") or ("",))[0]
-            self._plain = take_socket(transport)
-            self._handshake = asyncio.get_running_loop().create_task(self._secure())
-        else:
-            cast(asyncio.Transport, transport).abort()
-
-    def abort_handshake(self) -> None:
-        with suppress(OSError):  # the client has disconnected
-            self._plain.shutdown(socket.SHUT_RDWR)
-
-    async def _secure(self) -> None:
-        secured = _Secured(self._make_protocol, lambda: self._manager.handshakes.pop(self, None))
+    async def _prepare(self) -> None:
+        address, mismatches = self._peer[0], self._manager.mismatches
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: secured, self._plain, ssl=self._context, ssl_handshake_timeout=self._timeout_s
-            )
-        except OSError as failure:  # also ssl.SSLError and ConnectionError
-            hint = " (the client does not use TLS)" if getattr(failure, "reason", "") in _WITHOUT_TLS else ""
-            log.info("TLS handshake failed for a client from %s%s: %s", self._address, hint, failure)
-        finally:
-            self._manager.handshakes.pop(self, None)
+            async with asyncio.timeout(self._timeout_s):
+                start = await self.arrival.peek_start(self._plain, address, mismatches)
+            if start[0] == TLS_HELLO[0]:
+                await self._pass_on(self._make_protocol, ssl=self._context, ssl_handshake_timeout=self._timeout_s)
+            else:
+                mismatches.report(address, WITHOUT_TLS)
+        except OSError as failure:  # also ssl.SSLError, ConnectionError and TimeoutError
+            log.info("TLS handshake failed for a client from %s: %s", address, str(failure) or type(failure).__name__)
 
 
-class _Secured(asyncio.Protocol):
-    """Passes the transport on when the handshake is done, so that the connection is never counted twice."""
+class NatsTlsFirst(TlsFirst):
+    """The NATS port with --tls-first. A silent client waits for INFO."""
 
-    def __init__(self, make_protocol: Callable[[], asyncio.Protocol], on_done: Callable[[], None]) -> None:
-        self._make_protocol = make_protocol
-        self._on_done = on_done
+    def __init__(self, manager: ConnectionManager, context: ssl.SSLContext) -> None:
+        super().__init__(manager, context, manager.timing.handshake_s, partial(Connection, manager))
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._on_done()
-        protocol = self._make_protocol()
-        transport.set_protocol(protocol)
-        protocol.connection_made(transport)
+    async def _prepare(self) -> None:
+        manager = self._manager
+        if fallback_s := manager.settings.tls_first_fallback_s:
+            if not await peek_within(self._plain, fallback_s):
+                await self._pass_on(partial(Connection, manager, self._context))
+                return
+        elif not await peek_within(self._plain, self._timeout_s / 2):
+            manager.mismatches.report(self._peer[0], EXPECTS_TLS_FIRST)  # now, because the client may give up first
+            if not await peek_within(self._plain, self._timeout_s / 2):
+                self._plain.send(encoder.error(EXPECTS_TLS_FIRST))
+                return
+        await super()._prepare()

@@ -64,6 +64,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._frames = ServerProtocol(subprotocols=subprotocols, max_size=(None, WEBSOCKET_FRAME_BYTES_MAX), logger=_FRAME_LOG)
         self._connection = connection or Connection(manager)
         self._connection.is_websocket = True
+        self.arrival = self._connection.arrival
         self._raw: asyncio.Transport
         self._network = ""
         self._early: list[bytes] = []  # written before the end of the handshake: INFO
@@ -80,7 +81,8 @@ class WebSocketConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._raw = cast(asyncio.Transport, transport)
-        self._network = network_of((transport.get_extra_info("peername") or ("",))[0])
+        self._network = network_of(self.arrival.peer(transport)[0])
+        self._connection.arrival = self.arrival
         self._connection.connection_made(_Transport(self, self._raw))
 
     def data_received(self, data: bytes) -> None:

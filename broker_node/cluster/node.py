@@ -470,6 +470,14 @@ class ClusterNode:
             return "this broker reaches too few other brokers, and clients are sent to them"
         return ""
 
+    def fatal_failure(self) -> Mq9Error | None:
+        """Why this process is of no more use to the cluster. Its next start repairs that, or names the remedy."""
+        store, config = self._broker.store, self.session.config
+        if not isinstance(store, LmdbStore):
+            return self.session.failure
+        is_replicated = config is not None and config.replication_factor > 1
+        return self.session.failure or store.damage or (store.failure if is_replicated else None)
+
     @property
     def stalled_jobs(self) -> str:
         """The work on shards that needs an operator, anywhere in the cluster; empty if there is none."""

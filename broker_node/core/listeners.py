@@ -6,18 +6,21 @@ import asyncio
 
 from broker_node.base.intake import Usage
 from broker_node.base.memory import available_bytes
+from broker_node.clients.arrival import Arrival
 from broker_node.clients.authenticator import options_of
 from broker_node.clients.base_session import BaseSession, Refusal
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.connection import Connection
 from broker_node.clients.farewell import Farewell, end_requests
 from broker_node.clients.manager import ConnectionManager
+from broker_node.clients.prelude import take_socket
+from broker_node.clients.proxy_header import may_be_header
 from broker_node.clients.session_access import SessionAccess
-from broker_node.clients.tls_first import TlsFirst, take_socket
+from broker_node.clients.tls_first import TlsFirst
 
 __all__ = [
-    "BaseSession", "ConnectOptions", "Connection", "ConnectionManager", "Farewell", "Refusal", "SessionAccess", "TlsFirst",
-    "Usage", "available_bytes", "end_requests", "options_of", "over_websocket", "take_socket",
+    "Arrival", "BaseSession", "ConnectOptions", "Connection", "ConnectionManager", "Farewell", "Refusal", "SessionAccess",
+    "TlsFirst", "Usage", "available_bytes", "end_requests", "may_be_header", "options_of", "over_websocket", "take_socket",
 ]  # fmt: skip
 
 

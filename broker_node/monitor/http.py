@@ -62,4 +62,7 @@ class Monitor(MetricsServer):
         return json_page({"pages": [*self._pages, "/agents", "/metrics"]})
 
     async def _page(self, request: web.Request) -> web.Response:
-        return page_with_status(await self._pages[request.path](self._cluster, request.query))
+        response = page_with_status(await self._pages[request.path](self._cluster, request.query))
+        if response.status == 503 and request.query.get("unavailable") == "404":
+            response.set_status(404)  # HAProxy then sends no new clients, but keeps the present ones
+        return response

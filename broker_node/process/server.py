@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import resource
 import secrets
-import socket
 import ssl
 import string
 from collections.abc import Callable, Collection, Mapping
@@ -28,25 +26,26 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.memory import available_bytes
 from broker_node.base.start_wait import StartWait
+from broker_node.clients.arrival import TLS_HELLO, WITHOUT_TLS, copy_socket
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection, Timing
+from broker_node.clients.entrance import Entrance, Gateway
 from broker_node.clients.lame_duck import LameDuck, close_clients, idle_time_s, is_set, observe_clients
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls import server_certificates
-from broker_node.clients.tls_first import TlsFirst
+from broker_node.clients.tls_first import NatsTlsFirst, TlsFirst
 from broker_node.cluster.membership.disk_identity import check_single
 from broker_node.dispatch.broker import Broker
 from broker_node.dispatch.cluster_interface import Cluster
 from broker_node.installed import FullBroker
 from broker_node.monitor.cluster_pages import ClusterPages
 from broker_node.monitor.server_extension import ServerExtension
-from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.process.client_ports import ClientPort, ClientPorts
 from mq9.access.operator_key import save_monitor
 from mq9.certificates import Renewed
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.limits import (
-    ACCEPT_BACKLOG,
     BUFFER_MEMORY_SHARE,
     CONNECTION_BYTES,
     CONNECTIONS_ANY_MEMORY,
@@ -54,6 +53,7 @@ from mq9.limits import (
     PEER_DESCRIPTORS_SHARE,
     TLS_CONNECTION_BYTES,
 )
+from mq9.networks import parse_networks
 from mq9.program import naming_port_user
 from mq9.settings import Settings, flag
 
@@ -68,6 +68,7 @@ log = logging.getLogger("mq9.server")
 
 NATS_VERSION: Final = "2.14.0"  # clients switch features on this; it is the protocol level we speak, not our own version
 FLUSH_S_MAX: Final = 1.0  # what closing connections get for their last bytes
+HELLO_POLL_S: Final = 0.25  # how long the copy of a socket can outlive its connection
 OTHERS_POLL_S: Final = 0.05  # how soon a broker that stops notices that all others stop too
 
 MakeBroker = Callable[[Settings, Clock, LoopHooks], Broker]
@@ -105,7 +106,7 @@ class Server:
         self._starting_monitor: MonitorServer | None = None
         self._timing = timing or Timing()
         self._started_s = clock.monotonic_s()
-        self._listeners: dict[asyncio.Server, tuple[str, int, str]] = {}  # with host, port and option
+        self._client_ports = ClientPorts(reuse_port=settings.reuse_port)
         self._certificates: Renewed[ssl.SSLContext] | None = None  # for clients; None without TLS
         self._end_warnings: EndWarnings | None = None
         self._monitors: list[MetricsServer] = []
@@ -187,7 +188,7 @@ class Server:
         self._lame_duck = LameDuck(clients)
         self._cluster_pages = ClusterPages(self)
         try:
-            self.port = await self.listen(lambda: Connection(clients, self.tls()), settings.host, "port")
+            self.port = await self.listen(self._make_connection, settings.host, "port")
             clients.info = self._info()
             self.ws_port = await self.listen(self._make_websocket, settings.ws_host, "ws_port")
             for extension in self.extensions:
@@ -206,7 +207,7 @@ class Server:
                     save_monitor(Path(settings.data_dir), settings.monitor_host, self.monitor_port)
             if settings.metrics_port >= 0:
                 self.metrics_port = await self._start_monitor(settings.metrics_port, "--metrics-port", only_metrics=True)
-            await self._accept_clients()
+            await self._client_ports.accept()
         except (OSError, Mq9Error):
             self._stop_listening()
             self._cluster_pages.close()
@@ -248,27 +249,11 @@ class Server:
         port = getattr(self.settings, setting)
         if port < 0:
             return 0
-        with naming_port_user(host, port, flag(setting)):
-            listener = await asyncio.get_running_loop().create_server(
-                make_connection,
-                host or None,
-                port,
-                backlog=ACCEPT_BACKLOG,
-                reuse_address=True,
-                start_serving=False,
-                reuse_port=self.settings.reuse_port,
-            )
-        self.ports[setting] = listener.sockets[0].getsockname()[1]
-        self._listeners[listener] = host, self.ports[setting], flag(setting)
+        proxies = parse_networks(self.settings.proxy_networks, flag("proxy_networks"))
+        header_s = self._timing.proxy_greeting_s if setting == "port" else self._timing.proxy_header_s
+        make = partial(Entrance, Gateway(self.clients, make_connection, proxies=proxies, header_s=header_s))
+        self.ports[setting] = await self._client_ports.bind(ClientPort(make, host, port, option=flag(setting)))
         return self.ports[setting]
-
-    async def _accept_clients(self) -> None:
-        """Another program can take a port between `bind` and `listen`. uvloop would not report this."""
-        for listener, address in self._listeners.items():
-            for bound in listener.sockets:
-                with naming_port_user(*address), socket.socket(fileno=os.dup(bound.fileno())) as copy:
-                    copy.listen(ACCEPT_BACKLOG)
-            await listener.start_serving()
 
     async def _start_monitor(self, port: int, option: str, *, only_metrics: bool = False) -> int:
         """Serve monitoring pages on a port, which `option` selects. Returns the port."""
@@ -280,6 +265,10 @@ class Server:
         self._monitors.append(monitor)
         with naming_port_user(settings.monitor_host, port, option):
             return await monitor.start(settings.monitor_host, port, settings.monitor_allowed_hosts)
+
+    def _make_connection(self) -> asyncio.Protocol:
+        tls = self.tls()
+        return NatsTlsFirst(self.clients, tls) if tls is not None and self.settings.tls_first else Connection(self.clients, tls)
 
     def _make_websocket(self) -> asyncio.Protocol:
         from broker_node.clients.websocket import WebSocketConnection  # noqa: PLC0415  # most brokers do not need its libraries
@@ -325,6 +314,7 @@ class Server:
             "max_payload": self.settings.max_payload,
             **{name: value for each in self.extensions for name, value in each.info.items()},
             "go": "",  # the compiler of nats-server; some clients cannot connect without this field
+            "cluster": self.server_id,  # a member of a cluster replaces it before it accepts clients
         }
         if self._certificates is not None:
             info["tls_required"] = True
@@ -340,18 +330,25 @@ class Server:
             self._keep_time()  # also at the start, so that the time is saved with the first message
             await anyio.sleep(self._timing.tick_s)
             self.clients.sweep()
-            self._stop_if_damaged()
+            await self._follow_health()
             if self._end_warnings is not None:
                 self._end_warnings.check()
             for extension in self.extensions:
                 extension.tick()
 
-    def _stop_if_damaged(self) -> None:
-        """A member of a cluster that cannot write is of no use, and its next start repairs it."""
-        store = self.broker.store
-        if self.node is not None and isinstance(store, LmdbStore) and store.damage is not None and not self.is_draining:
-            self._problem = store.damage
+    async def _follow_health(self) -> None:
+        """A member of a cluster that cannot serve closes its ports, and ends if it cannot recover."""
+        if self.node is None or self.is_draining:
+            return
+        self._problem = self.node.fatal_failure()
+        try:
+            await (self._client_ports.refuse() if self.clients.is_rejecting_new else self._client_ports.accept())
+        except OSError as failure:
+            self._problem = failure
+        if self._problem is not None:
             self.stop()
+        if self.node.session.failure is not None:
+            self.stop()  # without waiting for the clients: none of their requests can succeed
 
     def _keep_time(self) -> None:
         """Look at the clock, and apply times that have jumped."""
@@ -410,7 +407,9 @@ class Server:
 
     async def _handshake(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
         connection.send_info_before_tls()
+        address, _ = connection.arrival.peer(transport)
         try:
+            await self._wait_for_hello(connection, transport, address)
             secured = await asyncio.get_running_loop().start_tls(
                 transport,
                 connection,
@@ -420,13 +419,29 @@ class Server:
                 ssl_shutdown_timeout=self._timing.linger_s,
             )
         except OSError as failure:  # also ssl.SSLError and ConnectionError
-            log.info("TLS handshake failed: %s", failure)
+            hint = "a client that begins with TLS needs --tls-first"
+            log.info("TLS handshake failed for a client from %s: %s; %s", address, str(failure) or type(failure).__name__, hint)
+            secured = None
+        except EOFError:  # health checks and probes read only INFO
             secured = None
         if secured is None or transport.is_closing():
             transport.abort()
             connection.connection_lost(None)  # the TLS layer reports this only for some failures
         else:
             connection.on_tls_established(secured)
+
+    async def _wait_for_hello(self, connection: Connection, transport: asyncio.Transport, address: str) -> None:
+        """Name a wrong beginning, which OpenSSL cannot do. Raises EOFError if either side closes the connection before."""
+        mismatches = self.clients.mismatches
+        with anyio.fail_after(self._timing.handshake_s):
+            while not transport.is_closing():
+                with anyio.move_on_after(HELLO_POLL_S), copy_socket(transport) as plain:
+                    start = await connection.arrival.peek_start(plain, address, mismatches)
+                    if start[0] != TLS_HELLO[0]:
+                        mismatches.report(address, WITHOUT_TLS)
+                    break
+        if transport.is_closing():
+            raise EOFError
 
     def on_urls_changed(self, urls: list[str]) -> None:
         """Brokers joined or left the cluster: tell the clients where else they can connect."""
@@ -478,8 +493,7 @@ class Server:
         log.info("stopped")
 
     def _stop_listening(self) -> None:
-        for listener in self._listeners:
-            listener.close()
+        self._client_ports.close()
         if self._moves is not None:
             self._moves.close()
 

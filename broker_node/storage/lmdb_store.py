@@ -503,6 +503,11 @@ class LmdbStore:
 
     # --- Failing ------------------------------------------------------------------------------------------------
 
+    @property
+    def failure(self) -> Mq9Error | None:
+        """Why the store accepts no commit until it is opened again."""
+        return self._failure
+
     def _classify_failure(self, failure: OSError | lmdb.Error, needed_bytes: int) -> Mq9Error:
         """STORAGE_FULL when the disk had no room for the commit; otherwise STORAGE_FAILED for ever."""
         fatal = isinstance(failure, (lmdb.PanicError, *DAMAGE))

@@ -26,7 +26,7 @@ from tests.cluster.load import pause
 from tests.cluster.namespaces import Network, unavailable
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.meta.cluster import until
-from tests.support.raw import RawClient
+from tests.support.raw import Closed, RawClient
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio
@@ -48,6 +48,7 @@ async def wait_for_isolation(cluster: Cluster, name: str, is_isolated: bool) -> 
         return (await stats(cluster, name))["cut_off"] is is_isolated
 
     await until(f"{name} to be {'isolated' if is_isolated else 'connected'}", reached)
+    await wait_for_port(cluster.brokers[name], is_open=not is_isolated)
 
 
 async def request(client: Nats, subject: str, payload: bytes, msg_id: str = "") -> dict[str, Any]:
@@ -78,12 +79,17 @@ async def connected(servers: list[str]) -> AsyncIterator[Nats]:
         await client.close()
 
 
-def info_of_rejection(broker: ServerProcess) -> dict[str, Any]:
-    """The INFO for a new client: it names the other brokers, and the connection closes after it."""
-    with broker.raw(connect=False) as client:
-        frames = client.expect_closed()
-    assert [frame.verb for frame in frames] == [b"-ERR"]
-    return client.info
+async def wait_for_port(broker: ServerProcess, *, is_open: bool) -> None:
+    async def reached() -> bool:
+        try:
+            broker.raw(connect=False).close()
+        except ConnectionRefusedError:
+            return not is_open
+        except (ConnectionError, Closed):  # the port has closed at this moment
+            return False
+        return is_open
+
+    await until(f"the port of {broker.url} to {'open' if is_open else 'close'}", reached)
 
 
 async def create(client: Nats, mailbox: str) -> None:
@@ -117,7 +123,6 @@ async def check_redirect(cluster: Cluster, network: Network, name: str, unreacha
     other_urls = sorted(other.url.removeprefix("nats://") for other in others)
     redirects = dropwhile(lambda info: "ldm" not in info, infos)  # the list also changes if the broker registers again before
     assert [(info["ldm"], info["connect_urls"]) for info in redirects] == [(True, other_urls)]
-    assert info_of_rejection(brokers[name])["connect_urls"] == other_urls
     for other in unreachable:
         network.unblock(name, other)
     await wait_for_isolation(cluster, name, False)
@@ -220,7 +225,6 @@ async def test_broker_without_any_connection_redirects_clients(tmp_path: Path) -
         cluster.kill(*cluster.metas.names, *others)
         await wait_for_isolation(cluster, single, True)
         assert json.loads(client.expect_closed()[-1].payload)["ldm"] is True
-        assert info_of_rejection(cluster.brokers[single])["ldm"] is True
         await asyncio.to_thread(cluster.start, *cluster.metas.names, *others)
         await wait_for_isolation(cluster, single, False)
         await cluster.settled()

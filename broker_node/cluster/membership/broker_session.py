@@ -32,7 +32,7 @@ from broker_node.cluster.membership.heartbeats import HeartbeatThread
 from broker_node.cluster.membership.isr_client import IsrClient
 from broker_node.cluster.membership.lease import Lease, short_lease_s
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
-from broker_node.cluster.membership.view_check import ViewCheck
+from broker_node.cluster.membership.view_check import ViewCheck, has_data
 from broker_node.cluster.membership.without_storage import check_cluster_level
 from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.tasks import uncancelled
@@ -195,7 +195,7 @@ class BrokerSession:
         await self._offset_reporter.finish(LAST_OFFSETS_S)
         await self._stop()
         self._end_lease()
-        if not self.incarnation:
+        if not self.incarnation or self._is_elsewhere:  # another cluster can have a broker with the same name
             return
         try:
             async with asyncio.timeout(LEAVE_S):
@@ -307,7 +307,8 @@ class BrokerSession:
                 tasks.start_soon(uncancelled, "the heartbeat", self._send_heartbeats)
         except* Exception as group:  # whatever ends a task ends the membership
             failure = group.exceptions[0]
-            log.critical("this broker is not a member of the cluster any more", exc_info=failure)
+            bug = None if isinstance(failure, Mq9Error) else failure
+            log.critical("this broker is not a member of the cluster any more: %s", failure, exc_info=bug)
             self.failure = failure if isinstance(failure, Mq9Error) else error("INTERNAL")
             self._end_lease()
             self._first_lease.set()
@@ -401,7 +402,8 @@ class BrokerSession:
         """Get the present view. A restored service counts revisions again, so a lease could be valid for an older one."""
         known = self._known()  # before the read: the watch can bring newer changes meanwhile
         view = await self.client.view()
-        if known is None or (not self._is_ours(view) and any(slot.replicas for slot in view.slots)):
+        is_worth_teaching = has_data(self.slots.values()) and not has_data(view.slots)
+        if known is None or not (self._is_ours(view) or is_worth_teaching):
             self._apply(view)
             return
         view = await self.view_check.teach(self.client, view, known)
@@ -486,7 +488,8 @@ class BrokerSession:
         """Apply a change to the view. A change that is older than the view comes from a meta node that lags, and is ignored."""
         if not self._is_ours(delta):
             self._is_elsewhere = True
-            raise error("INVALID_REQUEST", reason="the meta service at these addresses now belongs to another cluster")
+            remedy = "" if has_data(self.slots.values()) else "; this broker has no data, and joins it at its next start"
+            raise error("INVALID_REQUEST", reason=f"the meta service at these addresses now belongs to another cluster{remedy}")
         if self._is_outdated(delta):
             return
         news = self._store_view(delta)

@@ -7,11 +7,13 @@ broker does not register, and changes nothing.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from typing import Final, NoReturn
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
-from broker_node.cluster.replication.stored_view import endangered_shard, load_view
-from broker_node.storage.interface import Store
+from broker_node.cluster.replication.shard_logs import stored_shards
+from broker_node.cluster.replication.stored_view import ACCESS_KEY, VIEW_KEY, endangered_shard, load_view
+from broker_node.storage.interface import Batch, Store, Table
 from mq9.errors import error
 from mq9.meta.client import MetaClient
 from mq9.meta.shards import describe_shard
@@ -24,6 +26,25 @@ REBUILD: Final = "if the meta service has lost its data, run `mq9 cluster rebuil
 _KEEPS_DATA: Final = 'This broker keeps its data: see "Meta nodes" in the operations reference'
 
 
+def has_data(slots: Iterable[meta.Slot]) -> bool:
+    """Whether a cluster has assigned any of its slots."""
+    return any(slot.replicas for slot in slots)
+
+
+def _leave_unused_cluster(store: Store, config: meta.ClusterConfig) -> None:
+    """Unbind the directory from another cluster that never had data, such as that of empty meta nodes before a rebuild."""
+    cluster_id = read_id(store, CLUSTER_KEY)
+    if cluster_id in (b"", config.cluster_id) or stored_shards(store):
+        return
+    known = load_view(store)
+    if cluster_id == config.founding_id or (known is not None and not has_data(known.shards)):
+        log.warning("the data directory leaves the cluster %s, which never had data", cluster_id.hex())
+        batch = Batch()
+        for key in (CLUSTER_KEY, VIEW_KEY, ACCESS_KEY):
+            batch.delete(Table.META, key)
+        store.commit(batch)
+
+
 class ViewCheck:
     """`problem` says why the broker cannot use the meta service; it is empty if the last check has succeeded."""
 
@@ -34,6 +55,8 @@ class ViewCheck:
 
     async def at_start(self, client: MetaClient, view: meta.Delta) -> meta.Delta:
         """`teach` with the view on the disk. Also raises INVALID_REQUEST if the disk belongs to another cluster."""
+        if self._store is not None:
+            _leave_unused_cluster(self._store, view.config)
         cluster_id = read_id(self._store, CLUSTER_KEY) if self._store is not None else b""
         if self._store is None or not cluster_id:
             return await self.teach(client, view, None)

@@ -141,7 +141,7 @@ class ConnectionMoves:
         return is_possible and session.is_movable and session.id not in self._departures.registrants
 
     def _can_pass(self, session: Session) -> bool:
-        return self._is_worker and session.link.tls is None
+        return self._is_worker and session.link.tls is None and not self._clients.settings.tls_first
 
     def _observe_again(self, client_id: int) -> None:
         session = self._clients.sessions.get(client_id)

@@ -8,7 +8,7 @@ from typing import Final, cast
 
 from aiohttp import StreamReader, web
 
-from broker_node.core.listeners import Usage
+from broker_node.core.listeners import Arrival, Usage
 from mq9.clock import Clock
 from mq9.limits import CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX, HTTP_CONNECTIONS_MAX, HTTP_HEAD_BYTES_MAX, HTTP_IDLE_S
 
@@ -55,6 +55,8 @@ class HttpConnection(web.RequestHandler):
             read_bufsize=HEADERS_BYTES_MAX,
             auto_decompress=False,
         )
+        self.arrival = Arrival()
+        self._peer = "", 0
         self.deadline_s = 0.0
         self.usage = Usage()
         self._all = connections
@@ -62,7 +64,13 @@ class HttpConnection(web.RequestHandler):
         self._body: StreamReader | None = None
         self._head_bytes = 0  # of the next request
 
+    @property
+    def peername(self) -> tuple[str, int]:
+        """The source of `request.remote`."""
+        return self._peer
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._peer = self.arrival.peer(transport)
         super().connection_made(transport)
         self._socket = cast(asyncio.Transport, transport)
         self.renew()

@@ -63,7 +63,10 @@ class HttpServer:
 
     @web.middleware
     async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        cast(HttpConnection, request.protocol).on_request(request.content)
+        connection = cast(HttpConnection, request.protocol)
+        connection.on_request(request.content)
+        if connection.arrival.refusal:
+            return self._error(error("FORBIDDEN", reason=connection.arrival.refusal))
         await asyncio.sleep(0)  # other clients get a turn between two requests that have arrived together
         try:
             if pages.is_of_page(request):

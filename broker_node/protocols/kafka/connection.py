@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
-from broker_node.core.listeners import ConnectOptions, options_of
+from broker_node.core.listeners import ConnectOptions, Refusal, may_be_header, options_of
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.long_requests import LongRequest
@@ -109,7 +109,10 @@ class Connection:
     async def _read(self) -> bytes:
         """The next request, without its size."""
         async with asyncio.timeout(KAFKA_IDLE_S):
-            size = int.from_bytes(await self._reader.readexactly(_SIZE_BYTES), "big", signed=True)
+            start = await self._reader.readexactly(_SIZE_BYTES)
+        if may_be_header(start):  # as a size, it would be above 200 MB
+            raise ProtocolError(Refusal.UNEXPECTED_PROXY_HEADER.value)
+        size = int.from_bytes(start, "big", signed=True)
         if size < 0 or (size > KAFKA_LOGIN_BYTES_MAX and not self.is_open):
             raise ProtocolError(f"a request of {size} bytes")
         bytes_max = self._server.producers.batch_bytes_max

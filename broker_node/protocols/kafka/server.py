@@ -8,10 +8,11 @@ import math
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from broker_node.core import Use, holds
-from broker_node.core.listeners import ConnectionManager, available_bytes, end_requests, take_socket
+from broker_node.core.listeners import Arrival, ConnectionManager, available_bytes, end_requests, take_socket
 from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
@@ -62,7 +63,7 @@ class KafkaServer:
         """The protocol of a new socket."""
         return _NewSocket(self)
 
-    def on_accepted(self, plain: socket.socket, address: str) -> None:
+    def on_accepted(self, plain: socket.socket, address: str, arrival: Arrival) -> None:
         """A client has connected. If there are too many, the oldest one without valid credentials is closed."""
         if len(self.connections) >= KAFKA_CONNECTIONS_MAX:
             oldest = next(
@@ -73,11 +74,11 @@ class KafkaServer:
                 return
             del self.connections[oldest]
             oldest.cancel()
-        task = asyncio.get_running_loop().create_task(self._serve(plain, address))
+        task = asyncio.get_running_loop().create_task(self._serve(plain, address, arrival))
         self.connections[task] = None
         task.add_done_callback(lambda _: self.connections.pop(task, None))
 
-    async def _serve(self, plain: socket.socket, address: str) -> None:
+    async def _serve(self, plain: socket.socket, address: str, arrival: Arrival) -> None:
         """One connection, from the handshake to its end."""
         client = KafkaClient(self.broker, self._clients.new_id(), address)
         context = self._tls()
@@ -87,6 +88,8 @@ class KafkaServer:
         protocol = asyncio.StreamReaderProtocol(reader)
         transport: asyncio.Transport | None = None
         try:
+            if context is not None or arrival.refusal:
+                await self._check_start(plain, address, arrival)
             transport, _ = await loop.connect_accepted_socket(
                 lambda: protocol, plain, ssl=context, ssl_handshake_timeout=handshake_s
             )
@@ -111,6 +114,16 @@ class KafkaServer:
                 transport.close()
             self.broker.accounts.quotas.add(self._accounts.pop(client, NO_ACCOUNT), Use(connections=-1))
             client.port.close()
+
+    async def _check_start(self, plain: socket.socket, address: str, arrival: Arrival) -> None:
+        """Close the socket, and raise an error, if it has a wrong beginning. Kafka has no field in which to tell the client."""
+        with ExitStack() as on_failure:
+            on_failure.enter_context(plain)
+            async with asyncio.timeout(self._clients.timing.handshake_s):
+                await arrival.peek_start(plain, address, self._clients.mismatches)
+            if arrival.refusal:
+                raise ProtocolError(arrival.refusal)
+            on_failure.pop_all()
 
     def on_authenticated(self, connection: Connection) -> None:
         """A client has authenticated. Raises ProtocolError if its account has too many connections."""
@@ -167,8 +180,9 @@ class _NewSocket(asyncio.Protocol):
     """Takes the socket from the transport that has accepted it: it gets another one, with TLS if there is a certificate."""
 
     def __init__(self, server: KafkaServer) -> None:
+        self.arrival = Arrival()
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        address = (transport.get_extra_info("peername") or ("",))[0]
-        self._server.on_accepted(take_socket(transport), address)
+        address, _ = self.arrival.peer(transport)
+        self._server.on_accepted(take_socket(transport), address, self.arrival)

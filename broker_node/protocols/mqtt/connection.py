@@ -59,6 +59,8 @@ _REFUSALS: Final = {
     Refusal.REVOKED: (Reason.NOT_AUTHORIZED, "the credentials are not valid any more"),
     Refusal.EXPIRED: (Reason.NOT_AUTHORIZED, "the credentials have expired"),
     Refusal.TOO_MANY_CONNECTIONS: (Reason.QUOTA_EXCEEDED, "this account has too many connections"),
+    Refusal.NO_PROXY_HEADER: (Reason.NOT_AUTHORIZED, Refusal.NO_PROXY_HEADER.value),
+    Refusal.UNEXPECTED_PROXY_HEADER: (Reason.NOT_AUTHORIZED, Refusal.UNEXPECTED_PROXY_HEADER.value),
 }
 
 

@@ -1,0 +1,124 @@
+"""How a connection has reached the broker, and the reading of its first bytes before a transport has them (decision 0145)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, Protocol, cast
+
+from broker_node.clients.proxy_header import Peer, has_signature, parse_header
+from mq9.clock import Clock
+
+log = logging.getLogger("mq9.clients")
+
+# Clients get these texts too.
+NO_HEADER: Final = "no PROXY header from an address in --proxy-networks: turn on the PROXY protocol in the load balancer"
+UNEXPECTED_HEADER: Final = "a PROXY header from an address that is not in --proxy-networks"
+
+WITHOUT_TLS: Final = "TLS handshake failed: the client does not use TLS"
+TLS_HELLO: Final = b"\x16\x03"  # the start of a handshake record
+_PEEK_BYTES: Final = 4096
+_WARNING_S: Final = 10.0  # between two warnings with the same cause: clients retry several times a second
+
+
+class Mismatches:
+    """Logs that clients or load balancers do not fit the settings of the broker."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._due_s: dict[str, float] = {}  # by cause
+
+    def report(self, address: str, cause: str, detail: object = "") -> None:
+        """`cause` must be a constant."""
+        level, now_s = logging.DEBUG, self._clock.monotonic_s()
+        if now_s >= self._due_s.get(cause, -math.inf):
+            level, self._due_s[cause] = logging.WARNING, now_s + _WARNING_S
+        log.log(level, "a connection from %s does not fit this port: %s%s", address, cause, f" ({detail})" if detail else "")
+
+
+@dataclass(slots=True)
+class Arrival:
+    """All layers of a connection share one."""
+
+    proxied: Peer | None = None  # the client, after a PROXY header
+    refusal: str = ""  # NO_HEADER or UNEXPECTED_HEADER: the login must fail with this text
+
+    def peer(self, transport: asyncio.BaseTransport) -> Peer:
+        """The address and the port of the client."""
+        address, port, *_ = self.proxied or transport.get_extra_info("peername") or ("", 0)
+        return address, port
+
+    def check_start(self, data: bytes, address: str, mismatches: Mismatches) -> int:
+        """Note a PROXY header where the protocol of the client should begin. Returns how many bytes to skip."""
+        if not has_signature(data):
+            return 0
+        if not self.refusal:  # otherwise it is the expected one, but too late
+            self.refusal = UNEXPECTED_HEADER
+            mismatches.report(address, UNEXPECTED_HEADER)
+        header = None
+        with suppress(ValueError):  # the protocol of the port rejects these bytes
+            header = parse_header(data)
+        return header.size_bytes if header else 0
+
+    async def peek_start(self, plain: socket.socket, address: str, mismatches: Mismatches) -> bytes:
+        """`check_start` for a socket. Returns the first bytes of the client, as `peek`."""
+        start = await peek(plain)
+        if skipped := self.check_start(start, address, mismatches):
+            plain.recv(skipped)
+            return await peek(plain)
+        return start
+
+
+class _HasArrival(Protocol):
+    arrival: Arrival
+
+
+def with_arrival(protocol: asyncio.Protocol, arrival: Arrival) -> asyncio.Protocol:
+    """Each protocol of a port for clients has the attribute `arrival`, which it reads from `connection_made` on."""
+    cast(_HasArrival, protocol).arrival = arrival
+    return protocol
+
+
+def copy_socket(transport: asyncio.BaseTransport) -> socket.socket:
+    """Another descriptor for the socket of a transport."""
+    plain = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
+    plain.setblocking(False)
+    return plain
+
+
+async def peek(plain: socket.socket) -> bytes:
+    """Wait for input, and leave it in the socket. Raises EOFError if the client has gone, as after a health check."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    while not (data := _peek_now(plain)):
+        loop.add_reader(plain.fileno(), readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(plain.fileno())
+        readable.clear()
+    return data
+
+
+async def peek_within(plain: socket.socket, timeout_s: float) -> bytes:
+    """`peek`; empty if the client is silent for this time."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await peek(plain)
+    return _peek_now(plain)  # a busy event loop runs its timers first
+
+
+def _peek_now(plain: socket.socket) -> bytes:
+    try:
+        data = plain.recv(_PEEK_BYTES, socket.MSG_PEEK)
+    except BlockingIOError:
+        return b""
+    except ConnectionError:
+        raise EOFError from None
+    if not data:
+        raise EOFError
+    return data

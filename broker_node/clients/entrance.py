@@ -1,0 +1,102 @@
+"""The first protocol of each socket of a client: demands a PROXY header from load balancers, and from nobody else."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple, cast
+
+from broker_node.clients.arrival import NO_HEADER, TLS_HELLO, Arrival, peek_within, with_arrival
+from broker_node.clients.manager import ConnectionManager
+from broker_node.clients.prelude import Prelude
+from broker_node.clients.proxy_header import Header, may_be_header, parse_header, plain_address
+from mq9.networks import Networks
+
+_NO_TLS: Final = "the client begins with TLS, but the broker has no --tls-cert"
+_NO_TLS_FIRST: Final = "the client begins with TLS, but the broker has no --tls-first"
+
+
+class Gateway(NamedTuple):
+    """What the sockets of one port have in common."""
+
+    manager: ConnectionManager
+    make_protocol: Callable[[], asyncio.Protocol]
+    proxies: Networks
+    header_s: float  # how long a PROXY header may take
+
+
+class Entrance(asyncio.Protocol):
+    """Passes all events to the protocol of the port, and steps aside after the first input."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self.arrival = Arrival()
+        self._gateway = gateway
+        self._transport: asyncio.Transport
+        self._protocol: asyncio.Protocol
+        self._address = ""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._address, _ = self.arrival.peer(transport)
+        protocol = _ProxyHeader(self._gateway) if self._is_proxy() else self._gateway.make_protocol()
+        self._protocol = with_arrival(protocol, self.arrival)
+        protocol.connection_made(transport)
+
+    def _is_proxy(self) -> bool:
+        return bool(self._address) and any(plain_address(self._address) in each for each in self._gateway.proxies)
+
+    def data_received(self, data: bytes) -> None:
+        manager = self._gateway.manager
+        self._transport.set_protocol(self._protocol)
+        if data.startswith(TLS_HELLO):
+            manager.mismatches.report(self._address, _NO_TLS_FIRST if manager.settings.tls_cert else _NO_TLS)
+        if rest := data[self.arrival.check_start(data, self._address, manager.mismatches) :]:
+            self._protocol.data_received(rest)
+
+    def eof_received(self) -> bool | None:
+        return self._protocol.eof_received()
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._protocol.connection_lost(exc)
+
+
+class _ProxyHeader(Prelude):
+    """A socket from a load balancer, until its header is read."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        super().__init__(gateway.manager)
+        self._gateway = gateway
+
+    async def _prepare(self) -> None:
+        try:
+            header = await self._read()
+        except ValueError as failure:
+            self._manager.mismatches.report(self._peer[0], "its PROXY header is not valid", failure)
+            return
+        if header is None:
+            self.arrival.refusal = NO_HEADER
+            self._manager.mismatches.report(self._peer[0], NO_HEADER)
+        else:
+            self.arrival.proxied = header.source or self._peer
+        await self._pass_on(partial(Entrance, self._gateway._replace(proxies=())))
+
+    async def _read(self) -> Header | None:
+        """Takes only the header from the socket. None if the connection does not begin with one."""
+        now_s = asyncio.get_running_loop().time
+        end_s = now_s() + self._gateway.header_s
+        taken, piece = b"", await peek_within(self._plain, self._gateway.header_s)
+        if not (piece and may_be_header(piece)):
+            return None
+        while (header := parse_header(taken + piece)) is None:
+            taken += self._plain.recv(len(piece))
+            if not (piece := await peek_within(self._plain, end_s - now_s())):
+                raise ValueError("it is incomplete")
+        self._plain.recv(header.size_bytes - len(taken))
+        return header
