@@ -6,13 +6,8 @@ The clients know only the address of the load balancer. scripts/system-packages 
 from __future__ import annotations
 
 import asyncio
-import re
-import shutil
-import socket
-import subprocess
-import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -23,29 +18,19 @@ from broker_node.installed import FOLDERS
 from mq9.client.client import Client
 from tests.cluster.processes import Cluster
 from tests.conftest import MakeServer
+from tests.deploy.balancers import BALANCERS, balancing, program
 from tests.deploy.composition import BROKERS, Composition
 from tests.meta.cluster import until
 from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.raw import RawClient
-from tests.support.server import ROOT, ServerProcess
+from tests.support.server import ServerProcess
 
 if "protocols.mqtt" in FOLDERS:
     from tests.protocols.mqtt.raw import RawDevice
 
-DEPLOY = ROOT / "deploy"
 DEADLINE_S = 30.0
 CLUSTER_S = 60.0  # for a request during a change of leader, on a busy machine
-USUAL_PORTS = {"mqtt": 1883, "amqp": 5672, "http": 8080, "kafka": 9092}
-
-OtherPorts = dict[str, list[int]]  # by protocol: that of the load balancer, then those of the brokers
-
-
-def _program(name: str) -> str:
-    path = shutil.which(name, path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
-    if path is None:
-        pytest.skip(f"{name} is not installed (Debian: {name})")
-    return path
 
 
 @dataclass
@@ -70,80 +55,11 @@ class Balancer:
         return client, str(client.info["server_name"])
 
 
-def _configuration(name: str, port: int, addresses: list[tuple[str, int, int]], directory: Path, others: OtherPorts) -> Path:
-    """A copy of the file in deploy/ with other brokers: (host, port, monitoring port). It listens only on 127.0.0.1."""
-    text = (DEPLOY / name).read_text().replace("bind :", "bind ")
-    for protocol, usual in USUAL_PORTS.items():
-        ports = others.get(protocol) or free_ports(4)
-        text = re.sub(rf"(bind|listen) {usual}\b", rf"\1 127.0.0.1:{ports[0]}", text)
-        for number in (1, 2, 3):
-            text = text.replace(f"broker{number}:{usual}", f"127.0.0.1:{ports[number]}")
-    for number, (host, client_port, monitor_port) in enumerate(addresses, 1):
-        text = text.replace(f"broker{number}:4222 port 8222", f"{host}:{client_port} port {monitor_port}")
-        text = text.replace(f"broker{number}:4222", f"{host}:{client_port}")
-    text, binds = re.subn(r"^( +)(bind|listen) 4222", rf"\1\2 127.0.0.1:{port}", text, flags=re.MULTILINE)
-    assert binds == 1
-    assert "broker1:" not in text
-    path = directory / name
-    path.write_text(text)
-    return path
-
-
-def _haproxy(path: Path) -> list[str]:
-    program = _program("haproxy")
-    subprocess.run([program, "-c", "-q", "-f", str(path)], check=True, timeout=DEADLINE_S)
-    return [program, "-db", "-f", str(path)]
-
-
-def _nginx(path: Path) -> list[str]:
-    program = _program("nginx")
-    if not Path("/usr/share/nginx/modules/ngx_stream_module.so").exists():
-        pytest.skip("nginx has no stream module (Debian: libnginx-mod-stream)")
-    options = ["-c", str(path), "-e", "stderr", "-g", f"pid {path.parent}/nginx.pid; daemon off;"]
-    subprocess.run([program, "-q", "-t", *options], check=True, timeout=DEADLINE_S)
-    return [program, *options]
-
-
-BALANCERS: dict[str, tuple[str, Callable[[Path], list[str]]]] = {
-    "haproxy": ("haproxy.cfg", _haproxy),
-    "nginx": ("nginx.conf", _nginx),
-}
-
-
-def _listens(port: int) -> bool:
-    try:
-        socket.create_connection(("127.0.0.1", port), timeout=1).close()
-    except OSError:
-        return False
-    return True
-
-
-@contextmanager
-def balancing(
-    kind: str, addresses: list[tuple[str, int, int]], directory: Path, others: OtherPorts | None = None
-) -> Iterator[tuple[int, Process]]:
-    """Run a load balancer in front of the brokers at these addresses. Return (port, process)."""
-    _program(kind)
-    name, command = BALANCERS[kind]
-    (port,) = free_ports(1)
-    arguments = command(_configuration(name, port, addresses, directory, others or {}))
-    process = Process(arguments, directory / "balancer.log", {"PATH": "/usr/bin:/bin"})
-    process.spawn()
-    try:
-        end_s = time.monotonic() + DEADLINE_S
-        while not _listens(port):
-            assert process.running, process.log
-            assert time.monotonic() < end_s, process.log
-        yield port, process
-    finally:
-        process.stop()
-
-
 @pytest.fixture(params=BALANCERS)
 def balancer(request: pytest.FixtureRequest, start_server: MakeServer, tmp_path: Path) -> Iterator[Balancer]:
     """A load balancer for three separate brokers. They are not a cluster, so tests see which broker a client
     uses."""
-    _program(request.param)
+    program(request.param)
     brokers = [start_server(server_name=f"broker{number}", embedding="none", monitor_port=0, mqtt_port=0) for number in (1, 2, 3)]
     addresses = [("127.0.0.1", broker.port, broker.ready.monitor_port or 0) for broker in brokers]
     mqtt = [*free_ports(1), *(broker.mqtt_port for broker in brokers)] if "protocols.mqtt" in FOLDERS else free_ports(4)
@@ -226,7 +142,7 @@ def test_draining_broker_keeps_its_clients_but_gets_no_new_ones(balancer: Balanc
 async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, tmp_path: Path) -> None:
     """The broker still runs, but it has lost the rest of its cluster. The two other servers are not
     in a cluster, so they remain healthy."""
-    _program("haproxy")
+    program("haproxy")
     one_replica = {"replication_factor": 1, "min_in_sync": 1}
     async with Cluster(tmp_path, metas=1, brokers=2, meta_settings=one_replica, server_name="leased") as cluster:
         others = [
@@ -269,7 +185,7 @@ async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, 
 @pytest.mark.anyio
 async def test_cluster_behind_one_address_survives_a_killed_broker(composition: Composition, tmp_path: Path) -> None:
     """Runs the three meta nodes and three brokers of docker-compose.yml. No acknowledged message is lost."""
-    _program("haproxy")
+    program("haproxy")
     await asyncio.to_thread(composition.up)
     addresses = [(composition.addresses[name], 4222, 8222) for name in BROKERS]
     with balancing("haproxy", addresses, tmp_path) as (port, _):

@@ -14,7 +14,7 @@ import pytest
 
 from tests.cli.conftest import COMMAND, environment
 from tests.cluster.processes import Cluster
-from tests.deploy.test_balancer import BALANCERS, balancing
+from tests.deploy.balancers import BALANCERS, balancing
 from tests.protocols.speakers import PRIORITY, SPEAKERS, Letter, Nats
 from tests.support.ports import free_ports, prepare_cluster
 from tests.support.process import Process
