@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import socket
@@ -71,7 +72,8 @@ def _nginx(path: Path) -> list[str]:
         pytest.skip("nginx has no stream module (Debian: libnginx-mod-stream)")
     text = path.read_text().replace("load_module modules", f"load_module {modules}")
     path.write_text(text if _nginx_resolves() else text.replace(" resolve ", " "))
-    options = ["-c", str(path), "-e", "stderr", "-g", f"pid {path.parent}/nginx.pid; daemon off; error_log stderr;"]
+    user = "user root;" if os.geteuid() == 0 else ""  # the default group of a build may not exist here
+    options = ["-c", str(path), "-e", "stderr", "-g", f"pid {path.parent}/nginx.pid; daemon off; error_log stderr; {user}"]
     subprocess.run([executable, "-q", "-t", *options], check=True, timeout=DEADLINE_S)
     return [executable, *options]
 
