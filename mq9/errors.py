@@ -180,7 +180,7 @@ _ROWS: Final = (
     ErrorCode("TASK_CHANGED", TaskChanged, 409, "task {task} has changed: its latest event is {generation}",
               "`if_generation` is not the number of the latest event. Read the task, and decide again."),
     ErrorCode("NO_AGENT", NotFound, 404, "no available agent fits: {reason}",
-              "AGENT.SEND found no agent above the minimum score whose mailbox accepts the message."),
+              "No agent fits the capability, or those that fit are offline or forbidden. `candidates` has the nearest ones."),
     ErrorCode("DELIVERY_LOST", DeliveryLost, 409, "message {msg_id} is not leased to this worker any more",
               "The lease has expired, or the mailbox moved to another broker that does not know the delivery. The group delivers "
               "the message again, or has already done so. Drop the work."),

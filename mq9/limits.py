@@ -233,6 +233,9 @@ OUTPUT_KEEP_S: Final = 60.0  #: the single parts stay after the end of the task,
 OUTPUT_MEMORY_BYTES: Final = 128 * 1024 * 1024  # live output on one broker: about 700 tasks with 1000 tokens each
 ALTERNATIVES_MAX: Final = 4  #: other agents that get a task which the first one does not start
 CAPABILITY_BYTES_MAX: Final = 1024  #: the description of an agent for AGENT.SEND: a few sentences
+ROUTING_COMPARED_MAX: Final = 16  #: equally fit agents whose backlogs one request compares; of more, a random sample
+CONVERSATION_PIN_S: Final = 7 * 86_400  #: a conversation keeps its agents so long after its last routed message
+CONVERSATION_AGENTS_MAX: Final = 16  #: latest descriptions of a conversation whose agents the broker remembers
 START_WITHIN_S_DEFAULT: Final = 30  # time until the next agent gets the task
 DELAY_S_MAX: Final = 365 * 86_400  #: one year
 TTL_S_MAX: Final = 365 * 86_400  #: one year, like the delay
@@ -347,6 +350,9 @@ CONTEXT_EMBEDDING_S: Final = 1.0  # a request waits this long for the model; the
 
 # --- Agents ---------------------------------------------------------------------------------------------------
 AGENT_NAME_BYTES_MAX: Final = 256  #: the name is part of a key, and LMDB accepts keys up to 511 bytes
+AGENT_INSTANCES_MAX: Final = 1024  #: running instances of one agent; each has a copy of its card on the disk
+AGENT_INSTANCE_PLACE_S: Final = 3600  #: a silent instance keeps its place among those of its agent; outlasts a network outage
+AGENT_INSTANCES_OVERDRAFT_MAX: Final = 32  #: instances of one agent that can start beyond a quota, to work off its backlog
 AGENT_RECORD_BYTES_MAX: Final = 1024 * 1024  #: same as a message; AgentCards have a few kB
 AGENT_RECORD_OBJECTS_MAX: Final = 20_000  #: objects and lists in it: a list of 2,000 tools; reading them takes 25 ms
 AGENTS_MAX: Final = 1_000_000  #: the search indexes are in memory
