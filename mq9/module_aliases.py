@@ -38,7 +38,7 @@ ALIASES: Final = {
     "mq9.client.pubsub": "mq9.client.transport.pubsub",
     "mq9.client.retry": "mq9.client.transport.retry",
     "mq9.client.servers": "mq9.client.transport.servers",
-    "mq9.client.turns": "mq9.client.transport.turns",
+    "mq9.client.turns": "mq9.client.transport.dialer",
     "mq9.client.websocket": "mq9.client.transport.websocket",
     "mq9.client.ack_ids": "mq9.client.requests.ack_ids",
     "mq9.client.agent_addresses": "mq9.client.requests.agent_addresses",

@@ -180,9 +180,7 @@ async def trusting(sdk: Driver, authority: Authority, tmp_path: Path) -> AsyncIt
 
 
 def certificate(authority: Authority, host: str = "localhost") -> ssl.SSLContext:
-    pair, context = authority.issue(host, hosts=(host,)), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(pair.cert, pair.key)
-    return context
+    return authority.issue(host, hosts=(host,)).server_context()
 
 
 async def test_tls_first(new_server: NewServer, trusting: Driver, authority: Authority) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from types import TracebackType
 from typing import Self
 
@@ -10,7 +11,10 @@ from typing import Self
 class Proxy:
     """`async with Proxy(port) as proxy:` then connect to `proxy.url`."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, *, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
+        """With `tls`, the proxy terminates TLS."""
+        self.host = host
+        self._tls = tls
         self._port = port
         self._own_port = 0
         self._server: asyncio.Server | None = None
@@ -27,7 +31,7 @@ class Proxy:
 
     async def listen(self) -> None:
         """Accept connections. After `refuse`, the port stays the same."""
-        self._server = await asyncio.start_server(self._accepted, "127.0.0.1", self._own_port)
+        self._server = await asyncio.start_server(self._accepted, "127.0.0.1", self._own_port, ssl=self._tls)
         self._own_port = self._server.sockets[0].getsockname()[1]
 
     def refuse(self) -> None:
@@ -77,7 +81,7 @@ class _Link:
 
     async def run(self, port: int) -> None:
         try:
-            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            reader, writer = await asyncio.open_connection(self._proxy.host, port)
             self._writers.append(writer)
             await asyncio.gather(
                 self._copy(self._reader, writer, from_server=False), self._copy(reader, self._writers[0], from_server=True)

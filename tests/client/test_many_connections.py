@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.client.transport.turns import AT_ONCE
+from mq9.client.transport.dialer import AT_ONCE
 from tests.client.server import ScriptedServer
 
 pytestmark = pytest.mark.anyio

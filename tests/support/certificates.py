@@ -48,6 +48,12 @@ class Pair:
         authority."""
         return {"tls_cert": str(self.cert), "tls_key": str(self.key), "tls_ca": str(self.ca)}
 
+    def server_context(self) -> ssl.SSLContext:
+        """For a server of the test itself."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(self.cert, self.key)
+        return context
+
 
 class SecretVolume:
     """A directory with `tls.crt`, `tls.key` and `ca.crt`, as Kubernetes mounts it: symbolic links into a directory, which one

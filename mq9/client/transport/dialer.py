@@ -3,28 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import math
 import ssl
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from mq9.certificates import Files, Renewed, client_tls
 from mq9.client.transport.connect_options import CONNECT_TIMEOUT_S, ConnectOptions
 from mq9.client.transport.credentials import signed_fields
-from mq9.client.transport.link import Link, LinkEvents, NotTlsFirst
+from mq9.client.transport.link import Link, LinkEvents, NotTlsFirst, Unauthorized
 from mq9.client.transport.paths import Servers
 from mq9.client.transport.race import Race
 from mq9.client.transport.servers import Server, redacted
-from mq9.client.transport.turns import connecting
-from mq9.errors import Mq9Error, error
+from mq9.errors import Forbidden, Mq9Error, error
 from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING
 
 log = logging.getLogger("mq9.client")
 
 GREETING_SHARE: Final = 0.4  # of `connect_timeout_s`, in a reconnect; then a load balancer can select another broker
+AT_ONCE: Final = 32  # their handshakes take a twentieth of a second of processor time; servers wait for 2 s
+
+_turns: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore]] = WeakValueDictionary()
+
+
+def connecting(url: str = "") -> asyncio.Semaphore:
+    """Hold this while a connection begins: thousands of agents would open all sockets first, and answer no server in time.
+
+    Each `url` has its own turns, so that a dead address delays no other one.
+    """
+    return _turns.setdefault((asyncio.get_running_loop(), url), asyncio.Semaphore(AT_ONCE))
+
+
+class CredentialsRejected(Forbidden):
+    """The server has refused the login."""
 
 
 class Dialer:
@@ -73,7 +87,7 @@ class Dialer:
             return await self._open(server, login, greeting_s=None)
         except OSError as failure:
             self._on_failure(server, failure)
-            if _is_auth_error(failure) or isinstance(failure, ssl.SSLError):
+            if isinstance(failure, Unauthorized | ssl.SSLError):
                 # A retry cannot help, and servers delay the answer to each wrong password.
                 raise self._connect_error(failure) from failure
             return None
@@ -179,13 +193,15 @@ class Dialer:
             raise
 
     def _connect_error(self, cause: Exception) -> Mq9Error:
-        if _is_auth_error(cause):
+        if isinstance(cause, Unauthorized):
+            reason = "the server rejected these credentials"
             names = ("token", "user", "credentials", "tls_cert", "tls")
             if not any(map(self._options.get, names)) and not any("@" in url for url in self._urls):
                 advice = "pass some, or set MQ9_TOKEN and name this server in MQ9_URL"
-                return error("FORBIDDEN", reason=f"the server needs credentials, and the client has sent none: {advice}")
-            return error("FORBIDDEN", reason="the server rejected these credentials")
-        if f"[Errno {errno.ECONNREFUSED}]" in str(cause):  # asyncio joins the errors of several addresses to one text
+                reason = f"the server needs credentials, and the client has sent none: {advice}"
+            refusal = error("FORBIDDEN", reason=reason)
+            return CredentialsRejected(refusal.code, refusal.text, status=refusal.status)
+        if isinstance(cause, ConnectionRefusedError):
             return error("UNAVAILABLE", reason=f"no server at {self.where}: start one with `mq9 server`")
         return error("UNAVAILABLE", reason=f"cannot connect to {self.where}: {str(cause) or type(cause).__name__}")
 
@@ -205,7 +221,3 @@ def _read_certificates(options: ConnectOptions) -> Renewed[ssl.SSLContext] | Non
     if files.key and not files.cert:
         raise error("INVALID_REQUEST", reason="`tls_key` needs `tls_cert`")
     return Renewed(files, client_tls)
-
-
-def _is_auth_error(failure: Exception) -> bool:
-    return "authorization" in str(failure).lower()

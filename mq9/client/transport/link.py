@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from mq9.client.runtime.background import open_sockets
 from mq9.client.transport.servers import Server
+from mq9.client.transport.sockets import open_socket
 from mq9.nats import replies
 from mq9.nats.frames import Ping, Pong, ProtocolError
 from mq9.nats.replies import PING, PONG, Delivery, Info, ReplyParser, ServerError
@@ -59,6 +60,10 @@ class Rejected(ConnectionError):
     """The server has ended the handshake with this error."""
 
 
+class Unauthorized(Rejected):
+    """The error is about the credentials."""
+
+
 class LinkEvents(Protocol):
     """What a link reports."""
 
@@ -88,6 +93,7 @@ class Link(asyncio.BufferedProtocol):
         self.remote = ("", 0)  # IP address and port
         self._loop = asyncio.get_running_loop()
         self._events = events
+        self._rejection = Rejected  # the kind of the last -ERR
         self._parser = ReplyParser()
         self._websocket: WebSocket | None = None
         self._transport: asyncio.Transport | None = None
@@ -102,15 +108,15 @@ class Link(asyncio.BufferedProtocol):
 
         Raises OSError, for example NotTlsFirst.
         """
-        loop, server = self._loop, self.server
+        server = self.server
         try:
             if server.is_websocket:
                 await self._open_websocket(tls, tls_name)
             elif tls is not None and tls_after_s == 0:
-                await loop.create_connection(lambda: self, server.host, server.port, ssl=tls, server_hostname=tls_name)
+                await self._open_socket(tls, tls_name)
                 self.tls = (tls, tls_name)
             else:
-                await loop.create_connection(lambda: self, server.host, server.port)
+                await self._open_socket(None, "")
                 await asyncio.wait([self._has_info, self.lost], timeout=tls_after_s, return_when=asyncio.FIRST_COMPLETED)
                 if tls is not None and not self.received:
                     await self._start_tls(tls, tls_name)
@@ -122,14 +128,17 @@ class Link(asyncio.BufferedProtocol):
                 raise (TlsMissing if server.is_websocket else NotTlsFirst) from failure
             raise
 
+    async def _open_socket(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
+        opened = await open_socket(self.server.host, self.server.port)
+        await self._loop.create_connection(lambda: self, sock=opened, ssl=tls, server_hostname=tls_name if tls else None)
+
     async def _open_websocket(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
         from mq9.client.transport.websocket import WebSocket  # noqa: PLC0415  # few programs need it
 
         server = self.server
         self._websocket = WebSocket(server)
         context = (tls or ssl.create_default_context()) if server.scheme == "wss" else None
-        name = tls_name if context else None
-        await self._loop.create_connection(lambda: self, server.host, server.port, ssl=context, server_hostname=name)
+        await self._open_socket(context, tls_name)
         self._write_websocket()
 
     async def log_in(self, tls: ssl.SSLContext | None, tls_name: str, fields: Mapping[str, object]) -> None:
@@ -138,7 +147,7 @@ class Link(asyncio.BufferedProtocol):
         Raises OSError: also for a server that rejects the client, or has no certificate that the client trusts.
         """
         if self.server_errors:
-            raise Rejected(self.last_error)
+            raise self._rejection(self.last_error)
         if not (self.server.is_websocket or self.is_tls_first):
             is_offered = self.info.get("tls_required") or self.info.get("tls_available")
             if tls is not None and not is_offered:
@@ -162,7 +171,7 @@ class Link(asyncio.BufferedProtocol):
         await asyncio.wait([event, self.lost], return_when=asyncio.FIRST_COMPLETED)
         if event.done() and not event.cancelled():
             return
-        raise Rejected(self.last_error or "the server closed the connection")
+        raise self._rejection(self.last_error or "the server closed the connection")
 
     @property
     def certificate(self) -> dict[str, Any] | None:
@@ -246,6 +255,7 @@ class Link(asyncio.BufferedProtocol):
                     self._has_info.set_result(None)
             case ServerError():
                 self.last_error = frame.text
+                self._rejection = Unauthorized if "authorization" in frame.text.lower() else Rejected  # -ERR has no code
                 self.server_errors += 1
                 log.debug("%s: %s", self.server.url, frame.text)
                 self._events.on_server_error(frame.text)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final
 
 from mq9.client.transport.link import Link
 from mq9.client.transport.servers import Server
-
-HEAD_START_S: Final = 0.25  # of each server before the next one, as in Happy Eyeballs (RFC 8305)
+from mq9.client.transport.sockets import HEAD_START_S
 
 # Returns a link that is ready, or None after a failure. It holds the lock during its login. An exception ends the race.
 Attempt = Callable[[Server, asyncio.Lock], Awaitable[Link | None]]

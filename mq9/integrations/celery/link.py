@@ -21,6 +21,7 @@ from mq9.client.data.wire import MailboxOptions, SendOptions, json_body, json_me
 from mq9.client.runtime.background import BackgroundThread, acquire, process_number, release
 from mq9.client.runtime.calls import Call
 from mq9.client.runtime.green import log_in_program
+from mq9.client.transport.dialer import CredentialsRejected
 from mq9.client.transport.direct import Direct
 from mq9.client.transport.pubsub import PubSub
 from mq9.client.transport.retry import Attempts
@@ -44,7 +45,7 @@ def for_celery(failure: Mq9Error) -> OperationalError:
     """The exception that programs with Celery expect from a broker."""
     if isinstance(failure, UnavailableError):
         return BrokerUnavailable(f"mq9: {failure.text}")
-    if failure.code == "FORBIDDEN" and "credentials" in failure.text:
+    if isinstance(failure, CredentialsRejected):
         return OperationalError(f"mq9: {failure.text}; write mq9://KEY@host or mq9://USER:PASSWORD@host")
     return OperationalError(f"mq9: {failure.text}")
 

@@ -66,6 +66,18 @@ async def next_message(client: mq9.Client, address: str) -> mq9.Message:
 
 
 @pytest.mark.slow
+async def test_link_through_tls_termination(start_server: MakeServer, tmp_path: Path) -> None:
+    pair, eu = Authority(tmp_path / "ca").issue("balancer"), start_server(**eu_settings(tmp_path))
+    async with Proxy(eu.port, tls=pair.server_context()) as balancer:
+        us = start_server(**us_settings(balancer.url.replace("nats:", "tls:")), peer_ca=str(pair.ca))
+        async with mq9.connect(us.url, token=TOKEN) as here, mq9.connect(eu.url, token=TOKEN) as there:
+            await there.mailbox_create("orders")
+            await here.send("orders@eu", "a lamp")
+            assert (await next_message(there, "orders")).text == "a lamp"
+        await asyncio.to_thread(us.stop)
+
+
+@pytest.mark.slow
 async def test_one_side_dials_with_tls_and_both_use_everything(start_server: MakeServer, tmp_path: Path) -> None:
     pair = Authority(tmp_path / "ca").issue("eu")
     document = f"user us nkey={NKEY}\nus may send orders.>\nus may send translator\nus may receive $agents\n"

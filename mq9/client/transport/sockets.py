@@ -1,0 +1,61 @@
+"""Opens a TCP socket to a host with several IP addresses, of which some can be dead (Happy Eyeballs, RFC 8305).
+
+uvloop cannot do this, and asyncio joins the errors of several addresses to one text.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from ipaddress import ip_address
+from typing import Any, Final
+
+HEAD_START_S: Final = 0.25  # of each address before the next one
+
+
+async def open_socket(host: str, port: int) -> socket.socket:
+    """The first socket that connects. Raises OSError: ConnectionRefusedError if an address has refused."""
+    waiting = await _resolve(host, port)
+    running: set[asyncio.Task[socket.socket]] = set()
+    failures: list[OSError] = []
+    try:
+        while waiting or running:
+            if waiting:
+                running.add(asyncio.create_task(_connect(*waiting.pop(0))))
+            done, _ = await asyncio.wait(running, timeout=HEAD_START_S if waiting else None, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                running.remove(task)
+                try:
+                    return task.result()
+                except OSError as failure:
+                    failures.append(failure)
+    finally:
+        for task in running:
+            task.cancel()
+            if task.done() and not task.cancelled() and task.exception() is None:
+                task.result().close()
+    raise next((each for each in failures if isinstance(each, ConnectionRefusedError)), failures[0])
+
+
+async def _resolve(host: str, port: int) -> list[tuple[int, Any]]:
+    """The family and the socket address of each IP address."""
+    try:
+        return [(socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6, (host, port))]
+    except ValueError:
+        pass  # only a name needs a thread
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except UnicodeError as failure:
+        raise ConnectionError(f"{host} is no valid host name") from failure
+    return list(dict.fromkeys((each[0], each[4]) for each in found))
+
+
+async def _connect(family: int, address: Any) -> socket.socket:
+    opened = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)  # asyncio sets TCP_NODELAY only with the protocol
+    try:
+        opened.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(opened, address)
+    except BaseException:
+        opened.close()
+        raise
+    return opened

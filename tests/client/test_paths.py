@@ -1,0 +1,107 @@
+"""The paths of those connections that only the Python package opens. sdk/conformance has the rules for all clients."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mq9
+from mq9.client.transport.direct import OPEN_AFTER, Direct
+from sdk.conformance import path_server
+from sdk.conformance.path_server import NewServer
+from tests.cli.conftest import Cli
+from tests.client.server import MESSAGE, REPLY, ScriptedServer
+from tests.support.certificates import Authority
+
+pytestmark = pytest.mark.anyio
+
+new_server = path_server.new_server
+
+
+def test_unknown_mode_names_its_source(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MQ9_ANNOUNCED_SERVERS", "never")
+    with pytest.raises(mq9.RequestError, match="MQ9_ANNOUNCED_SERVERS must be auto, follow or ignore, not 'never'"):
+        mq9.connect()
+    with pytest.raises(mq9.RequestError, match="`announced_servers` must be"):
+        mq9.connect(announced_servers="off")
+
+
+async def test_reading_begins_after_a_failover() -> None:
+    """Its connection has never seen the configured broker."""
+    async with ScriptedServer(cluster="a") as second, ScriptedServer(cluster="a") as first:
+        first.info["connect_urls"] = [first.address, second.address]
+        async with mq9.connect(first.address) as client:
+            await first.__aexit__(None, None, None)
+            second.replies = [MESSAGE]
+            assert (await client.receive("box", timeout_s=20)).text == "a"
+
+
+async def test_stopping_broker_redirects_a_direct_client(new_server: NewServer) -> None:
+    first, other = await new_server(ldm=True), await new_server()
+    first.announce(other)
+    first.rejection = "Lame Duck"
+    with pytest.raises(mq9.UnavailableError, match="Lame Duck"):
+        await mq9.connect(first.address)
+    assert other.accepted == 0
+    first.info["server_ip"] = "127.0.0.1"
+    async with mq9.connect(first.address):
+        assert len(other.logins) == 1
+
+
+@pytest.mark.slow
+async def test_dead_ip_address_of_a_name_is_passed(new_server: NewServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A port with a full backlog answers no packet."""
+    server = await new_server()
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as dead, socket.create_connection(dead.getsockname()):
+        addresses = [dead.getsockname(), ("127.0.0.1", server.port)]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [(socket.AF_INET, 0, 0, "", each) for each in addresses])
+        async with mq9.connect("balancer.invalid"):
+            assert len(server.logins) == 1
+
+
+async def reply_on_blocking_socket(client: mq9.Client) -> bytes | None:
+    direct = Direct(client.channel.connection)
+    try:
+        return await asyncio.to_thread(lambda: [direct.request("a", b"", {}) for _ in range(OPEN_AFTER)][-1])
+    finally:
+        direct.close()
+
+
+async def test_blocking_socket_begins_with_tls(new_server: NewServer, tmp_path: Path) -> None:
+    pair = Authority(tmp_path).issue("balancer")
+    server = await new_server(pair.server_context(), is_tls_first=True)
+    async with mq9.connect(server.address, tls_ca=str(pair.ca), tls_first=True) as client:
+        assert await reply_on_blocking_socket(client) == REPLY
+
+
+async def test_blocking_socket_checks_the_cluster(new_server: NewServer) -> None:
+    first, second = await new_server(), await new_server()
+    first.announce(first, second)
+    async with mq9.connect(first.address) as client:
+        first.stop()
+        await client.mailbox_list()
+        second.info["cluster"] = "theirs"
+        assert await reply_on_blocking_socket(client) is None
+        assert (second.accepted, len(second.logins)) == (2, 1)
+
+
+@pytest.mark.slow
+async def test_command_line_with_tls_first(new_server: NewServer, tmp_path: Path) -> None:
+    pair = Authority(tmp_path).issue("balancer")
+    balancer, plain = await new_server(pair.server_context(), is_tls_first=True), await new_server()
+    contexts = tmp_path / "nats" / "context"
+    contexts.mkdir(parents=True)
+    (contexts / "plain.json").write_text(json.dumps({"url": plain.address, "tls_first": True}))
+
+    async def run(*options: str) -> Any:
+        return await asyncio.to_thread(Cli(balancer.address), "send", "box", "x", *options, XDG_CONFIG_HOME=str(tmp_path))
+
+    assert (await run("--tls-ca", str(pair.ca))).code == 0
+    assert "does not expect TLS first" in (await run("-s", plain.address, "--tls-first")).err
+    assert "does not expect TLS first" in (await run("--context", "plain")).err
+    assert "auto, follow or ignore" in (await run("--announced-servers", "no")).err
