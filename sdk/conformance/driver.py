@@ -27,9 +27,12 @@ DEADLINE_S = 20  # only a call that hangs reaches it
 class DriverError(Exception):
     """An error that a call of the SDK has raised. `kind` is the name of its class."""
 
-    def __init__(self, kind: str, code: str = "", text: str = "", *, retryable: bool = False) -> None:
+    def __init__(
+        self, kind: str, code: str = "", text: str = "", *, retryable: bool = False, candidates: list[Any] | None = None
+    ) -> None:
         super().__init__(f"{kind}: {text} ({code})")
         self.kind, self.code, self.text, self.retryable = kind, code, text, retryable
+        self.candidates = candidates or []
 
 
 class Record:

@@ -139,6 +139,16 @@ async def test_silent_configured_address(new_server: NewServer, sdk: Driver) -> 
     assert other.requests == 4
 
 
+async def test_first_connection_dials_again(new_server: NewServer, sdk: Driver) -> None:
+    """C13: the load balancer has selected a hung broker."""
+    server = await new_server()
+    server.is_silent = True
+    connecting = asyncio.ensure_future(connected(sdk, server.address, connect_timeout_s=4))
+    await server.until(lambda: server.accepted)
+    server.is_silent = False
+    await connecting
+
+
 async def test_rejections_end_no_reconnect(new_server: NewServer, sdk: Driver) -> None:
     """C13, C14: a load balancer can select a broker that cannot serve several times. A new client gets the reason."""
     server = await new_server()

@@ -67,7 +67,7 @@ async def test_dead_ip_address_of_a_name_is_passed(new_server: NewServer, monkey
 async def reply_on_blocking_socket(client: mq9.Client) -> bytes | None:
     direct = Direct(client.channel.connection)
     try:
-        return await asyncio.to_thread(lambda: [direct.request("a", b"", {}) for _ in range(OPEN_AFTER)][-1])
+        return await asyncio.to_thread(lambda: [direct.request("$mq9.AI.MSG.SEND.a", b"", {}) for _ in range(OPEN_AFTER)][-1])
     finally:
         direct.close()
 

@@ -23,7 +23,7 @@ from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING
 
 log = logging.getLogger("mq9.client")
 
-GREETING_SHARE: Final = 0.4  # of `connect_timeout_s`, in a reconnect; then a load balancer can select another broker
+GREETING_SHARE: Final = 0.4  # of `connect_timeout_s`; then a load balancer can select another broker
 AT_ONCE: Final = 32  # their handshakes take a twentieth of a second of processor time; servers wait for 2 s
 
 _turns: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore]] = WeakValueDictionary()
@@ -64,9 +64,10 @@ class Dialer:
     async def connect(self) -> Link:
         """The first link. Raises UNAVAILABLE or FORBIDDEN; a wrong address fails soon, because there are few attempts."""
         rounds = max(1, self._options.get("reconnect_attempts", 1))
+        race = Race(self._try_first, rounds, self._pause_s, hedge_s=GREETING_SHARE * self._timeout_s)
         try:
             async with connecting(), asyncio.timeout(self._timeout_s):
-                link = await Race(self._try_first, rounds, self._pause_s).run(self.servers.configured)
+                link = await race.run(self.servers.configured)
                 link = link or await Race(self.try_server, 1, self._pause_s).run(self.servers.announced)
         except TimeoutError as failure:
             raise self._connect_error(self.last_failure or failure) from failure

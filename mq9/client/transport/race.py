@@ -17,35 +17,40 @@ Attempt = Callable[[Server, asyncio.Lock], Awaitable[Link | None]]
 class Race:
     """One search for a link, with up to `rounds` attempts for each server."""
 
-    def __init__(self, attempt: Attempt, rounds: float, pause_s: float) -> None:
+    def __init__(self, attempt: Attempt, rounds: float, pause_s: float, *, hedge_s: float | None = None) -> None:
+        """An attempt that has taken `hedge_s` continues, and a further one begins beside it."""
+        self._hedge_s = hedge_s
         self._attempt = attempt
         self._rounds = rounds
         self._pause_s = pause_s
         self._login = asyncio.Lock()
         self._loops: list[asyncio.Task[None]] = []
         self._winner: Link | None = None
+        self._is_over = False
 
     async def run(self, servers: Iterable[Server]) -> Link | None:
         """The first link that becomes ready, or None if all attempts have failed."""
-        start = asyncio.Event()
-        start.set()
+        start = None
         for server in servers if self._rounds else ():
             next_start = asyncio.Event()
             self._loops.append(asyncio.create_task(self._dial(server, start, next_start)))
             start = next_start
         try:
-            outcomes = await asyncio.gather(*self._loops, return_exceptions=True)
+            while not all(loop.done() for loop in self._loops):
+                await asyncio.gather(*self._loops, return_exceptions=True)
         except asyncio.CancelledError:
+            self._cancel_others()
             if self._winner is not None:
                 self._winner.abort()
             raise
-        for outcome in outcomes:
-            if self._winner is None and isinstance(outcome, Exception):
-                raise outcome
+        for loop in self._loops:
+            if self._winner is None and not loop.cancelled():
+                loop.result()
         return self._winner
 
-    async def _dial(self, server: Server, start: asyncio.Event, next_start: asyncio.Event) -> None:
-        await start.wait()
+    async def _dial(self, server: Server, start: asyncio.Event | None, next_start: asyncio.Event) -> None:
+        if start is not None:
+            await start.wait()
         timer = asyncio.get_running_loop().call_later(HEAD_START_S, next_start.set)
         count = 0
         try:
@@ -67,9 +72,19 @@ class Race:
     async def _attempt_between_logins(self, server: Server) -> Link | None:
         async with self._login:
             pass  # a running login will probably succeed, and then no further socket is needed
-        return await self._attempt(server, self._login)
+        timer = asyncio.get_running_loop().call_later(self._hedge_s, self._hedge, server) if self._hedge_s else None
+        try:
+            return await self._attempt(server, self._login)
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def _hedge(self, server: Server) -> None:
+        if not self._is_over:
+            self._loops.append(asyncio.create_task(self._dial(server, None, asyncio.Event())))
 
     def _cancel_others(self) -> None:
+        self._is_over = True
         for loop in self._loops:
             if loop is not asyncio.current_task():
                 loop.cancel()
