@@ -14,10 +14,13 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from broker_node.registry.jobs import (
     EmbedJob,
+    FitJob,
+    FitResult,
     IndexJob,
     Job,
     LoadJob,
     LoadTracker,
+    RankJob,
     RemoveJob,
     SearchJob,
     SearchQuery,
@@ -86,14 +89,16 @@ class Background:
         self._embedder_lock = threading.Lock()
         self.texts: Worker[TextsJob] = Worker("mq9-context", self._embed_texts, self._texts_failed, group_max=1)
         self.jobs: Worker[Job] = Worker("mq9-index", self._index, self._index_failed, group_max=JOBS_PER_GROUP, idle=self._idle)
-        self.searches: Worker[SearchJob | EmbedJob | WeighJob] = Worker(
-            "mq9-rank", self._search, self._search_failed, group_max=SEARCHES_PER_GROUP
-        )
+        self.searches: Worker[RankJob] = Worker("mq9-rank", self._search, self._search_failed, group_max=SEARCHES_PER_GROUP)
 
     @property
     def is_ready(self) -> bool:
         """Whether all stored agents are searchable. Keyword searches then need no other thread."""
         return self.engine is not None and self._loads.is_complete
+
+    @property
+    def has_default_model(self) -> bool:
+        return self._settings.embedding == "minilm"
 
     def submit(self, job: Job) -> None:
         """Give a job to the indexing thread, which executes jobs in order."""
@@ -185,7 +190,7 @@ class Background:
 
     # --- The ranking thread -----------------------------------------------------------------------------------
 
-    def _search(self, jobs: list[SearchJob | EmbedJob | WeighJob]) -> None:
+    def _search(self, jobs: list[RankJob]) -> None:
         self._has_engine.wait(LOADING_WAIT_S)
         engine = self.engine
         if engine is None:
@@ -197,17 +202,23 @@ class Background:
             elif isinstance(job, WeighJob):
                 self._complete([(job.done, engine.text.frequencies_among(job.visible, job.text))])
         searches = [job for job in jobs if isinstance(job, SearchJob)]
-        if not searches:
+        fits = [job for job in jobs if isinstance(job, FitJob)]
+        if not (searches or fits):
             return
         is_loading = not self._loads.wait(self.loading_wait_s)
+        loading = FitResult(obstacle="the registry is loading its agents")
+        judged = [(job.done, loading if is_loading else engine.judge.judge(job.search)) for job in fits]
         results = engine.search([job.query for job in searches])
         for result in results:
             result.loading = is_loading
-        if any(result.mode != job.query.mode for result, job in zip(results, searches, strict=True)):
+        has_fallback = any(result.mode != job.query.mode for result, job in zip(results, searches, strict=True))
+        if has_fallback or any(result.vectors is None for _, result in judged):
             self.jobs.wake()  # the agents have no vectors of the current model; the indexer must embed them
+        if judged:
+            self._complete(judged)
         self._complete([(job.done, result) for job, result in zip(searches, results, strict=True)])
 
-    def _search_failed(self, jobs: list[SearchJob | EmbedJob | WeighJob]) -> None:
+    def _search_failed(self, jobs: list[RankJob]) -> None:
         self._fail([job.done for job in jobs])
 
     # --- The thread for the messages of sessions --------------------------------------------------------------

@@ -140,14 +140,20 @@ class Discovery:
 
     def _submit(self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
         on_result = partial(self._on_result, query, request, on_ranked, on_failure)
-        searches = self._background.searches
-        others = len(searches) - searches.waiting(request.user)
         if query.mode == "keyword" and query.visible is None and self._background.is_ready:
             on_result(self._background.search_keywords(query))
-        elif searches.waiting(request.user) >= share_of_one(SEARCHES_WAITING_MAX, others):
-            on_failure(error("LIMIT_EXCEEDED", reason=f"{SEARCHES_WAITING_MAX} queries are waiting"))
+        elif (failure := self.overload(request.user)) is not None:
+            on_failure(failure)
         else:
-            searches.submit(SearchJob(query, on_result), request.user)
+            self._background.searches.submit(SearchJob(query, on_result), request.user)
+
+    def overload(self, user: str) -> Mq9Error | None:
+        """The error for another search of this user, if too many wait."""
+        searches = self._background.searches
+        waiting = searches.waiting(user)
+        if waiting < share_of_one(SEARCHES_WAITING_MAX, len(searches) - waiting):
+            return None
+        return error("LIMIT_EXCEEDED", reason=f"{SEARCHES_WAITING_MAX} queries are waiting")
 
     def _hits(self, result: SearchResult, params: DiscoverParams) -> Iterator[tuple[Agent, float]]:
         """The agents of the documents that still exist, are current, and pass the filters."""

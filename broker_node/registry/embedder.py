@@ -67,6 +67,11 @@ class Embedder:
         """The model that embeds the next text."""
         return self._current().model_id
 
+    @property
+    def is_service(self) -> bool:
+        """Whether the current model is behind a network."""
+        return isinstance(self._current(), HttpEmbedding)
+
     def embed(self, texts: list[str], *, query: bool = False, is_private: bool = False) -> Embedded:
         """Embed texts with the current model. Raises EmbeddingFailed if no model works. Private texts are not cached."""
         call = partial(self._embed_with_any, texts, query=query, is_private=is_private)

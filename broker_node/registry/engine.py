@@ -8,12 +8,15 @@ that do not exist any more.
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from typing import Any, Final
 
 import numpy as np
 
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import EmbeddingFailed, Vectors
+from broker_node.registry.fit.judge import Judge
+from broker_node.registry.fit.outline import pack_outline
 from broker_node.registry.flatten import CardText
 from broker_node.registry.jobs import QueryVectors, SearchQuery, SearchResult
 from broker_node.registry.ranking import MEANING_SHARE, QUERY_CHARS_MAX, meaning, meaning_texts, query_texts
@@ -37,17 +40,30 @@ class SearchEngine:
         self.embedder = embedder
         self.text = TextIndex()
         self.vectors: VectorIndex | None = None
+        self.judge = Judge(self)
+        self.unembedded: set[int] = set()  # documents that lack some or all vectors of `space`
         self.space = ""  # vector space of the agents
         self.query_space = ""  # vector space of the last query; if it differs from `space`, the engine ranks by keywords
         self._explained: dict[str, Vectors] = {}  # the vectors of recent queries; only the ranking thread changes it
 
-    def enter_space(self, space: str, dimensions: int) -> bool:
+    def change(self, cards: list[tuple[int, CardText]], removed: Collection[int]) -> None:
+        """Add the texts of some documents, and remove other documents completely."""
+        self.judge.outlines.update({doc: pack_outline(card) for doc, card in cards})
+        for doc in removed:
+            self.judge.outlines.pop(doc, None)
+        self.text.change(cards, removed)
+        self.unembedded.difference_update(removed)
+        if self.vectors is not None:
+            self.vectors.remove(removed)
+
+    def enter_space(self, space: str, dimensions: int, docs: Collection[int]) -> bool:
         """Change the vector space.
 
-        Returns True if it is a new one; the caller must then embed all agents again.
+        Returns True if it is a new one; the caller must then embed all its `docs` again.
         """
         if space == self.space:
             return False
+        self.unembedded.update(docs)
         self.vectors = VectorIndex(dimensions)
         self.space = space
         return True

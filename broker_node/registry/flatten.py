@@ -15,13 +15,14 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9.errors import error
 from mq9.json_depth import shallow
 
 STRINGS_MAX: Final = 5_000  # strings examined in one body
 CHARS_MAX: Final = 128 * 1024  # total length of the searchable texts
 LEAF_CHARS_MAX: Final = 8 * 1024  # used from one string
-SKILLS_MAX: Final = 256
-SKILL_EXAMPLES_MAX: Final = 8
+SKILL_TEXTS_MAX: Final = 1024  # skills and examples of one agent together; each has a vector of 1.5 kB
+SKILL_CHARS_MIN: Final = 256  # of each of them, also beyond CHARS_MAX
 TAGS_MAX: Final = 128
 TAG_CHARS_MAX: Final = 128
 TAGS_CHARS_MAX: Final = TAGS_MAX * TAG_CHARS_MAX  # of a string with commas
@@ -77,16 +78,17 @@ class _Budget:
     strings: int = STRINGS_MAX
     seen: set[str] = field(default_factory=set)
 
-    def text(self, value: object) -> str:
+    def text(self, value: object, chars_min: int = 0) -> str:
         """Return the searchable part of `value`: without data.
 
         The result is "" for repeated texts, and beyond the limits.
         """
-        if not isinstance(value, str) or self.strings <= 0 or self.chars <= 0:
+        room = max(self.chars, chars_min)
+        if not isinstance(value, str) or self.strings <= 0 or room <= 0:
             return ""
         self.strings -= 1
         words = _DATA.sub("", value) if len(value) > UNBROKEN_CHARS_MAX else value
-        text = words[: min(LEAF_CHARS_MAX, self.chars)].strip()
+        text = words[: min(LEAF_CHARS_MAX, room)].strip()
         if not text or text in self.seen:
             return ""
         self.seen.add(text)
@@ -114,6 +116,14 @@ def flatten(name: str, body: dict[str, Any]) -> CardText:
     skills = _skills(sources, budget)
     other = "\n".join(text for source in sources for text in _leaves(source, budget))
     return CardText(name, description, tags, skills, other, title)
+
+
+def check_skills(body: dict[str, Any]) -> None:
+    """Raise INVALID_REQUEST if a search would ignore some skills or examples of a body."""
+    items = [item for source in (*cards_of(body), body) for item in _skill_items(source)]
+    if len(items) + sum(len(_examples(item)) for item in items) > SKILL_TEXTS_MAX:
+        reason = f"more than {SKILL_TEXTS_MAX} skills and examples; register them as several agents with the same mailbox"
+        raise error("INVALID_REQUEST", reason=reason)
 
 
 def tags_of(body: dict[str, Any]) -> tuple[str, ...]:
@@ -161,7 +171,7 @@ def cards_of(body: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _first(source: dict[str, Any], keys: tuple[str, ...], budget: _Budget) -> str:
-    return next((text for key in keys if (text := budget.text(source.get(key)))), "")
+    return next((text for key in keys if (text := budget.text(source.get(key), SKILL_CHARS_MIN))), "")
 
 
 def _tags(sources: list[dict[str, Any]]) -> tuple[str, ...]:
@@ -178,32 +188,43 @@ def _tags(sources: list[dict[str, Any]]) -> tuple[str, ...]:
 def _skill_items(source: dict[str, Any]) -> list[Any]:
     """The entries of all skill lists.
 
-    In A2A, `capabilities` is an object with switches, so it contains no skills.
+    In A2A, `capabilities` is an object with switches, so it contains no skills. Examples beside the description are a skill
+    without a name.
     """
-    return [item for key in _SKILL_KEYS if isinstance(items := source.get(key), list) for item in items[:SKILLS_MAX]]
+    lists = (items for key in _SKILL_KEYS if isinstance(items := source.get(key), list))
+    skills = [item for items in lists for item in items[: SKILL_TEXTS_MAX + 1]]
+    return [*skills, {"examples": examples}] if (examples := _examples(source)) else skills
+
+
+def _tool(item: dict[str, Any]) -> dict[str, Any]:
+    """In the OpenAI format, the fields of a tool are one level deeper."""
+    inner = item.get("function")
+    return inner if isinstance(inner, dict) else item
+
+
+def _examples(item: object) -> list[Any]:
+    examples = _tool(item).get("examples") if isinstance(item, dict) else None
+    if isinstance(examples, str):
+        return [examples]
+    return examples[:SKILL_TEXTS_MAX] if isinstance(examples, list) else []
 
 
 def _skills(sources: list[dict[str, Any]], budget: _Budget) -> tuple[SkillText, ...]:
     skills = [skill for source in sources for item in _skill_items(source) if (skill := _skill(item, budget)) is not None]
-    return tuple(skills[:SKILLS_MAX])
+    return tuple(skills[:SKILL_TEXTS_MAX])
 
 
 def _skill(item: object, budget: _Budget) -> SkillText | None:
     if isinstance(item, str):
-        text = budget.text(item)
+        text = budget.text(item, SKILL_CHARS_MIN)
         return SkillText("", text) if text else None
     if not isinstance(item, dict):
         return None
-    # In the OpenAI format, the name and the description of a tool are one level deeper.
-    inner = item.get("function")
-    if isinstance(inner, dict):
-        item = inner
+    examples, item = _examples(item), _tool(item)
     # Many tools share short names like `search`, so names do not pass the check for repeated texts.
     name = next((value.strip()[:LEAF_CHARS_MAX] for key in _NAME_KEYS if isinstance(value := item.get(key), str)), "")
     description = _first(item, _DESCRIPTION_KEYS, budget)
-    examples = item.get("examples")
-    items = examples[:SKILL_EXAMPLES_MAX] if isinstance(examples, list) else ()
-    texts = tuple(text for example in items if (text := budget.text(example)))
+    texts = tuple(text for example in examples if (text := budget.text(example, SKILL_CHARS_MIN)))
     if not name and not description and not texts:
         return None
     return SkillText(name, " ".join(part for part in (description, *_tags([item])) if part), texts)

@@ -11,6 +11,8 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 import msgspec
@@ -18,7 +20,7 @@ import numpy as np
 
 from broker_node.registry.embedding import EmbeddingFailed, Vectors
 from broker_node.registry.engine import SearchEngine
-from broker_node.registry.flatten import CardText, flatten
+from broker_node.registry.flatten import SKILL_TEXTS_MAX, CardText, flatten
 from broker_node.registry.jobs import IndexJob, LoadTracker
 from broker_node.registry.ranking import meaning_texts
 from broker_node.registry.rows import read_registration
@@ -29,6 +31,8 @@ from mq9.errors import StorageError
 log = logging.getLogger("mq9.registry")
 
 TEXTS_PER_STEP: Final = 64  # texts embedded between two checks for new jobs: about a quarter of a second
+TEXTS_AT_ONCE: Final = 32  # of each agent. The further texts of a large card can follow in the background
+FURTHER_TEXTS_MAX: Final = 192  # for which a group of registrations waits: about a second
 LOAD_PER_STEP: Final = 2000  # agents that a restart adds to the indexes with one commit: about 0.3 s
 EMBEDDED_WITH_LOAD_MAX: Final = 128  # if a load leaves at most this many agents without vectors, searches wait for them: 1 s
 PROBE_S: Final = 5.0  # time between two checks of a failed model
@@ -43,6 +47,17 @@ class _Texts(NamedTuple):
     texts: list[str]
     digests: tuple[bytes, ...]
     stored: VectorRecord
+
+
+class _Known(NamedTuple):
+    """Vectors of an agent by the digests of their texts."""
+
+    space: str
+    vectors: dict[bytes, Vectors]
+
+    def first_rows(self, agent: _Texts) -> Vectors:
+        """The vectors of the texts in their order, up to the first one that is missing."""
+        return np.array([self.vectors[each] for each in takewhile(self.vectors.__contains__, agent.digests)], np.float32)
 
 
 class Indexer:
@@ -66,6 +81,7 @@ class Indexer:
         self._keys: dict[int, bytes] = {}  # all searchable documents
         self._unloaded: dict[int, bytes] = {}  # stored documents that are not searchable yet
         self._lacking: deque[int] = deque()  # documents without vectors of the current model
+        self._unfinished: dict[int, _Known] = {}  # those of them that have a part of their vectors
         self._model_id = ""  # the model for which `_lacking` is complete
         self.reused = 0  # number of vectors that came from the store
         self.rests = 0  # how often the thread had no work; tests and benchmarks wait for it
@@ -80,12 +96,11 @@ class Indexer:
         for doc in removed:
             self._keys.pop(doc, None)
             self._unloaded.pop(doc, None)
+            self._unfinished.pop(doc, None)
         cards = [(job.doc, flatten(job.name, msgspec.json.decode(job.body))) for job in jobs]
         records = self._embed_jobs(jobs, cards)
         if cards or removed:
-            self.engine.text.change(cards, removed)
-        if self.engine.vectors is not None:
-            self.engine.vectors.remove(removed)
+            self.engine.change(cards, removed)
         for job in jobs:
             self._keys[job.doc] = job.key
         return records
@@ -95,10 +110,11 @@ class Indexer:
             return {}
         agents = [self._texts(job.doc, job.key, card, read=job.upsert) for job, (_, card) in zip(jobs, cards, strict=True)]
         try:
-            return self._add_vectors(agents)
+            return self._add_vectors(agents, FURTHER_TEXTS_MAX)
         except EmbeddingFailed:
             # Searches find these agents only by keywords until a model works again.
-            self._lacking.extend(job.doc for job in jobs)
+            for job in jobs:
+                self._embed_later(job.doc)
             return {}
 
     def load(self, stored: Sequence[tuple[int, bytes]]) -> None:
@@ -121,7 +137,7 @@ class Indexer:
         if self._unloaded:
             part = [self._unloaded.popitem() for _ in range(min(LOAD_PER_STEP, len(self._unloaded)))]
             cards = [(doc, card) for doc, key in part if (card := self._load_one(doc, key)) is not None]
-            self.engine.text.change(cards, ())
+            self.engine.change(cards, ())
         if self._loads and not self._unloaded:
             if 0 < len(self._lacking) <= EMBEDDED_WITH_LOAD_MAX and self._embed_some() and self._lacking:
                 return
@@ -133,14 +149,14 @@ class Indexer:
         if card is None:
             return None
         self._keys[doc] = key
+        if len(card.skills) + sum(len(skill.examples) for skill in card.skills) >= SKILL_TEXTS_MAX:
+            log.warning("searches use at most %d skills and examples of the agent %s", SKILL_TEXTS_MAX, card.name)
         if self._model_id:
             agent = self._texts(doc, key, card, read=True)
-            vectors = self._stored_vectors(agent, self._model_id)
-            if vectors is None:
-                self._lacking.append(doc)
-            else:
-                self._add(doc, *vectors)
-                self.reused += len(agent.texts)
+            known = self._known(agent, self._model_id)
+            rows = known.first_rows(agent)
+            self._add(agent, known.space, rows)
+            self.reused += len(rows)
         return card
 
     # --- Background work --------------------------------------------------------------------------------------
@@ -170,6 +186,9 @@ class Indexer:
             return PROBE_S if engine.embedder.is_failing else NOT_READY_S
         if self._lacking or (engine.vectors is not None and engine.vectors.step()):
             return 0.0
+        if engine.embedder.is_service and self._keys:
+            with suppress(EmbeddingFailed):  # otherwise the first routed request would wait for this
+                engine.judge.calibration()
         return PROBE_S if engine.embedder.is_failing else None
 
     def _follow_queries(self) -> None:
@@ -177,7 +196,7 @@ class Indexer:
         space = self.engine.query_space
         model_id, _, dimensions = space.rpartition("/")
         is_same_model = model_id == self._model_id and self.engine.space.rpartition("/")[0] == model_id
-        if is_same_model and self.engine.enter_space(space, int(dimensions)):
+        if is_same_model and self.engine.enter_space(space, int(dimensions), self._keys):
             self._lacking = deque(self._keys)
 
     def _embed_some(self) -> bool:
@@ -189,11 +208,12 @@ class Indexer:
             key = self._keys.get(doc)
             card = self._read_card(key) if key is not None else None
             if key is None or card is None:
+                self.engine.unembedded.discard(doc)
                 continue
             agents.append(self._texts(doc, key, card, read=True))
             text_count += len(agents[-1].texts)
         try:
-            records = self._add_vectors(agents)
+            records = self._add_vectors(agents, TEXTS_PER_STEP - TEXTS_AT_ONCE)
         except EmbeddingFailed:
             self._lacking.extendleft(agent.doc for agent in reversed(agents))  # the cache may soon have their vectors
             return False
@@ -210,65 +230,78 @@ class Indexer:
         stored = self._read_vectors(key) if read else VectorRecord(())
         return _Texts(doc, key, texts, tuple(map(digest, texts)), stored)
 
-    def _add_vectors(self, agents: list[_Texts]) -> dict[int, VectorRecord]:
-        """Embed the agents without stored vectors, and add all vectors to the index.
+    def _add_vectors(self, agents: list[_Texts], further: int) -> dict[int, VectorRecord]:
+        """Embed texts without vectors: TEXTS_AT_ONCE of each agent, and `further` others. Add the vectors to the index.
 
         Returns the records to store, by document.
         """
         embedder = self.engine.embedder
         assert embedder is not None
-        model_id = embedder.model_id
-        vectors_of = {agent.doc: stored for agent in agents if (stored := self._stored_vectors(agent, model_id)) is not None}
-        missing = [agent for agent in agents if agent.doc not in vectors_of]
-        texts = [text for agent in missing for text in agent.texts]
-        space, rows = embedder.embed(texts) if texts else ("", np.zeros((0, 0), np.float32))
-        start = 0
-        for agent in missing:
-            vectors_of[agent.doc] = (space, rows[start : start + len(agent.texts)])
-            start += len(agent.texts)
+        known = {agent.doc: self._known(agent, embedder.model_id) for agent in agents}
+        missing: list[tuple[int, str]] = []
+        for agent in agents:
+            texts = [text for text, each in zip(agent.texts, agent.digests, strict=True) if each not in known[agent.doc].vectors]
+            del texts[TEXTS_AT_ONCE + further :]
+            further -= len(texts[TEXTS_AT_ONCE:])
+            missing += [(agent.doc, text) for text in texts]
+        if missing:
+            space, rows = embedder.embed([text for _, text in missing])
+            for (doc, text), row in zip(missing, rows, strict=True):
+                if known[doc].space != space:
+                    known[doc] = _Known(space, {})
+                known[doc].vectors[digest(text)] = row
         records = {}
         for agent in agents:
-            space, vectors = vectors_of[agent.doc]
-            if not self._add(agent.doc, space, vectors):
-                self._lacking.append(agent.doc)  # these are stored vectors, and the model has changed meanwhile
-                continue
-            records[agent.doc] = agent.stored.with_space(SpaceVectors.of(space, agent.digests, vectors))
+            space, rows = known[agent.doc].space, known[agent.doc].first_rows(agent)
+            if self._add(agent, space, rows):
+                self._unfinished.pop(agent.doc, None)
+                records[agent.doc] = agent.stored.with_space(SpaceVectors.of(space, agent.digests, rows))
+            else:
+                self._unfinished[agent.doc] = known[agent.doc]
         return records
 
-    def _add(self, doc: int, space: str, vectors: Vectors) -> bool:
-        """Add the vectors of an agent to the index.
+    def _add(self, agent: _Texts, space: str, vectors: Vectors) -> bool:
+        """Add the first vectors of an agent to the index.
 
-        Returns False if they belong to another model than the current one.
+        Returns False if background work must follow: some are missing, or they belong to another model than the current one.
         """
-        embedder = self.engine.embedder
-        assert embedder is not None
-        if space.rpartition("/")[0] != embedder.model_id:
+        engine, doc = self.engine, agent.doc
+        assert engine.embedder is not None
+        if not len(vectors) or space.rpartition("/")[0] != engine.embedder.model_id:
+            self._embed_later(doc)
             return False
-        if self.engine.enter_space(space, vectors.shape[1]):
+        if engine.enter_space(space, vectors.shape[1], self._keys):
             # These are the first vectors of a new model, or the model returns another number of dimensions
             # than before.
-            self._lacking = deque(known for known in self._keys if known != doc)
-            self._model_id = embedder.model_id
-        assert self.engine.vectors is not None
-        self.engine.vectors.add(doc, vectors)
-        return True
+            self._lacking = deque(sorted(engine.unembedded - {doc}))
+            self._model_id = engine.embedder.model_id
+        assert engine.vectors is not None
+        is_whole = len(vectors) == len(agent.texts)
+        if is_whole or doc not in self._unfinished:  # each replacement leaves removed rows in the index
+            engine.vectors.add(doc, vectors)
+        if is_whole:
+            engine.unembedded.discard(doc)
+        else:
+            self._embed_later(doc)
+        return is_whole
 
-    def _stored_vectors(self, agent: _Texts, model_id: str) -> tuple[str, Vectors] | None:
-        """The stored vectors of a model, one for each text of an agent. None if one is missing.
+    def _embed_later(self, doc: int) -> None:
+        self._lacking.append(doc)
+        self.engine.unembedded.add(doc)
 
-        If the current number of dimensions is known, stored vectors with another number are outdated.
+    def _known(self, agent: _Texts, model_id: str) -> _Known:
+        """The vectors of a model that an agent has already.
+
+        If the current number of dimensions is known, vectors with another number are outdated.
         """
-        stored = agent.stored.in_space(model_id)
+        known = self._unfinished.get(agent.doc)
+        if known is None or known.space.rpartition("/")[0] != model_id:
+            stored = agent.stored.in_space(model_id)
+            known = None if stored is None else _Known(stored.space, dict(zip(stored.digests, stored.vectors(), strict=True)))
         current = self.engine.space
-        if stored is None or (current.rpartition("/")[0] == model_id and stored.space != current):
-            return None
-        if stored.digests == agent.digests:
-            return stored.space, stored.vectors()
-        row_of = {each: row for row, each in enumerate(stored.digests)}
-        rows = [row for each in agent.digests if (row := row_of.get(each)) is not None]
-        if len(rows) < len(agent.digests):
-            return None
-        return stored.space, stored.vectors()[np.asarray(rows, np.int64)]
+        if known is None or (current.rpartition("/")[0] == model_id and known.space != current):
+            return _Known("", {})
+        return known
 
     # --- The store --------------------------------------------------------------------------------------------
 

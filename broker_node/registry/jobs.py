@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from broker_node.registry.fit.query import Evidence
     from broker_node.registry.vector_records import VectorRecord
 
 
@@ -146,6 +147,38 @@ class SearchJob:
 
 
 @dataclass(slots=True)
+class FitSearch:
+    """Score about `depth` documents that are nearest to a description. See SearchQuery for `only` and `vectors`."""
+
+    text: str
+    tenant_prefix: str
+    depth: int
+    mode: str  # semantic or keyword
+    only: list[int] | None = None
+    vectors: QueryVectors | None = None
+
+
+@dataclass(slots=True)
+class FitResult:
+    """The scores by document, or the obstacle that prevents a reliable result at the moment."""
+
+    found: dict[int, Evidence] = field(default_factory=dict)
+    mode: str = ""
+    is_complete: bool = True  # a deeper search would find no more
+    missing: set[int] = field(default_factory=set)  # documents that the indexing thread was adding or removing
+    vectors: QueryVectors | None = None
+    obstacle: str = ""
+
+
+@dataclass(slots=True)
+class FitJob:
+    """Execute a FitSearch. `done` receives None if that was not possible."""
+
+    search: FitSearch
+    done: Callable[[FitResult | None], None]
+
+
+@dataclass(slots=True)
 class WeighJob:
     """Count the terms of a query in some documents. `done` receives None if that was not possible."""
 
@@ -160,6 +193,9 @@ class EmbedJob:
 
     text: str
     done: Callable[[QueryVectors | None], None]
+
+
+RankJob = SearchJob | FitJob | EmbedJob | WeighJob
 
 
 @dataclass(frozen=True, slots=True)

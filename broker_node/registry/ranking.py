@@ -19,13 +19,13 @@ import numpy as np
 
 from broker_node.registry.analysis import split_camel_case, word_count
 from broker_node.registry.embedding import Vectors
-from broker_node.registry.flatten import CardText, first_sentence
+from broker_node.registry.flatten import SKILL_TEXTS_MAX, CardText, SkillText, first_sentence
 
 MEANING_SHARE: Final = 0.7  # the quality is the same from 0.65 to 0.8
 CLAUSE_SHARE: Final = 0.3  # the quality is the same from 0.2 to 0.5; the clauses improve queries that describe two tasks
 CLAUSES_MAX: Final = 12  # of one query; limits the time for embedding it
 CLAUSE_WORDS_MIN: Final = 3
-VECTORS_MAX: Final = 32  # of one agent: first the agent itself, then its skills, then their examples
+VECTORS_MAX: Final = 1 + SKILL_TEXTS_MAX  # of one agent: first the agent itself, then its skills, then their examples
 QUERY_CHARS_MAX: Final = 8192  # characters of a query that are embedded; the model reads 128 tokens of each clause
 
 _CLAUSE_END: Final = re.compile(r"(?<=[.!?;؟؛।])\s+|(?<=[。！？；，])|[,،]\s+|\n+|\s(?:and|then|also|but)\s+")
@@ -49,13 +49,17 @@ def meaning_texts(card: CardText) -> dict[str, Source]:
     about = " ".join(part for part in (card.description, ", ".join(card.tags)) if part) or card.other
     texts = {f"{name}: {about}" if about else name: Source("", about or name)}
     for skill in card.skills:
-        sentence = first_sentence(skill.description)
-        text = ": ".join(filter(None, (name, split_camel_case(skill.name), sentence)))
-        texts.setdefault(text, Source(skill.name, sentence or skill.name))
+        texts.setdefault(skill_text(card, skill), Source(skill.name, first_sentence(skill.description) or skill.name))
     for skill in card.skills:
         for example in skill.examples:
             texts.setdefault(example, Source(skill.name, example))
     return dict(islice(texts.items(), VECTORS_MAX))
+
+
+def skill_text(card: CardText, skill: SkillText) -> str:
+    """The embedded text of a skill."""
+    names = map(split_camel_case, (card.title or card.name, skill.name))
+    return ": ".join(filter(None, (*names, first_sentence(skill.description))))
 
 
 def query_texts(query: str) -> list[str]:

@@ -18,7 +18,8 @@ from broker_node.registry.records import decode
 from mq9.errors import error
 
 SPACES_KEPT: Final = 2
-_DIGEST_BYTES: Final = 8  # enough to distinguish the texts of one agent, which are at most 32
+SPACE_BYTES_MAX: Final = 1024 * 1024  # a row stays small enough for replication; all vectors of the default model fit
+_DIGEST_BYTES: Final = 8  # enough to distinguish the texts of one agent
 
 
 class SpaceVectors(msgspec.Struct, array_like=True, frozen=True):
@@ -31,7 +32,9 @@ class SpaceVectors(msgspec.Struct, array_like=True, frozen=True):
 
     @classmethod
     def of(cls, space: str, digests: tuple[bytes, ...], vectors: Vectors) -> SpaceVectors:
-        return cls(space, vectors.shape[1], digests, vectors.astype("<f2").tobytes())
+        """The first vectors, as far as they fit. The others are embedded again after a restart."""
+        count = min(len(vectors), SPACE_BYTES_MAX // (2 * vectors.shape[1]))
+        return cls(space, vectors.shape[1], digests[:count], vectors[:count].astype("<f2").tobytes())
 
     def vectors(self) -> Vectors:
         """The rows as float32."""

@@ -371,6 +371,7 @@ class Discover(_message.Message):
         REPORT: _ClassVar[Discover.Kind]
         UNREGISTER: _ClassVar[Discover.Kind]
         OWNER: _ClassVar[Discover.Kind]
+        FIT: _ClassVar[Discover.Kind]
     WEIGH: Discover.Kind
     RANK: Discover.Kind
     SHOW: Discover.Kind
@@ -378,6 +379,7 @@ class Discover(_message.Message):
     REPORT: Discover.Kind
     UNREGISTER: Discover.Kind
     OWNER: Discover.Kind
+    FIT: Discover.Kind
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from broker_node.registry.flatten import (
     CHARS_MAX,
+    SKILL_CHARS_MIN,
     CardText,
     SkillText,
     first_sentence,
@@ -124,7 +125,7 @@ def test_long_data_inside_a_text_does_not_hide_the_text(text: str, data: str) ->
 def test_texts_of_huge_body_are_limited() -> None:
     body = {"skills": [{"name": f"s{n}", "description": f"does {n} " + "word " * 2000} for n in range(2000)]}
     text = flatten("a", body)
-    assert sum(len(skill.description) for skill in text.skills) <= CHARS_MAX
+    assert sum(len(skill.description) for skill in text.skills) <= CHARS_MAX + VECTORS_MAX * SKILL_CHARS_MIN
     assert len(meaning_texts(text)) == VECTORS_MAX
 
 

@@ -28,11 +28,14 @@ from typing import Final
 from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
+from broker_node.cluster.discovery.fit import ClusterFit
 from broker_node.cluster.discovery.query import DiscoverQuery
 from broker_node.cluster.discovery.responder import DiscoveryResponder, unpack_slots
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
+from broker_node.registry.fit.by_discover import fit_in_order, fit_with_older_brokers
+from broker_node.registry.fit.query import Fit, FitQuery, OnFit
 from broker_node.registry.paging import RankingCache
 from broker_node.registry.registry import Registry
 from broker_node.registry.requests import parse_agent, parse_discover
@@ -40,7 +43,8 @@ from broker_node.registry.shard import AgentRef
 from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.layout import slot_of
 from mq9.clock import Clock
-from mq9.errors import NotFound, error, from_reply
+from mq9.errors import Mq9Error, NotFound, error, from_reply
+from mq9.features import ROUTING
 from mq9.limits import DISCOVER_GATHER_S
 from mq9.v1 import peer_pb2 as wire
 
@@ -92,6 +96,19 @@ class DiscoveryCoordinator:
         params = parse_discover(payload, visibility)
         self._check_load()
         DiscoverQuery(self, payload, params, owner, done, account or f"#{self.view.node}.{owner}").begin()
+
+    def fit(self, query: FitQuery, done: OnFit) -> None:
+        try:
+            self._check_load()
+        except Mq9Error as failure:
+            done(failure, Fit())
+            return
+        if query.min_confidence == 0:
+            fit_in_order(self.discover, query, done)
+        elif self.view.feature_level < ROUTING:
+            fit_with_older_brokers(self.discover, query, done, has_default_model=self.registry.background.has_default_model)
+        else:
+            ClusterFit(self, query, done).begin()
 
     def _change_by_mailbox(self, kind: wire.Discover.Kind, payload: bytes, done: Done, not_found: NotFound) -> None:
         """Process a REPORT or UNREGISTER of an unknown agent. Named by its mailbox, it can be anywhere."""

@@ -10,6 +10,8 @@ import msgspec
 
 from broker_node.registry.clients import MailboxOwner
 from broker_node.registry.discovery import RankRequest
+from broker_node.registry.fit.query import FitQuery, Share
+from broker_node.registry.fit.search import ShareSearch
 from broker_node.registry.jobs import Frequencies, QueryVectors
 from broker_node.registry.registry import Registry
 from broker_node.registry.requests import DiscoverParams, parse_discover
@@ -50,6 +52,8 @@ class DiscoveryResponder:
             raise _no_lease()
         if request.kind == wire.Discover.RANK:
             self._rank(request, reply)
+        elif request.kind == wire.Discover.FIT:
+            self._fit(request, reply)
         elif request.kind == wire.Discover.WEIGH:
             self._shard.weigh(_params(request), request.user, lambda terms: reply(_weighed(request, terms or Frequencies(0, ()))))
         elif request.kind in (wire.Discover.REPORT, wire.Discover.UNREGISTER):
@@ -95,6 +99,19 @@ class DiscoveryResponder:
             user=request.user,
         )
         self._shard.rank(rank, on_ranked, on_failure)
+
+    def _fit(self, request: wire.Discover, reply: Reply) -> None:
+        loads = dict(self._registry.slots)
+
+        def on_share(failure: Mq9Error | None, share: Share) -> None:
+            if failure is not None or not self._may_serve():
+                reply(_failed(request, failure or _no_lease()))
+                return
+            slots = pack_slots(slot for slot, _ in loads.items() & self._registry.slots.items())
+            reply(wire.Discovered(request=request.request, slots=slots, items=[msgspec.msgpack.encode(share)]))
+
+        query = msgspec.msgpack.decode(request.body, type=FitQuery)
+        ShareSearch(self._registry, query, on_share, mode=request.mode, vectors=_vectors(request)).begin()
 
     def _change(self, request: wire.Discover, reply: Reply) -> None:
         def on_changed(failure: Mq9Error | None) -> None:

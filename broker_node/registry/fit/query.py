@@ -7,12 +7,16 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.registry.jobs import QueryVectors
 from broker_node.registry.visibility import PUBLIC, Visibility
 from mq9.errors import Mq9Error
 
 CONFIDENCE_DEFAULT: Final = 0.5
 FITTING_MAX: Final = 64  # equally fit agents in one answer
 NEAREST_MAX: Final = 5  # other agents in one answer, which explain it
+
+SEMANTIC: Final = "semantic"
+KEYWORD: Final = "keyword"
 
 FITS: Final = "fits"  # the best agent, or one that is equally fit
 LESS_FIT: Final = "less_fit"
@@ -53,12 +57,38 @@ class Candidate(msgspec.Struct, frozen=True):
     verdict: str = BELOW_THRESHOLD
 
 
+class Evidence(msgspec.Struct, frozen=True):
+    """How the nearest ability of a card matches a request. Brokers send it."""
+
+    score: float
+    skill: str
+    words: frozenset[str]  # that both have
+    wording: int  # see Ability
+    space: str = ""
+    vector: bytes = b""  # of the ability, in half precision
+
+
+class Match(NamedTuple):
+    """A candidate that has no verdict yet."""
+
+    candidate: Candidate
+    evidence: Evidence
+
+
+class Share(msgspec.Struct, frozen=True):
+    """The matches of one broker, and the vector of the request if it has one. Brokers send it."""
+
+    matches: list[Match] = []
+    mode: str = SEMANTIC
+    vectors: QueryVectors | None = None
+
+
 class Fit(NamedTuple):
     """The agents that fit, best first, and then the nearest others."""
 
     candidates: tuple[Candidate, ...] = ()
     threshold: float = CONFIDENCE_DEFAULT
-    mode: str = "semantic"  # or keyword
+    mode: str = SEMANTIC
     is_ordered: bool = False  # the agents that fit are not equal: the first one that can take a message gets it
 
     @property

@@ -1,0 +1,80 @@
+"""Which agents of a cluster fit a description. There is no partial answer, because the best agent can be in any slot."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from zlib import crc32
+
+import msgspec
+
+from broker_node.cluster.discovery.responder import unpack_slots
+from broker_node.registry.fit.query import KEYWORD, SEMANTIC, Fit, FitQuery, Match, OnFit, Share
+from broker_node.registry.fit.verdicts import decide
+from mq9.errors import Mq9Error, error, from_reply
+from mq9.v1 import peer_pb2 as wire
+
+if TYPE_CHECKING:
+    from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator, Replies
+
+
+class ClusterFit:
+    """Asks one broker after another until one has embedded the description, and then all others with its vector."""
+
+    def __init__(self, coordinator: DiscoveryCoordinator, query: FitQuery, done: OnFit) -> None:
+        self._coordinator = coordinator
+        self._query = query
+        self._done = done
+        self._request = wire.Discover(kind=wire.Discover.FIT, body=msgspec.msgpack.encode(query), mode=SEMANTIC)
+        self._matches: list[Match] = []
+        self._missing = set(range(coordinator.view.slots))
+        self._failure: Mq9Error | None = None
+        self._deadline_s = coordinator.deadline_s()
+
+    def begin(self) -> None:
+        self._coordinator.queries_in_progress += 1
+        self._ask()
+
+    def _ask(self) -> None:
+        coordinator = self._coordinator
+        if coordinator.is_closed or coordinator.clock.monotonic_s() >= self._deadline_s:
+            failure = self._failure or error("UNAVAILABLE", reason="the agents of some brokers are out of reach, retry")
+            self._finish(failure, Fit())
+            return
+        nodes = sorted({node for slot, node in coordinator.view.leaders().items() if slot in self._missing})
+        if nodes and self._request.mode != KEYWORD and not self._request.vectors:
+            nodes = [nodes[crc32(self._query.text.encode()) % len(nodes)]]  # it has a repeated description in its cache
+        coordinator.request_all([(node, self._request) for node in nodes], self._deadline_s, self._on_replies)
+
+    def _on_replies(self, replies: Replies) -> None:
+        missing_before = len(self._missing)
+        shares = []
+        for reply in replies:
+            if reply is not None and reply.error:
+                self._failure = from_reply(reply.error, reply.text)
+            elif reply is not None and reply.items:
+                shares.append((msgspec.msgpack.decode(reply.items[0], type=Share), unpack_slots(reply.slots)))
+        is_new_mode = self._request.mode != KEYWORD and any(share.mode == KEYWORD for share, _ in shares)
+        if is_new_mode:  # the scores of different modes cannot be compared
+            self._request.mode = KEYWORD
+            self._matches.clear()
+            self._missing = set(range(self._coordinator.view.slots))
+        for share, slots in shares:
+            self._add(share, slots)
+        if not self._missing:
+            self._finish(None, decide(self._query, self._matches, self._request.mode))
+        elif is_new_mode or len(self._missing) < missing_before:
+            self._ask()
+        else:
+            self._coordinator.retry_later(self._ask)
+
+    def _add(self, share: Share, slots: frozenset[int]) -> None:
+        if share.matches and share.mode != self._request.mode:
+            return
+        self._matches += [each for each in share.matches if self._coordinator.slot_of(each.candidate.name) in slots]
+        self._missing -= slots
+        if share.vectors is not None:
+            self._request.space, self._request.vectors = share.vectors.space, share.vectors.data
+
+    def _finish(self, failure: Mq9Error | None, fit: Fit) -> None:
+        self._coordinator.queries_in_progress -= 1
+        self._done(failure, fit)

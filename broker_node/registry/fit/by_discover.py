@@ -1,0 +1,124 @@
+"""Answers from DISCOVER: for a caller that wants no threshold, and for a cluster with brokers of release 0.6."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from broker_node.registry.agents import UNAVAILABLE
+from broker_node.registry.discovery import EXPLAINED_MAX, OnReply
+from broker_node.registry.fit.query import FITS, KEYWORD, NEAREST_MAX, SEMANTIC, Candidate, Evidence, Fit, FitQuery, Match, OnFit
+from broker_node.registry.fit.verdicts import confidence, decide, score_of_coverage
+from broker_node.registry.requests import ANY_STATUS, DiscoverParams
+from broker_node.registry.visibility import Visibility
+from mq9.errors import Mq9Error, error
+
+UNCENTRED_EXCESS: Final = 0.05  # of a cosine of the default model
+_NO_CONNECTION: Final = 0
+
+Discover = Callable[[bytes, int, OnReply, str, Visibility], None]
+
+
+class _Why(msgspec.Struct, frozen=True):
+    skill: str = ""
+    sentence: str = ""
+    words: tuple[str, ...] = ()
+
+
+class _Agent(msgspec.Struct):
+    name: str
+    mailbox: str
+    description: str
+    score: float
+    status: str
+    match: _Why = _Why()
+
+
+class _Reply(msgspec.Struct):
+    agents: list[_Agent]
+    mode: str
+    partial: bool = False
+
+
+def filters_of(query: FitQuery) -> DiscoverParams:
+    """The filters of a query, for the table of agents."""
+    return DiscoverParams(
+        query="",
+        mode="list",
+        limit=1,
+        page=0,
+        tags=query.tags,
+        statuses=ANY_STATUS,
+        name="",
+        prefix=query.prefix,
+        state="",
+        version="",
+        owner=query.owner,
+        verified=query.verified,
+        visibility=query.visibility,
+    )
+
+
+def fit_in_order(discover: Discover, query: FitQuery, done: OnFit) -> None:
+    """Every available agent that DISCOVER finds fits. Its score stands for the confidence."""
+
+    def answer(reply: _Reply) -> Fit:
+        candidates = (replace(_candidate(query, each, round(each.score, 3)), verdict=FITS) for each in reply.agents)
+        return Fit(tuple(candidates), threshold=0.0, mode=KEYWORD if reply.mode == KEYWORD else SEMANTIC, is_ordered=True)
+
+    permitted = replace(query, visibility=query.visibility.within(*query.recipients.rules))
+    _ask(discover, permitted, {"limit": NEAREST_MAX}, answer, done)
+
+
+def fit_with_older_brokers(discover: Discover, query: FitQuery, done: OnFit, *, has_default_model: bool) -> None:
+    """These brokers report cosines, whose scale is known only for the default model. Otherwise the words decide."""
+    from broker_node.registry.fit.words import coverage, phrase, stems  # noqa: PLC0415  it imports tantivy
+
+    def match(agent: _Agent, mode: str) -> Match:
+        wanted = stems(query.text)
+        common = wanted & stems(" ".join(agent.match.words))
+        score = score_of_coverage(coverage(wanted, common)) if mode == KEYWORD else agent.score - UNCENTRED_EXCESS
+        wording = phrase(f"{agent.description or agent.name}\n{agent.match.sentence}")
+        evidence = Evidence(score=score, skill=agent.match.skill, words=frozenset(common), wording=wording)
+        return Match(_candidate(query, agent, confidence(score)), evidence)
+
+    def answer(reply: _Reply) -> Fit:
+        if reply.partial:
+            raise error("UNAVAILABLE", reason="the agents of some brokers are out of reach, retry")
+        return decide(query, (match(each, reply.mode) for each in reply.agents), reply.mode)
+
+    fields = {"limit": EXPLAINED_MAX, "status": "any", "min_score": 0, "mode": SEMANTIC if has_default_model else KEYWORD}
+    _ask(discover, query, fields, answer, done)
+
+
+def _ask(discover: Discover, query: FitQuery, fields: dict[str, Any], answer: Callable[[_Reply], Fit], done: OnFit) -> None:
+    def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
+        fit = Fit()
+        if failure is None:
+            try:
+                fit = answer(msgspec.json.decode(reply, type=_Reply))
+            except Mq9Error as refusal:
+                failure = refusal
+        done(failure, fit)
+
+    filters = {"prefix": query.prefix, "owner": query.owner, "verified": query.verified, "tags": query.tags}
+    body = msgspec.json.encode({"semantic": query.text, "explain": True, **filters, **fields})
+    try:
+        discover(body, _NO_CONNECTION, on_reply, query.user, query.visibility)
+    except Mq9Error as failure:
+        done(failure, Fit())
+
+
+def _candidate(query: FitQuery, agent: _Agent, certainty: float) -> Candidate:
+    return Candidate(
+        name=agent.name,
+        mailbox=agent.mailbox,
+        confidence=certainty,
+        skill=agent.match.skill,
+        status=agent.status,
+        is_available=agent.status not in UNAVAILABLE,
+        is_permitted=query.recipients.includes(agent.name, agent.mailbox),
+    )

@@ -1,0 +1,117 @@
+"""On the ranking thread: finds the cards that are nearest to a request, and scores them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from broker_node.registry.embedding import EmbeddingFailed, NotReady, Vectors
+from broker_node.registry.fit.calibration import Calibration, calibrate
+from broker_node.registry.fit.outline import Ability, unpack_outline
+from broker_node.registry.fit.query import KEYWORD, SEMANTIC, Evidence
+from broker_node.registry.fit.scoring import Wanted, by_meaning, by_words
+from broker_node.registry.jobs import FitResult, FitSearch, QueryVectors
+
+if TYPE_CHECKING:
+    from broker_node.registry.engine import SearchEngine
+
+KEPT_MAX: Final = 4096  # scores of recent pairs of a request and a card; up to 6 MB
+_NOT_EMBEDDED: Final = "the cards of some agents are not embedded yet"
+
+
+class Judge:
+    """The indexing thread changes `outlines`, and may call `calibration`."""
+
+    def __init__(self, engine: SearchEngine) -> None:
+        self.outlines: dict[int, bytes] = {}  # by document
+        self._engine = engine
+        self._calibration: Calibration | None = None
+        self._kept: dict[tuple[str, str, str, int], Evidence] = {}
+
+    def judge(self, search: FitSearch) -> FitResult:
+        """Words replace a model that is missing or has failed, but not one that will be ready soon."""
+        wanted = Wanted.of(search.text, search.tenant_prefix)
+        if self._engine.embedder is not None and search.mode != KEYWORD:
+            try:
+                return self._by_meaning(search, wanted)
+            except NotReady as failure:
+                return FitResult(obstacle=str(failure))
+            except EmbeddingFailed:
+                pass  # the embedder has logged it
+        docs = self._with_words(search, search.depth)
+        result = self._score(search, docs, "", lambda _, abilities: by_words(wanted, abilities))
+        return replace(result, mode=KEYWORD, is_complete=len(docs) < search.depth)
+
+    def calibration(self) -> Calibration:
+        """That of the space of the agents. Raises EmbeddingFailed."""
+        assert self._engine.embedder is not None
+        if self._calibration is None or self._calibration.space != self._engine.space:
+            self._calibration = calibrate(self._engine.embedder)
+        return self._calibration
+
+    def _by_meaning(self, search: FitSearch, wanted: Wanted) -> FitResult:
+        engine = self._engine
+        space, vector = self._embed(search)
+        index, lacking = engine.vectors, engine.unembedded.copy()
+        is_lacking = bool(lacking) and (search.only is None or not lacking.isdisjoint(search.only))
+        if index is None or space != engine.space or is_lacking:
+            raise NotReady(_NOT_EMBEDDED)
+        calibration = self.calibration()
+        if calibration.space != space or index is not engine.vectors:
+            raise NotReady(_NOT_EMBEDDED)
+        centred = calibration.centred(vector)
+        # Without a limit, the search is exact: the graph could miss the agent that sets the bar.
+        similar = index.scores(centred, only=None if search.only is None else np.asarray(search.only, np.int64))
+        exists = similar.docs >= 0
+        nearest = similar.docs[exists][np.argsort(-similar.best[exists, 0])[: search.depth]].tolist()
+
+        def score(doc: int, abilities: list[Ability]) -> Evidence | None:
+            rows = index.rows(doc)
+            is_whole = len(rows) > max(row for each in abilities for row in each.rows)
+            return by_meaning(wanted, centred[0], abilities, rows, calibration) if is_whole else None
+
+        is_complete = len(nearest) < search.depth
+        docs = nearest if is_complete else [*nearest, *self._with_words(search, search.depth // 2)]
+        vectors = QueryVectors(space, vector.astype("<f2").tobytes())
+        return replace(self._score(search, docs, space, score), mode=SEMANTIC, is_complete=is_complete, vectors=vectors)
+
+    def _embed(self, search: FitSearch) -> tuple[str, Vectors]:
+        engine, given = self._engine, search.vectors
+        assert engine.embedder is not None
+        if given is not None and given.space == engine.space:
+            return given.space, np.frombuffer(given.data, "<f2").astype(np.float32)[np.newaxis]
+        embedded = engine.embedder.embed([search.text], query=True)
+        engine.query_space = embedded.space
+        return embedded
+
+    def _with_words(self, search: FitSearch, limit: int) -> list[int]:
+        """The documents with the most words of the request; all, if there are few."""
+        text = self._engine.text
+        if search.only is None:
+            if len(self.outlines) < limit:
+                return list(self.outlines.copy())
+            hits, _ = text.search(search.text, limit)
+        else:
+            if len(search.only) < limit:
+                return search.only
+            hits, _ = text.search_among(search.only, search.text, limit, None, prefixes=False)
+        return [doc for doc, _ in hits]
+
+    def _score(
+        self, search: FitSearch, docs: list[int], space: str, score: Callable[[int, list[Ability]], Evidence | None]
+    ) -> FitResult:
+        if len(self._kept) > KEPT_MAX:
+            self._kept.clear()
+        found = {}
+        for doc in docs:
+            key = (space, search.text, search.tenant_prefix, doc)
+            evidence = self._kept.get(key)
+            if evidence is None and (outline := self.outlines.get(doc)):
+                evidence = score(doc, unpack_outline(outline))
+            if evidence is not None:
+                found[doc] = self._kept[key] = evidence
+        missing = set(docs).difference(found).union(doc for doc in search.only or () if doc not in self.outlines)
+        return FitResult(found, missing=missing)

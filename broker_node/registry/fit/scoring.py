@@ -1,0 +1,85 @@
+"""How well one card fits a request. The score depends on no other card, so brokers can compare theirs.
+
+    meaning(q, s) = max(cosine(q, mean of the vectors of s), cosine(q, nearest vector of s) - 0.1)      s: an ability
+    words(q, s)   = 0.4 w / (w + 2.5)                                                     w: the weight of the common words
+    score(q, a)   = max over the abilities s of a of (meaning(q, s) + words(q, s)) - handicap for examples
+
+`python -m bench.routing` measures it.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from broker_node.registry.embedding import Vectors, unit
+from broker_node.registry.fit.calibration import Calibration
+from broker_node.registry.fit.outline import Ability
+from broker_node.registry.fit.query import Evidence
+from broker_node.registry.fit.verdicts import score_of_coverage
+from broker_node.registry.fit.words import coverage, phrase, stems, terms, weight
+
+SINGLE_TEXT_HANDICAP: Final = 0.1  # the mean is more accurate, but would drown an example that is unlike the others
+WORDS_BONUS_MAX: Final = 0.4
+WORDS_HALF_WEIGHT: Final = 2.5
+EXAMPLES_HANDICAP: Final = 0.08  # examples are requests, so they are nearer to any request than a description is
+EXAMPLES_FOR_HANDICAP: Final = 5  # a card with fewer gets a part of it
+NAMED_BONUS: Final = 0.5  # the request is the name of a skill, or one of its examples
+
+
+class Wanted(NamedTuple):
+    """The words of a request."""
+
+    terms: set[str]
+    phrase: int
+
+    @classmethod
+    def of(cls, text: str, tenant_prefix: str) -> Wanted:
+        """The name of the tenant is in the names of all its agents, so it tells nothing."""
+        words = terms(text)
+        return cls(words - stems(tenant_prefix) or words, phrase(text))
+
+
+def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: Vectors, calibration: Calibration) -> Evidence:
+    """`vector` is the centred one of the request, and `rows` are those of the card."""
+    sizes = [len(each.rows) for each in abilities]
+    starts = np.cumsum(sizes) - sizes
+    grouped = calibration.centred(rows)[[row for each in abilities for row in each.rows]]
+    means = unit(np.add.reduceat(grouped, starts))
+    nearest = np.maximum.reduceat(grouped @ vector, starts)
+    meanings = calibration.scale * np.maximum(means @ vector, nearest - SINGLE_TEXT_HANDICAP)
+    scores = meanings + [_bonus(wanted, each) for each in abilities]
+    best = int(np.argmax(scores))
+    examples = sum(sizes) - len(sizes)
+    score = float(scores[best]) - EXAMPLES_HANDICAP * min(1, examples / EXAMPLES_FOR_HANDICAP)
+    return Evidence(
+        score=score,
+        skill=abilities[best].skill,
+        words=_common(wanted, abilities[best], abilities[0]),
+        wording=abilities[best].wording,
+        space=calibration.space,
+        vector=(means[best] * math.sqrt(calibration.scale)).astype("<f2").tobytes(),
+    )
+
+
+def by_words(wanted: Wanted, abilities: list[Ability]) -> Evidence:
+    """Without a model, one ability and the description must contain most of the request."""
+
+    def evidence(ability: Ability) -> Evidence:
+        common = _common(wanted, ability, abilities[0])
+        is_named = wanted.phrase in ability.phrases
+        score = score_of_coverage(1) + NAMED_BONUS if is_named else score_of_coverage(coverage(wanted.terms, common))
+        return Evidence(score=score, skill=ability.skill, words=common, wording=ability.wording)
+
+    return max(map(evidence, abilities), key=lambda each: each.score)
+
+
+def _common(wanted: Wanted, ability: Ability, description: Ability) -> frozenset[str]:
+    return frozenset((wanted.terms & ability.terms) | (wanted.terms & description.terms))
+
+
+def _bonus(wanted: Wanted, ability: Ability) -> float:
+    common = weight(wanted.terms & ability.terms)
+    return WORDS_BONUS_MAX * common / (common + WORDS_HALF_WEIGHT) + NAMED_BONUS * (wanted.phrase in ability.phrases)

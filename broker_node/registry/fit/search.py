@@ -1,0 +1,112 @@
+"""On the event loop: the agents of this broker that are nearest to a request, with their state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from broker_node.registry.agents import Agent
+from broker_node.registry.discovery import DEPTH_FACTOR
+from broker_node.registry.fit.by_discover import filters_of, fit_in_order
+from broker_node.registry.fit.query import SEMANTIC, Candidate, Evidence, Fit, FitQuery, Match, OnFit, Share
+from broker_node.registry.fit.verdicts import confidence, contenders, decide, fitting, ranked
+from broker_node.registry.jobs import FitJob, FitResult, FitSearch, QueryVectors
+from mq9.errors import Mq9Error, error
+
+if TYPE_CHECKING:
+    from broker_node.registry.registry import Registry
+
+DEPTH: Final = 24  # cards that the first search scores
+REPEATS_MAX: Final = 3  # of a search during which cards are replaced
+
+OnShare = Callable[[Mq9Error | None, Share], None]
+
+
+def fit_here(registry: Registry, query: FitQuery, done: OnFit) -> None:
+    """Answer a query on a broker that has all agents."""
+    if query.min_confidence == 0:
+        fit_in_order(registry.discover, query, done)
+        return
+
+    def on_share(failure: Mq9Error | None, share: Share) -> None:
+        done(failure, decide(query, share.matches, share.mode) if failure is None else Fit())
+
+    ShareSearch(registry, query, on_share).begin()
+
+
+class ShareSearch:
+    """One search. It fails with UNAVAILABLE if it could miss the best agent."""
+
+    def __init__(
+        self, registry: Registry, query: FitQuery, done: OnShare, mode: str = SEMANTIC, vectors: QueryVectors | None = None
+    ) -> None:
+        self._registry = registry
+        self._query = query
+        self._done = done
+        self._filters = filters_of(query)
+        self._search = FitSearch(" ".join(query.text.split()), query.tenant_prefix, depth=DEPTH, mode=mode, vectors=vectors)
+        self._repeats = 0
+        self._missed: set[int] = set()  # documents for which the search was repeated
+
+    def begin(self) -> None:
+        registry, query, search = self._registry, self._query, self._search
+        now_ms, table = registry.expire(), registry.table
+        visible = table.visible(query.visibility)
+        if query.prefix or query.owner or query.verified or query.tags:
+            search.only = [agent.doc for agent in table.matching(self._filters, now_ms, visible)]
+        elif visible is not None:
+            search.only = list(visible.values())
+        if not len(table if search.only is None else search.only):
+            self._done(None, Share())
+        elif (failure := registry.discovery.overload(query.user)) is not None:
+            self._done(failure, Share())
+        else:
+            registry.background.searches.submit(FitJob(search, self._on_result), query.user)
+
+    def _on_result(self, result: FitResult | None) -> None:
+        if result is None or result.obstacle:
+            self._fail("the registry could not rank the agents" if result is None else result.obstacle)
+            return
+        if missed := self._missing(result) - self._missed:
+            self._missed |= missed
+            self._repeats += 1
+            if self._repeats > REPEATS_MAX:
+                self._fail("the cards of the nearest agents are changing")
+            else:
+                self.begin()
+            return
+        matches = ranked(self._matches(result))
+        # If many of the cards fit, or do not count, others that fit can lie behind them.
+        taken = len(fitting(self._query, matches)) + len(result.found) - len(matches)
+        if not result.is_complete and 2 * taken > self._search.depth:
+            self._search.depth *= DEPTH_FACTOR
+            self.begin()
+        else:
+            self._done(None, Share(contenders(self._query, matches), result.mode, result.vectors))
+
+    def _missing(self, result: FitResult) -> set[int]:
+        """Documents whose agents may have got a new card during the search, which would hide them from it."""
+        best = max(result.found, key=lambda doc: result.found[doc].score, default=None)
+        return result.missing if best is None or best in self._registry.table.by_doc else {best, *result.missing}
+
+    def _matches(self, result: FitResult) -> list[Match]:
+        now_ms, table = self._registry.expire(), self._registry.table
+        return [
+            Match(self._candidate(agent, evidence, now_ms), evidence)
+            for doc, evidence in result.found.items()
+            if (agent := table.by_doc.get(doc)) and table.matches(agent, self._filters, now_ms)
+        ]
+
+    def _candidate(self, agent: Agent, evidence: Evidence, now_ms: int) -> Candidate:
+        return Candidate(
+            name=agent.name,
+            mailbox=agent.mailbox,
+            confidence=confidence(evidence.score),
+            skill=evidence.skill,
+            status=agent.status_at(now_ms),
+            is_available=agent.is_available(now_ms),
+            is_permitted=self._query.recipients.includes(agent.name, agent.mailbox),
+        )
+
+    def _fail(self, reason: str) -> None:
+        self._done(error("UNAVAILABLE", reason=f"{reason}, retry"), Share())

@@ -1,0 +1,69 @@
+"""The words that a request and a card have in common, and how much they tell.
+
+The weight of a word depends on how rare it is in English, and not in the registry: so it is the same for two agents and for
+thousands, on every broker, and whatever agents are hidden.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import threading
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Final
+from zlib import crc32
+
+from broker_node.registry.analysis import WORD_FILTERS, make_analyzer, split_camel_case, widen
+from broker_node.registry.tokenizer import VOCABULARY_PATH
+
+COMMON_RANK: Final = 30  # more frequent words have no weight
+RARE_RANK: Final = 30_000  # of a word that the vocabulary lacks; it has the weight 1
+DIRECTION_WEIGHT: Final = 0.25
+_FIRST_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
+_DIRECTION: Final = re.compile(r"\b(?:in)?(to|from) (\w+)", re.IGNORECASE)
+_WORD: Final = re.compile(r"[^\W_]+")
+
+_analyzer: Final = make_analyzer(WORD_FILTERS)
+_lock: Final = threading.Lock()
+
+
+def stems(text: str) -> set[str]:
+    """The stems of a text, without stop words."""
+    widened = widen(text)
+    with _lock:
+        return set(_analyzer.analyze(widened))
+
+
+def terms(text: str) -> set[str]:
+    """The stems, and directions such as `to>english`, because models confuse "A into B" with "B into A"."""
+    directions = {f"{side.lower()}>{stem}" for side, word in _DIRECTION.findall(text) for stem in stems(word)}
+    return stems(text) | directions
+
+
+def weight(words: Iterable[str]) -> float:
+    """The sum of the weights of some terms."""
+    return math.fsum(DIRECTION_WEIGHT if ">" in word else _weights().get(word, 1.0) for word in words)
+
+
+def coverage(wanted: Iterable[str], common: Iterable[str]) -> float:
+    """The share of the words of a request that a card has. Frequent words count too: they can be the verb."""
+
+    def total(words: Iterable[str]) -> float:
+        return math.fsum(1 + weight([word]) for word in words if ">" not in word)
+
+    return total(common) / (total(wanted) or 1)
+
+
+def phrase(text: str) -> int:
+    """A hash of a text that ignores case and punctuation; 0 if it has no words."""
+    return crc32(" ".join(_WORD.findall(split_camel_case(text).casefold())).encode())
+
+
+@lru_cache(maxsize=1)
+def _weights() -> dict[str, float]:
+    weights: dict[str, float] = {}
+    for rank, piece in enumerate(VOCABULARY_PATH.read_text(encoding="utf-8").splitlines()[_FIRST_WORD:], 1):
+        for stem in stems(piece) if piece.isalpha() else ():
+            weights.setdefault(stem, max(0.0, math.log(rank / COMMON_RANK, RARE_RANK / COMMON_RANK)))
+    return weights
