@@ -8,6 +8,7 @@ compare them; the description of their row says so.
       RequestError                the request is wrong; the same request fails again
         NotFound / AlreadyExists / Forbidden / DeliveryLost / TaskEnded / TaskChanged
       CapacityError               a limit is reached or a disk is full; a retry may succeed later
+    candidates: tuple[RoutingCandidate, ...] = ()  # of NO_AGENT in a client: the nearest agents, and why each was passed over
       UnavailableError            the broker cannot reply now; a retry with the same mq9-msg-id is safe
         RequestTimeout            no reply before the deadline (only clients raise it)
         NotLoaded                 the request waits for a download or a score (clients get it only if that fails)
@@ -23,7 +24,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+if TYPE_CHECKING:
+    from mq9.protocol.routing import RoutingCandidate
 
 
 class Mq9Error(Exception):
