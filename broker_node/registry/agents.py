@@ -19,16 +19,13 @@ from typing import Final
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report
 from broker_node.registry.requests import DiscoverParams, status_matches
+from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, UNAVAILABLE, Roster, instance_of
 from broker_node.registry.visibility import Rule, Visibility
 from mq9.shares import Shares
 
-HEARTBEATS_MISSED_MAX: Final = 3  # one lost or late report must not make an agent unavailable
-SILENT_MS: Final = 60_000  # an agent without heartbeats that has disconnected is not `online` for longer after its last request
 ONLINE: Final = "online"
 UNKNOWN: Final = "unknown"  # the agent may have crashed, or only read its mail once a day; DISCOVER offers it
 OFFLINE: Final = "offline"
-# An agent reports one of these statuses if nobody can use it at the moment.
-UNAVAILABLE: Final = frozenset((OFFLINE, "unavailable", "down", "stopped"))
 DEADLINES_MIN: Final = 1024
 SELECTIONS_MAX: Final = 32  # sets of visible agents that the table keeps up to date; each costs about 1 µs for each REGISTER
 SELECTION_KEPT_MIN: Final = 500  # it keeps only the sets for which it had to examine so many agents
@@ -56,6 +53,7 @@ class Agent:
     ttl_s: int = 0
     expires_ms: int = _NEVER
     heartbeat_s: int = 0
+    expected_since_ms: int = 0  # see `expect_heartbeat`
     offline_ms: int = _NEVER  # when the agent counts as offline, because too many heartbeats are missing
     state: str = ACTIVE
     status: str = ONLINE
@@ -66,6 +64,9 @@ class Agent:
     presence: Presence = DISCONNECTED  # of the client that registered or reported the agent
     size_bytes: int = 0  # of its registrations on the disk
     report_bytes: int = 0  # of its last report
+    instance: str = ""  # whose card it has
+    roster: Roster | None = None  # if it has several instances
+    roster_bytes: int = 0
 
     def apply_registration(self, registration: Registration) -> None:
         """Copy the values of a registration."""
@@ -73,6 +74,7 @@ class Agent:
         self.owner_hash = registration.owner_hash
         self.account = intern(registration.account)
         self.revision = registration.revision
+        self.instance = instance_of(registration)
         self.signing_keys = tuple(map(intern, registration.signing_keys))
         self.created_ms = registration.created_ms
         mailbox_order = registration.mailbox_order or order_at(self.created_ms)
@@ -84,6 +86,11 @@ class Agent:
     def has_unknown_key(self) -> bool:
         """Whether a signature of its card is from a key that the broker did not have."""
         return bool(self.signing_keys) and self.signing_keys[-1].startswith(UNKNOWN_KEY)
+
+    @property
+    def instance_count(self) -> int:
+        """Of an agent that is online."""
+        return 1 if self.roster is None else len(self.roster.registered)
 
     def apply_report(self, report: Report) -> None:
         """Copy the values of a report."""
@@ -103,8 +110,22 @@ class Agent:
         After a restart of the broker, `since_ms` is later than the last report, because agents could not
         report meanwhile.
         """
+        self.expected_since_ms = since_ms
         interval_s = self.heartbeat_s or default_s
         self.offline_ms = since_ms + 1000 * interval_s * HEARTBEATS_MISSED_MAX if interval_s else _NEVER
+
+    def expect_instances(self, since_ms: int) -> None:
+        """The roster comes from the store, which has no times of heartbeats."""
+        if self.roster is not None:
+            self.roster.shown = self.roster.by_id.get(self.instance)
+            for instance in self.roster.by_id.values():
+                instance.seen_ms = since_ms
+
+    def run_until(self, end_ms: int) -> None:
+        """Its last instance lapses at this time, whatever the intervals of its card are."""
+        self.expires_ms = max(self.expires_ms, end_ms)
+        if self.offline_ms != _NEVER:
+            self.offline_ms = end_ms
 
     def status_at(self, now_ms: int) -> str:
         """The reported status, unless heartbeats are missing, or nothing shows that the agent still runs."""
@@ -203,6 +224,7 @@ class AgentTable:
         ] = {}  # see `visible`; the last used one is last
         self._expiry = Deadlines(lambda agent: agent.expires_ms)
         self._offline = Deadlines(lambda agent: agent.offline_ms)
+        self.rosters = Deadlines(lambda agent: _NEVER if agent.roster is None else agent.roster.due_ms)
 
     def __len__(self) -> int:
         return len(self.by_name)
@@ -233,10 +255,18 @@ class AgentTable:
             self.on_size(agent.account, size_bytes + report_bytes - agent.size_bytes - agent.report_bytes)
         agent.size_bytes, agent.report_bytes = size_bytes, report_bytes
 
+    def set_roster(self, agent: Agent, roster: Roster | None) -> None:
+        """The instances of the agent have changed."""
+        size_bytes = roster.size_bytes if roster is not None else 0
+        if self.by_name.get(agent.name) is agent and size_bytes != agent.roster_bytes:
+            self.on_size(agent.account, size_bytes - agent.roster_bytes)
+        agent.roster, agent.roster_bytes = roster, size_bytes
+        self.rosters.update(agent)
+
     def _count(self, agent: Agent, sign: int) -> None:
         """Add the agent to what its account has, or subtract it."""
         self.shares.add(agent.account, sign)
-        self.on_size(agent.account, sign * (agent.size_bytes + agent.report_bytes))
+        self.on_size(agent.account, sign * (agent.size_bytes + agent.report_bytes + agent.roster_bytes))
 
     def _add(self, agent: Agent) -> None:
         self._count(agent, 1)
@@ -258,6 +288,7 @@ class AgentTable:
         """Read the deadlines, the state and the status of the agent again."""
         self._expiry.update(agent)
         self._offline.update(agent)
+        self.rosters.update(agent)
         self._tell_watchers(agent)
         if agent.is_available(now_ms):
             self._unavailable.discard(agent.name)
@@ -279,6 +310,7 @@ class AgentTable:
             del self._names[bisect_left(self._names, agent.name)]
         self._expiry.drop_gone(len(self))
         self._offline.drop_gone(len(self))
+        self.rosters.drop_gone(len(self))
 
     def _tell_watchers(self, agent: Agent) -> None:
         for tag in self.watchers:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from broker_node.storage.interface import Batch
@@ -19,6 +20,8 @@ class Commit(Protocol):
     def batch(self) -> Batch: ...
 
     def then(self, done: Callable[..., None], *args: Any) -> None: ...
+
+    def atomic(self) -> AbstractContextManager[None]: ...
 
 
 CommitOf = Callable[[bytes], Commit | None]  # for an AGENT key; None if this broker does not lead its slot

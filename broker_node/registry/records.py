@@ -2,6 +2,7 @@
 
     AGENT         agent key                        the current registration
     AGENT         agent key | 00 'H'               the owner of the name while the agent is stopped
+    AGENT         agent key | 00 'I' | place       an instance, if the agent has several
     AGENT         agent key | 00 'R'               the last REPORT since the registration, if any
     AGENT         agent key | 00 'V' | revision    previous registrations, the newest VERSIONS_KEPT
     AGENT_VECTOR  agent key                        vectors of at most two models
@@ -33,7 +34,9 @@ UNKNOWN_KEY: Final = "?"  # begins the last of `signing_keys` if a signature is 
 Record = TypeVar("Record")
 
 _VERSION: Final = b"\0V"
+_INSTANCE: Final = b"\0I"
 _U32: Final = struct.Struct(">I")
+_U64: Final = struct.Struct(">Q")
 
 
 class Registration(msgspec.Struct, array_like=True, frozen=True):
@@ -96,6 +99,15 @@ class Hold(msgspec.Struct, array_like=True, frozen=True):
     has_lasting_token: bool  # the next start of the agent has the same owner token
 
 
+class InstanceRow(msgspec.Struct, array_like=True, frozen=True):
+    """One of several instances of an agent; see roster.py."""
+
+    id: str
+    place: int
+    card: Registration | None  # with the status and the intervals of its last report; None: it has lapsed
+
+
+instance_decoder: Final = msgspec.msgpack.Decoder(InstanceRow)
 hold_decoder: Final = msgspec.msgpack.Decoder(Hold)
 registration_decoder: Final = msgspec.msgpack.Decoder(Registration)
 report_decoder: Final = msgspec.msgpack.Decoder(Report)
@@ -105,6 +117,16 @@ _encoder: Final = msgspec.msgpack.Encoder()
 def hold_key(agent: bytes) -> bytes:
     """The key of a `Hold`. `agent` is the key of the agent."""
     return agent + b"\0H"
+
+
+def instance_key(agent: bytes, place: int) -> bytes:
+    """The key of an `InstanceRow`."""
+    return instance_prefix(agent) + _U64.pack(place)
+
+
+def instance_prefix(agent: bytes) -> bytes:
+    """The beginning of the keys of all instances."""
+    return agent + _INSTANCE
 
 
 def report_key(agent: bytes) -> bytes:

@@ -11,6 +11,7 @@ expires the agent (`load_shard`, `unload_shard`), and it writes through the comm
 contains the functions for other brokers.
 
 `records.py` defines the rows, `background.py` receives the texts, and `agents.py` contains the active agents.
+`instances.py` decides whose card an agent has if several processes run it.
 """
 
 from __future__ import annotations
@@ -32,9 +33,11 @@ from broker_node.registry.clients import NOBODY, AgentSpace, MailboxOwner, OnMai
 from broker_node.registry.commits import Commit, CommitOf, log_failure
 from broker_node.registry.discovery import Discovery, OnReply
 from broker_node.registry.held_names import HeldNames, is_owner, name_order, refusal
+from broker_node.registry.instances import Change, Instances
 from broker_node.registry.jobs import IndexJob, LoadJob, RemoveJob
 from broker_node.registry.records import ACTIVE, Hold, Registration, Report, pack, report_key
 from broker_node.registry.requests import AgentBody, parse_agent, parse_discover
+from broker_node.registry.roster import Instance
 from broker_node.registry.rows import (
     Claim,
     Loaded,
@@ -42,6 +45,8 @@ from broker_node.registry.rows import (
     load,
     make_registration,
     read_registration,
+    read_report,
+    restore_registration,
     size_of,
     stage_registration,
     stage_removal,
@@ -94,6 +99,7 @@ class RegistryHost(NamedTuple):
     may_hold_names: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
     has_users: Callable[[], bool] = lambda: False  # then an agent without an owner token belongs to its user
     make_embedder: MakeEmbedder | None = None  # replaces the embedding model of the settings
+    may_track_instances: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
 
 
 NO_HOST: Final = RegistryHost()
@@ -118,6 +124,13 @@ class Registry:
         on_size = ignore_result if host.space is None else host.space.add_bytes
         self.table = AgentTable(settings.max_agents, on_size, host.signer_of)
         self.held = HeldNames(settings.max_agents, host.may_hold_names, host.has_users)
+        self.instances = Instances(
+            self.table,
+            store,
+            default_heartbeat_s=settings.agent_heartbeat_s,
+            may_store=host.may_track_instances,
+            current=self._current,
+        )
         self._space = host.space
         self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder)
         self.discovery = Discovery(self.table, store, clock, self.background)
@@ -135,7 +148,7 @@ class Registry:
         self._in_progress: set[_Pending] = set()
         self._pending = Shares(PENDING_MAX)  # registrations in progress
         self._pending_bytes = Shares(PENDING_BYTES_MAX)
-        self._expired: dict[str, tuple[bytes, int]] = {}  # name -> key and revision of expired agents that still have rows
+        self._expired: dict[str, Agent] = {}  # by name: expired agents that still have rows
         self._moves = SlotMoves(self._drop_slot, call_soon_threadsafe)
         self.after_moves = self._moves.then
         self._damaged: set[int] = set()  # slots that are not loaded, because another broker has an intact copy
@@ -212,7 +225,7 @@ class Registry:
         prefix = _U16.pack(slot)
         docs = [agent.doc for agent in self.table.drop_slot(prefix)]
         self.held.drop_slot(prefix)
-        self._expired = {name: row for name, row in self._expired.items() if not row[0].startswith(prefix)}
+        self._expired = {name: agent for name, agent in self._expired.items() if not agent.key.startswith(prefix)}
         if docs:
             self.background.submit(RemoveJob(docs))
         return len(docs)
@@ -232,6 +245,7 @@ class Registry:
         for agent in agents:
             agent.doc = next(self._docs)
             agent.expect_heartbeat(self._settings.agent_heartbeat_s, max(now_ms, agent.last_seen_ms))
+            agent.expect_instances(now_ms)
             self._last_order = max(self._last_order, agent.order)
         self.table.load(agents, now_ms)
         self.unknown_keys.add(agents)
@@ -247,8 +261,8 @@ class Registry:
         self.background.close()
 
     def tick(self) -> None:
-        """Delete the rows of expired agents, and verify cards, a limited number per call. Call it a few times a second."""
-        self.expire()
+        """End silent instances, delete expired agents, and verify cards, a limited number of each. Call it often."""
+        self._settle_due(self.expire())
         names = list(islice(self._expired, limits.RECLAIM_PER_TICK))
         commits = {id(commit): commit for name in names if (commit := self._delete_expired(name)) is not None}
         for commit in commits.values():
@@ -285,12 +299,24 @@ class Registry:
             claim = claim._replace(name_order=hold.order)
         registration = make_registration(body, claim, current, self._state(body.name), client, now_ms)
         agent = self._agent_for(body.name, now_ms)
-        agent.presence = client.presence
-        stage_registration(commit.batch, agent.key, registration, current)
+        change = self._change(agent, commit, now_ms)
+        is_primary = self.instances.register(change, registration, current, client.presence)
         if is_back:
             self.held.stage_release(commit.batch, agent.key)
+        if is_primary:
+            agent.presence = client.presence
+            self._stage(change, registration, current, done)
+            self._settle(change)
+        else:
+            self._settle_then(change, lambda failure: done(failure, registration.mailbox))
+
+    def _stage(self, change: Change, registration: Registration, current: Registration | None, done: OnRegistered) -> None:
+        """Store and index the next registration of an agent."""
+        agent, commit = change.agent, change.commit
+        staged = self._staged.get(agent.name)
+        stage_registration(commit.batch, agent.key, registration, current)
         pending = _Pending(agent, next(self._docs), registration, done)
-        self._staged[body.name] = pending
+        self._staged[agent.name] = pending
         self._in_progress.add(pending)
         self._pending.add(registration.account)
         self._pending_bytes.add(registration.account, registration.size_bytes)
@@ -309,9 +335,11 @@ class Registry:
         body = parse_agent(payload, names=client.names)
         now_ms = self.expire()
         agent, pending = self._find(name or body.name, by_mailbox=not name and not body.has_name)
-        previous = agent if pending is None else pending.registration
-        self._check_owner(body, previous, client)
-        commit = self._commit_for(agent.key)
+        registered = agent if pending is None else pending.registration
+        self._check_owner(body, registered, client)
+        change = self._change(agent, self._commit_for(agent.key), now_ms)
+        instance = self.instances.reporter(change, body)
+        previous = instance or registered
         report = Report(
             last_seen_ms=now_ms,
             ttl_s=previous.ttl_s if body.ttl_s is None else body.ttl_s,
@@ -322,16 +350,47 @@ class Registry:
         )
         if len(report.body) > max(agent.report_bytes, _HEARTBEAT_BYTES):
             self._check_space(agent.account)
-        key = report_key(agent.key)
-        commit.batch.put(Table.AGENT, key, pack(key, report))
-        if pending is not None:
-            pending.report = report
         if not agent.presence.is_connected:
             agent.presence = client.presence  # the agent has connected again
+        if instance is None or (roster := agent.roster) is None:
+            self._stage_report(change, report, done)
+            return
+        self.instances.renew(change, instance, report, client.presence)
+        agent.last_seen_ms = now_ms
+        if self._settle(change, done):
+            done = log_failure
+        if (shown := roster.shown or instance) is instance:
+            self._stage_report(change, report, done)
+        elif report.state != self._state(agent.name):
+            self._stage_report(change, self._report_of(agent, shown, report.state), done)
+        else:
+            change.commit.then(done)
+
+    def _report_of(self, agent: Agent, primary: Instance, state: str) -> Report:
+        """The last report of the primary, with the state that another instance has given to the agent."""
+        last = read_report(self._store, agent.key)
+        return Report(
+            last_seen_ms=agent.last_seen_ms,
+            ttl_s=primary.ttl_s,
+            heartbeat_s=primary.heartbeat_s,
+            state=state,
+            status=primary.status,
+            body=last.body if last is not None else b"{}",
+        )
+
+    def _stage_report(self, change: Change, report: Report, done: Done) -> None:
+        agent, commit = change.agent, change.commit
+        key = report_key(agent.key)
+        commit.batch.put(Table.AGENT, key, pack(key, report))
+        if (pending := self._staged.get(agent.name)) is not None:
+            pending.report = report
         commit.then(self._on_reported, agent, report, done)
 
     def unregister(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
-        """Remove an agent, and hold or release its name. `name` replaces the name in the body. Raises AGENT_NOT_FOUND."""
+        """End an instance, or remove the agent and hold or release its name.
+
+        `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
+        """
         body = parse_agent(payload, name_only=True, names=client.names)
         now_ms = self.expire()
         is_release = not body.mailbox or body.fields.get("release") is True
@@ -345,11 +404,16 @@ class Registry:
         if not (is_release and client.has_grant(previous.mailbox)):
             self._check_owner(body, previous, client)
         commit = self._commit_for(agent.key)
+        change = self._change(agent, commit, now_ms)
+        with commit.atomic():  # the last row of a roster goes only with the registration of its card
+            if self.instances.unregister(change, body, client.presence):
+                self._settle_then(change, done)
+                return
         current = self._current(agent.name)
         new_hold = self.held.hold_for(current, now_ms) if current is not None else None
         self.held.stage_end(commit.batch, agent.key, new_hold, lambda hold: is_release and is_owner(hold, body, client))
         agent.is_unregistering = True  # its pending registrations receive a reply, but do not become active
-        stage_removal(commit.batch, agent.key, agent.revision if pending is None else pending.registration.revision)
+        stage_removal(commit.batch, agent, agent.revision if pending is None else pending.registration.revision)
         self._staged[agent.name] = None
         commit.then(self._on_unregistered, agent, done)
 
@@ -424,7 +488,7 @@ class Registry:
         for agent in self.table.expire(now_ms):
             self.background.submit(RemoveJob([agent.doc]))
             if agent.name not in self._staged:
-                self._expired[agent.name] = (agent.key, agent.revision)
+                self._expired[agent.name] = agent
         return now_ms
 
     def _check_owner(self, body: AgentBody, registered: Agent | Registration, client: Registrant) -> None:
@@ -437,6 +501,38 @@ class Registry:
         hold = None if current.owner_hash else self.held.hold_for(current, 0)
         if hold is not None and not is_owner(hold, body, client):
             raise refusal(hold)
+
+    # --- Instances --------------------------------------------------------------------------------------------
+
+    def _change(self, agent: Agent, commit: Commit, now_ms: int) -> Change:
+        pending = self._staged.get(agent.name)
+        return Change(agent=agent, commit=commit, now_ms=now_ms, staged=pending.registration if pending is not None else None)
+
+    def _settle_due(self, now_ms: int) -> None:
+        for agent in list(islice(self.table.rosters.pop_due(now_ms), limits.RECLAIM_PER_TICK)):
+            commit = self._open_commit(agent.key)
+            if commit is None or agent.is_unregistering:
+                self.table.rosters.update(agent)
+                continue
+            with commit.atomic():
+                self._settle(self._change(agent, commit, now_ms))
+
+    def _settle_then(self, change: Change, done: Done) -> None:
+        if not self._settle(change, done):
+            change.commit.then(done)
+
+    def _settle(self, change: Change, on_replaced: Done = log_failure) -> bool:
+        """Give an agent the card of its primary. Returns whether it had another one."""
+        agent = change.agent
+        card = self.instances.settle(change)
+        if agent.roster is not None and self.table.by_name.get(agent.name) is agent:
+            self._refresh(agent)
+        if card is None:
+            return False
+        current = self._current(agent.name)
+        restored = restore_registration(card, current or card, self._state(agent.name), self._next_order(change.now_ms))
+        self._stage(change, restored, current, lambda failure, _: on_replaced(failure))
+        return True
 
     # --- The current state of a name --------------------------------------------------------------------------
 
@@ -471,8 +567,8 @@ class Registry:
     def _agent_for(self, name: str, now_ms: int) -> Agent:
         """The Agent object for a new registration of this name."""
         staged = self._staged.get(name)
-        if staged is not None and not staged.agent.gone:
-            return staged.agent
+        if staged is not None:
+            return self._successor(staged.agent, now_ms) if staged.agent.gone else staged.agent
         active = self.table.by_name.get(name)
         if active is not None and name not in self._staged:
             return active
@@ -481,6 +577,12 @@ class Registry:
 
     def _new_agent(self, name: str, now_ms: int) -> Agent:
         return Agent(name, self._key(name), doc=0, order=self._next_order(now_ms))
+
+    def _successor(self, expired: Agent, now_ms: int) -> Agent:
+        """For an agent that has expired during a registration, and therefore keeps its rows."""
+        agent = self._new_agent(expired.name, now_ms)
+        agent.presence, agent.roster, agent.roster_bytes = expired.presence, expired.roster, expired.roster_bytes
+        return agent
 
     def _claim(self, body: AgentBody, current: Registration | None, client: Registrant, now_ms: int) -> Claim:
         """The address for a new registration. `client.may_create` is for the one in the body, or made from the name."""
@@ -570,9 +672,7 @@ class Registry:
         elif pending.agent.gone:
             # The previous registration has expired. If the body is the same, so is the document, and the
             # indexes have removed it.
-            presence = pending.agent.presence
-            pending.agent = self._new_agent(pending.agent.name, self._clock.wall_ms())
-            pending.agent.presence = presence
+            pending.agent = self._successor(pending.agent, self._clock.wall_ms())
             pending.doc = next(self._docs)
             pending.is_indexed = False
             self._index(pending, upsert=True)
@@ -612,7 +712,10 @@ class Registry:
 
     def _refresh(self, agent: Agent) -> None:
         agent.expect_heartbeat(self._settings.agent_heartbeat_s, agent.last_seen_ms)
-        self.table.refresh(agent, self._clock.wall_ms())
+        now_ms = self._clock.wall_ms()
+        if agent.roster is not None:
+            agent.run_until(self.instances.runs_until_ms(agent.roster, now_ms))
+        self.table.refresh(agent, now_ms)
 
     def _on_unregistered(self, failure: Mq9Error | None, agent: Agent, done: Done) -> None:
         if self._staged.get(agent.name, agent) is None:
@@ -629,15 +732,17 @@ class Registry:
 
         Returns the commit that contains the change, or None if there is none.
         """
-        key, revision = self._expired.get(name, (b"", 0))
-        commit = self._open_commit(key) if key else None
+        if (agent := self._expired.get(name)) is None:
+            return None
+        key = agent.key
+        commit = self._open_commit(key)
         if commit is not None:
             del self._expired[name]
             registration = read_registration(self._store, key)
             hold = registration and self.held.hold_for(registration, self._clock.wall_ms(), has_expired=True)
             if hold:
                 self.held.stage(commit.batch, key, hold)
-            stage_removal(commit.batch, key, revision)
+            stage_removal(commit.batch, agent, agent.revision)
         return commit
 
     def _store_vectors(self, doc: int, key: bytes, record: VectorRecord) -> None:

@@ -18,12 +18,16 @@ from broker_node.registry.clients import Registrant
 from broker_node.registry.records import (
     VERSIONS_KEPT,
     Hold,
+    InstanceRow,
     Record,
     Registration,
     Report,
     decode,
     hold_decoder,
     hold_key,
+    instance_decoder,
+    instance_key,
+    instance_prefix,
     is_registration,
     pack,
     registration_decoder,
@@ -33,6 +37,7 @@ from broker_node.registry.records import (
     version_range,
 )
 from broker_node.registry.requests import AgentBody
+from broker_node.registry.roster import Instance, Roster
 from broker_node.storage.interface import Batch, Store, Table
 from mq9 import limits
 from mq9.errors import StorageError, error
@@ -55,6 +60,29 @@ def read_registration(store: Store, agent: bytes) -> Registration | None:
 def read_report(store: Store, agent: bytes) -> Report | None:
     """The last report of an agent since its registration, if any."""
     return _read(store, report_decoder, report_key(agent))
+
+
+def read_instance(store: Store, agent: bytes, place: int) -> InstanceRow | None:
+    """The row of one instance."""
+    return _read(store, instance_decoder, instance_key(agent, place))
+
+
+def read_roster(store: Store, agent: bytes) -> Roster | None:
+    """The stored instances of an agent, if it has several."""
+    roster, prefix = None, instance_prefix(agent)
+    try:
+        for key, value in store.scan(Table.AGENT, prefix, prefix + b"\xff", limits.AGENT_INSTANCES_MAX):
+            roster = _with_instance(roster or Roster(), key, value)
+    except StorageError as failure:
+        log.warning("a record of an agent is ignored: %s", failure)
+    return roster
+
+
+def _with_instance(roster: Roster, key: bytes, value: bytes) -> Roster:
+    row = decode(instance_decoder, key, value)
+    instance = roster.by_id[row.id] = Instance(row.id, row.place)
+    instance.apply(row.card, len(value))
+    return roster
 
 
 def read_version(store: Store, agent: bytes, version: str) -> Registration | None:
@@ -97,7 +125,7 @@ class Loaded(NamedTuple):
 def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result) -> Loaded:
     """All stored agents with their last reports and all held names, or only those whose keys begin with `slot`.
 
-    The function does not parse the bodies. It calls `on_damaged` for each damaged record.
+    It calls `on_damaged` for each damaged record.
     """
     agents: list[Agent] = []
     holds: dict[bytes, Hold] = {}
@@ -117,6 +145,9 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                     report = decode(report_decoder, key, value)
                     agents[-1].apply_report(report)
                     agents[-1].report_bytes = len(report.body)
+                elif agents and key.startswith(instance_prefix(agents[-1].key)):
+                    agents[-1].roster = _with_instance(agents[-1].roster or Roster(), key, value)
+                    agents[-1].roster_bytes += len(value)
                 elif agents and key.startswith(agents[-1].key + b"\0"):
                     agents[-1].size_bytes += len(value)
             except StorageError as failure:
@@ -170,6 +201,17 @@ def make_registration(
     )
 
 
+def restore_registration(card: Registration, current: Registration, state: str, next_order: int) -> Registration:
+    """The record with which the card of another instance replaces `current`. `next_order` is for another mailbox."""
+    return msgspec.structs.replace(
+        card,
+        revision=current.revision + (current.body != card.body),
+        state=state,
+        mailbox_order=current.mailbox_order if card.mailbox == current.mailbox else next_order,
+        name_order=current.name_order,
+    )
+
+
 def stage_registration(batch: Batch, key: bytes, new: Registration, current: Registration | None) -> None:
     """Add the rows of a registration to a batch. `current` is the one that it replaces, whose restricted fields end."""
     if current is not None and current.revision != new.revision:
@@ -180,8 +222,11 @@ def stage_registration(batch: Batch, key: bytes, new: Registration, current: Reg
     batch.delete(Table.AGENT, report_key(key))
 
 
-def stage_removal(batch: Batch, key: bytes, revision: int) -> None:
+def stage_removal(batch: Batch, agent: Agent, revision: int) -> None:
     """Delete all rows of an agent with this newest revision."""
+    key = agent.key
+    for instance in agent.roster.by_id.values() if agent.roster is not None else ():
+        batch.delete(Table.AGENT, instance_key(key, instance.place))
     batch.delete(Table.AGENT, key)
     batch.delete(Table.AGENT, report_key(key))
     batch.delete(Table.AGENT_VECTOR, key)

@@ -1,0 +1,255 @@
+"""Changes the rosters of agents, and their rows. Decision 0143 has the rules.
+
+An agent with one instance has no roster. After each change, the registry calls `settle`, and registers the card that it returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from broker_node.registry.agents import Agent, AgentTable
+from broker_node.registry.clients import Presence
+from broker_node.registry.commits import Commit
+from broker_node.registry.records import InstanceRow, Registration, Report, instance_key, pack
+from broker_node.registry.requests import AgentBody
+from broker_node.registry.roster import FIRST_PLACE, UNNAMED, Instance, Roster, instance_of, label_in, stored_label
+from broker_node.registry.rows import read_instance, read_report, read_roster
+from broker_node.storage.interface import Store, Table
+from mq9.errors import Mq9Error, error
+from mq9.limits import AGENT_INSTANCES_MAX
+
+
+class Change(NamedTuple):
+    """A change of one agent."""
+
+    agent: Agent
+    commit: Commit
+    now_ms: int
+    staged: Registration | None  # its newest registration, if this is not active yet
+
+    @property
+    def sole_id(self) -> str:
+        """The instance of an agent without a roster."""
+        return self.agent.instance if self.staged is None else instance_of(self.staged)
+
+
+class Instances:
+    """The instances of the agents that this broker leads."""
+
+    def __init__(
+        self,
+        table: AgentTable,
+        store: Store,
+        *,
+        default_heartbeat_s: int,
+        may_store: Callable[[], bool],
+        current: Callable[[str], Registration | None],
+    ) -> None:
+        """`current` returns the newest accepted registration of a name."""
+        self._table = table
+        self._store = store
+        self._heartbeat_s = default_heartbeat_s
+        self._may_store = may_store
+        self._current = current
+
+    def summary(self, body: AgentBody) -> dict[str, Any]:
+        """The fields about instances in the reply to this REGISTER."""
+        if not (label_in(body.fields, "instance") and self._may_store()):
+            return {}
+        agent = self._table.by_name.get(body.name)
+        if agent is None or agent.roster is None:
+            return {"instances": 1}
+        program = label_in(body.fields, "program")
+        others = sorted({each.program for each in agent.roster.registered} - {"", program})
+        return {"instances": agent.instance_count} | ({"other_programs": others} if program and others else {})
+
+    # --- Requests ---------------------------------------------------------------------------------------------
+
+    def register(self, change: Change, card: Registration, current: Registration | None, presence: Presence) -> bool:
+        """Returns whether the card becomes that of the agent. Raises LIMIT_EXCEEDED."""
+        agent, instance_id = change.agent, instance_of(card)
+        if current is None or current.owner_hash != card.owner_hash:  # no card from before the owner may return
+            self._dissolve(change)
+            return True
+        if not instance_id:
+            self._replace_card(change, card)
+            return True
+        roster = agent.roster
+        if roster is None:
+            if change.sole_id in ("", instance_id) or not self._may_store():
+                return True
+            roster = self._found_roster(change, current)
+        instance = self._admit(change, roster, instance_id)
+        instance.seen_ms, instance.presence = change.now_ms, presence
+        self._write(change, instance, card)
+        self._lapse_silent(change, roster)
+        if roster.primary is not instance:
+            return False
+        roster.shown = instance
+        return True
+
+    def reporter(self, change: Change, body: AgentBody) -> Instance | None:
+        """The instance that this REPORT renews; None without a roster. Raises AGENT_NOT_FOUND if it must register."""
+        roster, instance_id = change.agent.roster, label_in(body.fields, "instance")
+        if roster is None:
+            is_another = bool(instance_id) and change.sole_id not in ("", UNNAMED, instance_id)
+            current = self._current(change.agent.name) if is_another and self._may_store() else None
+            if current is None:
+                return None
+            roster = self._found_roster(change, current)
+        instance = roster.by_id.get(instance_id or UNNAMED)
+        if instance is not None and instance.has_card:
+            return instance
+        if not instance_id:
+            return roster.primary
+        if instance is None:
+            self._write(change, self._add(change, roster, instance_id, is_newest=False), None)
+            self._account(change, roster)
+        raise error("AGENT_NOT_FOUND")
+
+    def renew(self, change: Change, instance: Instance, report: Report, presence: Presence) -> None:
+        """Its row changes only with its status or its intervals."""
+        instance.seen_ms = change.now_ms
+        if not instance.presence.is_connected:
+            instance.presence = presence
+        is_same = (instance.status, instance.heartbeat_s, instance.ttl_s) == (report.status, report.heartbeat_s, report.ttl_s)
+        if not is_same and (card := self._card_of(change.agent, instance)) is not None:
+            self._write(change, instance, _as_reported(card, report))
+
+    def unregister(self, change: Change, body: AgentBody, presence: Presence) -> bool:
+        """End the instance that this UNREGISTER means, if another one runs. False: the agent ends. Raises AGENT_NOT_FOUND."""
+        roster, instance_id = change.agent.roster, label_in(body.fields, "instance")
+        if body.fields.get("release") is True or not self._may_store():
+            return False
+        known = [change.sole_id or instance_id] if roster is None else roster.by_id
+        if instance_id and instance_id not in known:
+            raise error("AGENT_NOT_FOUND")
+        if roster is None:
+            return False
+        instance = roster.by_id.get(instance_id) or roster.on_connection(presence)
+        if instance is None and body.has_name and body.mailbox:
+            instance = roster.shown
+        if instance is None or self._running(roster, change.now_ms) <= {instance}:
+            return False
+        self._remove(change, roster, instance)
+        return True
+
+    # --- Consequences -----------------------------------------------------------------------------------------
+
+    def settle(self, change: Change) -> Registration | None:
+        """Let silent instances lapse. Returns the card of the primary, if the agent has that of another instance."""
+        agent, roster, card = change.agent, change.agent.roster, None
+        if roster is None:
+            return None
+        self._lapse_silent(change, roster)
+        while (primary := roster.primary) is not None and primary is not roster.shown:
+            card = self._card_of(agent, primary)
+            if card is None:  # its row is damaged
+                self._write(change, primary, None)
+            else:
+                roster.shown, agent.presence = primary, primary.presence
+                card = replace(card, updated_ms=primary.seen_ms)
+        if len(roster.by_id) > 1:
+            self._account(change, roster)
+        else:
+            self._dissolve(change)
+        return card
+
+    def runs_until_ms(self, roster: Roster, now_ms: int) -> int:
+        """When the last instance lapses without a further sign of life."""
+        return max((each.runs_until_ms(self._heartbeat_s, now_ms) for each in roster.registered), default=0)
+
+    def _running(self, roster: Roster, now_ms: int) -> set[Instance]:
+        return {each for each in roster.registered if each.runs_until_ms(self._heartbeat_s, now_ms) > now_ms}
+
+    def _lapse_silent(self, change: Change, roster: Roster) -> None:
+        """If none runs, the agent keeps its card."""
+        kept = self._running(roster, change.now_ms) or {roster.shown}
+        for instance in [each for each in roster.by_id.values() if each not in kept]:
+            if instance.forgotten_ms <= change.now_ms:
+                self._remove(change, roster, instance)
+            elif instance.has_card:
+                self._write(change, instance, None)
+
+    def _account(self, change: Change, roster: Roster) -> None:
+        """Tell the table the size of the rows, and when `settle` is due."""
+        ends = [each.runs_until_ms(self._heartbeat_s, change.now_ms) for each in roster.registered]
+        ends += [each.forgotten_ms for each in roster.by_id.values() if not each.has_card]
+        roster.due_ms = min((end_ms for end_ms in ends if end_ms > change.now_ms), default=0)
+        self._table.set_roster(change.agent, roster)
+
+    # --- Members ----------------------------------------------------------------------------------------------
+
+    def _found_roster(self, change: Change, current: Registration) -> Roster:
+        """A second instance has appeared."""
+        agent, is_active = change.agent, change.staged is None
+        seen_ms = agent.expected_since_ms if is_active else current.updated_ms
+        first = Instance(change.sole_id, FIRST_PLACE, seen_ms, presence=agent.presence)
+        roster = agent.roster = Roster({first.id: first}, shown=first)
+        report = read_report(self._store, agent.key) if is_active else None
+        self._write(change, first, current if report is None else _as_reported(current, report))
+        if report is not None:
+            first.program = stored_label(report, "program") or first.program
+        return roster
+
+    def _admit(self, change: Change, roster: Roster, instance_id: str) -> Instance:
+        instance = roster.by_id.get(instance_id)
+        if instance is not None and instance_id == UNNAMED:  # it may be another process
+            self._remove(change, roster, instance)
+            instance = None
+        return instance or self._add(change, roster, instance_id, is_newest=True)
+
+    def _add(self, change: Change, roster: Roster, instance_id: str, *, is_newest: bool) -> Instance:
+        if len(roster.by_id) >= AGENT_INSTANCES_MAX:
+            lapsed = [each for each in roster.by_id.values() if not each.has_card]
+            if not lapsed:
+                raise error("LIMIT_EXCEEDED", reason=f"{AGENT_INSTANCES_MAX} instances run this agent")
+            self._remove(change, roster, min(lapsed, key=lambda each: each.seen_ms))
+        return roster.add(instance_id, change.now_ms, is_newest=is_newest)
+
+    def _replace_card(self, change: Change, card: Registration) -> None:
+        """A client that is no instance has registered the agent."""
+        roster = change.agent.roster
+        if roster is None or roster.shown is None or not self._running(roster, change.now_ms):
+            self._dissolve(change)
+        else:
+            self._write(change, roster.shown, replace(card, heartbeat_s=roster.shown.heartbeat_s))
+
+    def _dissolve(self, change: Change) -> None:
+        if (roster := change.agent.roster) is not None:
+            for instance in list(roster.by_id.values()):
+                self._remove(change, roster, instance)
+            self._table.set_roster(change.agent, None)
+
+    # --- Rows -------------------------------------------------------------------------------------------------
+
+    def _card_of(self, agent: Agent, instance: Instance) -> Registration | None:
+        row = instance.staged or read_instance(self._store, agent.key, instance.place)
+        return row.card if row is not None else None
+
+    def _write(self, change: Change, instance: Instance, card: Registration | None) -> None:
+        key = instance_key(change.agent.key, instance.place)
+        row = instance.staged = InstanceRow(instance.id, instance.place, card)
+        value = pack(key, row)
+        instance.apply(card, len(value))
+        change.commit.batch.put(Table.AGENT, key, value)
+        change.commit.then(self._on_stored, change, instance, row)
+
+    def _remove(self, change: Change, roster: Roster, instance: Instance) -> None:
+        del roster.by_id[instance.id]
+        change.commit.batch.delete(Table.AGENT, instance_key(change.agent.key, instance.place))
+        change.commit.then(self._on_stored, change, instance, None)
+
+    def _on_stored(self, failure: Mq9Error | None, change: Change, instance: Instance, row: InstanceRow | None) -> None:
+        if instance.staged is row:
+            instance.staged = None
+        if failure is not None and not change.agent.gone:  # the roster is ahead of the store
+            self._table.set_roster(change.agent, read_roster(self._store, change.agent.key))
+            change.agent.expect_instances(change.now_ms)
+
+
+def _as_reported(card: Registration, report: Report) -> Registration:
+    return replace(card, status=report.status, heartbeat_s=report.heartbeat_s, ttl_s=report.ttl_s)

@@ -1,0 +1,160 @@
+"""Several processes run one agent: it has the card of the newest one that runs."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from broker_node.storage.interface import Table
+from mq9.errors import Mq9Error, NotFound
+from mq9.limits import AGENT_INSTANCE_PLACE_S, AGENT_INSTANCES_MAX
+from tests.registry.broker import RegistryBroker
+from tests.registry.conftest import MakeBroker
+
+AGENT = {"name": "clerk", "mailbox": "clerk"}
+
+
+def card(version: str, **fields: Any) -> dict[str, Any]:
+    return {**AGENT, "instance": version, "description": version, "heartbeat": 10, **fields}
+
+
+def start(broker: RegistryBroker, *versions: str, **fields: Any) -> None:
+    for version in versions:
+        broker.call("register", card(version, **fields))
+
+
+def beat(broker: RegistryBroker, version: str, **fields: Any) -> None:
+    """As a client does."""
+    try:
+        broker.call("report", {**AGENT, "instance": version, **fields})
+    except NotFound:
+        start(broker, version)
+        broker.call("report", {**AGENT, "instance": version, **fields})
+
+
+def stop(broker: RegistryBroker, version: str) -> None:
+    broker.call("unregister", {**AGENT, "instance": version})
+
+
+def wait(broker: RegistryBroker, seconds: float) -> None:
+    broker.clock.advance(seconds)
+    broker.registry.tick()
+    broker.loop.run_waiting()
+    broker.loop.run_until(lambda: not broker.registry._staged)
+
+
+def shown(broker: RegistryBroker, **query: Any) -> list[str]:
+    return [agent["description"] for agent in broker.discover(**query)["agents"]]
+
+
+def rows(broker: RegistryBroker) -> list[tuple[bytes, bytes]]:
+    return broker.store.scan(Table.AGENT, b"", b"\xff" * 9, 10_000)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_card_is_that_of_the_newest_running_instance(make_broker: MakeBroker, seed: int) -> None:
+    broker, dice = make_broker(None), random.Random(seed)
+    silent_s: dict[str, int] = {}  # the model, oldest first
+    for step in range(150):
+        action = dice.choices(("start", "stop", "beat", "wait", "restart"), (4, 3, 10, 8, 1))[0] if silent_s else "start"
+        version = f"v{step}" if action == "start" else dice.choice(list(silent_s))
+        if action in ("start", "beat"):
+            (start if action == "start" else beat)(broker, version)
+            silent_s[version] = 0
+        elif action == "stop":
+            stop(broker, version)
+            del silent_s[version]
+            silent_s = silent_s if any(each < 30 for each in silent_s.values()) else {}
+        elif action == "wait":
+            wait(broker, 11)
+            silent_s = {name: each + 11 for name, each in silent_s.items()}
+        elif min(silent_s.values()) < 30:
+            broker.restart()
+            silent_s = {name: 0 if each < 30 else each for name, each in silent_s.items()}
+        assert shown(broker) == [name for name, each in silent_s.items() if each < 30][-1:], (step, action, silent_s)
+    for version in silent_s:
+        with suppress(NotFound):
+            stop(broker, version)
+    assert rows(broker) == []
+
+
+def test_rollback_restores_what_searches_find(broker: RegistryBroker) -> None:
+    start(broker, "invoices", tags=["old"])
+    start(broker, "refunds")
+    broker.restart()
+    assert shown(broker, text="invoices") == []
+    stop(broker, "refunds")
+    assert shown(broker, text="invoices", tags=["old"]) == ["invoices"]
+    assert shown(broker, text="refunds") == []
+    with pytest.raises(NotFound):
+        stop(broker, "refunds")
+    assert shown(broker) == ["invoices"]
+
+
+def test_changes_in_one_commit_keep_their_order(broker: RegistryBroker) -> None:
+    results = [broker.send("register", card(version)) for version in "abcd"]
+    results += [broker.send("unregister", card(version)) for version in "dac"]
+    broker.loop.run_until(lambda: all(results))
+    assert results == [[None]] * 7
+    assert shown(broker) == ["b"]
+
+
+def test_draining_instance_leaves_the_agent_online(broker: RegistryBroker) -> None:
+    start(broker, "old", "new")
+    beat(broker, "new", status="offline")
+    broker.restart()
+    wait(broker, 1)
+    assert shown(broker) == ["old"]
+    beat(broker, "old", status="stopped")
+    assert shown(broker) == []
+    beat(broker, "new", status="busy")
+    beat(broker, "old", state="deprecated")
+    assert shown(broker, status="busy", state="deprecated") == ["new"]
+    before = rows(broker)
+    wait(broker, 10)
+    beat(broker, "old")
+    assert rows(broker) == before
+
+
+def test_short_intervals_of_one_instance_end_no_other(broker: RegistryBroker) -> None:
+    start(broker, "old", ttl=100)
+    start(broker, "new", heartbeat=1, ttl=2)
+    wait(broker, 5)
+    assert shown(broker) == ["old"]
+    wait(broker, 100)
+    assert rows(broker) == []
+
+
+def test_forgotten_instance_returns_as_the_oldest(broker: RegistryBroker) -> None:
+    start(broker, "old", "new")
+    wait(broker, AGENT_INSTANCE_PLACE_S)
+    assert broker.registry.find("clerk").roster is None
+    beat(broker, "new")
+    beat(broker, "old")
+    assert shown(broker) == ["new"]
+    stop(broker, "new")
+    assert shown(broker) == ["old"]
+
+
+def test_card_from_before_the_owner_never_returns(broker: RegistryBroker) -> None:
+    start(broker, "first", "second")
+    owned = card("owner", mailbox=f"clerk~{'t' * 22}")
+    broker.call("register", owned)
+    broker.call("unregister", owned)
+    assert shown(broker, status="any") == []
+
+
+@pytest.mark.slow
+def test_instances_are_limited_and_lapsed_ones_make_room(make_broker: MakeBroker) -> None:
+    broker = make_broker(None)
+    start(broker, *map(str, range(AGENT_INSTANCES_MAX)))
+    with pytest.raises(Mq9Error, match="instances run this agent"):
+        start(broker, "more")
+    wait(broker, 30)
+    start(broker, "more")
+    assert shown(broker) == ["more"]
+    stop(broker, "more")
+    assert rows(broker) == []
