@@ -68,7 +68,7 @@ from broker_node.storage.timekeeper import open_timekeeper
 from broker_node.v1.directory import PublicDirectory
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.features import HELD_NAMES
+from mq9.features import AGENT_INSTANCES, HELD_NAMES
 from mq9.limits import (
     HEADERS_BYTES_MAX,
     MAILBOX_MEMORY_SHARE,
@@ -203,6 +203,7 @@ class Broker:
             signer_of=access.signer_of,
             verify=access.trust.verify_again,
             may_hold_names=lambda: self.feature_level >= HELD_NAMES,
+            may_track_instances=lambda: self.feature_level >= AGENT_INSTANCES,
             has_users=lambda: access.policy is not None and bool(access.policy.identities),
         )
         registry = Registry(self.store, self.commit, self.clock, self.settings, self.hooks.call_soon_threadsafe, host=host)

@@ -61,6 +61,7 @@ class Agent:
     signing_keys: tuple[str, ...] = ()  # see Registration
     gone: bool = False  # unregistered, expired, or moved to another broker
     is_unregistering: bool = False  # an UNREGISTER is accepted, but not durable yet
+    is_stopped: bool = False  # unregistered; only routing sees its card, until it expires or another object has its name
     presence: Presence = DISCONNECTED  # of the client that registered or reported the agent
     size_bytes: int = 0  # of its registrations on the disk
     report_bytes: int = 0  # of its last report
@@ -129,7 +130,7 @@ class Agent:
 
     def status_at(self, now_ms: int) -> str:
         """The reported status, unless heartbeats are missing, or nothing shows that the agent still runs."""
-        if now_ms >= self.offline_ms:
+        if self.is_stopped or now_ms >= self.offline_ms:
             return OFFLINE
         is_present = self.presence.is_connected and not self.presence.is_silent
         is_expected = self.offline_ms != _NEVER or is_present or now_ms < self.last_seen_ms + SILENT_MS
@@ -138,7 +139,7 @@ class Agent:
     def is_available(self, now_ms: int) -> bool:
         """Whether DISCOVER may offer the agent: it exists, is not revoked, and is not offline."""
         return (
-            not self.gone
+            not (self.gone or self.is_stopped)
             and now_ms < self.expires_ms
             and now_ms < self.offline_ms
             and self.state != REVOKED
@@ -206,6 +207,7 @@ class AgentTable:
 
     def __init__(self, agents_max: int, on_size: OnSize, signer_of: Callable[[tuple[str, ...]], str]) -> None:
         self.shares = Shares(agents_max)
+        self.stopped = Shares(agents_max)  # their cards take no place from other agents
         self.on_size = on_size
         self.signer_of = signer_of  # the trusted signer that has one of the keys
         # By tag: gets each agent with it that may have changed, lost the tag, or gone. It must not use the table at once.
@@ -236,8 +238,8 @@ class AgentTable:
         """
         previous = self.by_name.get(agent.name)
         if previous is not None and previous is not agent:
-            self.remove(previous)  # its UNREGISTER was accepted and then not stored, but the new REGISTER is stored
-        replaced = agent.doc if previous is agent else None
+            self.remove(previous)  # it is stopped, or its UNREGISTER was accepted and then not stored
+        replaced = previous.doc if previous is not None else None
         self.by_doc.pop(agent.doc, None)
         self._unindex(agent)
         if previous is agent:
@@ -255,6 +257,19 @@ class AgentTable:
             self.on_size(agent.account, size_bytes + report_bytes - agent.size_bytes - agent.report_bytes)
         agent.size_bytes, agent.report_bytes = size_bytes, report_bytes
 
+    def stop(self, agent: Agent, now_ms: int) -> None:
+        """The last instance of an agent in this table has ended."""
+        self._count(agent, -1)
+        self._unindex(agent)
+        agent.is_stopped = True
+        self._add(agent)
+        self.refresh(agent, now_ms)
+
+    def registered(self, name: str) -> Agent | None:
+        """The agent with this name, unless it is stopped."""
+        agent = self.by_name.get(name)
+        return None if agent is None or agent.is_stopped else agent
+
     def set_roster(self, agent: Agent, roster: Roster | None) -> None:
         """The instances of the agent have changed."""
         size_bytes = roster.size_bytes if roster is not None else 0
@@ -265,7 +280,7 @@ class AgentTable:
 
     def _count(self, agent: Agent, sign: int) -> None:
         """Add the agent to what its account has, or subtract it."""
-        self.shares.add(agent.account, sign)
+        (self.stopped if agent.is_stopped else self.shares).add(agent.account, sign)
         self.on_size(agent.account, sign * (agent.size_bytes + agent.report_bytes + agent.roster_bytes))
 
     def _add(self, agent: Agent) -> None:
@@ -273,7 +288,7 @@ class AgentTable:
         self.by_name[agent.name] = agent
         self.by_doc[agent.doc] = agent
         self._by_slot.setdefault(agent.key[:2], {})[agent.name] = agent
-        if agent.mailbox != agent.name:
+        if agent.mailbox != agent.name and not agent.is_stopped:
             previous = self._by_mailbox.get(agent.mailbox)
             if previous is not None:
                 self._shared.setdefault(agent.mailbox, {previous.name: previous})[agent.name] = agent
@@ -396,7 +411,7 @@ class AgentTable:
             self._is_in_order = True
         return reversed(self.by_name.values())
 
-    def matching(self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None) -> Iterator[Agent]:
+    def matching(self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None, *, with_stopped: bool = False) -> Iterator[Agent]:
         """The agents that pass the filters of a DISCOVER, newest first. `visible` is for its visibility."""
         if params.name:
             agent = self.by_name.get(params.name)
@@ -410,12 +425,14 @@ class AgentTable:
             candidates = sorted(self.with_prefix(params.prefix), key=lambda each: -each.order)
         else:
             candidates = self.newest_first()
-        return (agent for agent in candidates if self.matches(agent, params, now_ms))
+        return (agent for agent in candidates if self.matches(agent, params, now_ms, with_stopped=with_stopped))
 
-    def matches(self, agent: Agent, params: DiscoverParams, now_ms: int) -> bool:
+    def matches(self, agent: Agent, params: DiscoverParams, now_ms: int, *, with_stopped: bool = False) -> bool:
         """Whether an agent passes the filters. Without a filter for status or state, it must be available."""
         is_hidden = params.visibility.rules and not params.visibility.includes(agent.name, agent.mailbox)
         if is_hidden or agent.gone or now_ms >= agent.expires_ms:
+            return False
+        if agent.is_stopped and not with_stopped:
             return False
         if not params.has_filter:
             return agent.is_available(now_ms)
@@ -459,7 +476,7 @@ class AgentTable:
 
     def owner_of(self, address: str) -> Agent | None:
         """The agent for which this address is reserved: the first one that has registered it, and may create the mailbox."""
-        named, other = self.by_name.get(address), self._by_mailbox.get(address)
+        named, other = self.registered(address), self._by_mailbox.get(address)
         agents = list(self._shared.get(address, {}).values()) or ([other] if other is not None else [])
         if named is not None and named.mailbox == address:
             agents.append(named)
@@ -471,5 +488,5 @@ class AgentTable:
 
         If there is none and `by_mailbox` is True, the agent with this mailbox.
         """
-        agent = self.by_name.get(name)
+        agent = self.registered(name)
         return agent if agent is not None or not by_mailbox else self._by_mailbox.get(name)

@@ -137,6 +137,18 @@ class Instances:
         self._remove(change, roster, instance)
         return True
 
+    def stop(self, change: Change, body: AgentBody, current: Registration) -> bool:
+        """The agent ends. Returns whether routing keeps its card: its program has ended, and will probably start again."""
+        agent = change.agent
+        is_older_client = body.has_name and bool(body.mailbox) and change.now_ms < agent.offline_ms
+        is_program = change.sole_id not in ("", UNNAMED) and (is_older_client or "instance" in body.fields)
+        has_room = self._table.registered(agent.name) is agent and self._table.stopped.has_room(agent.account)
+        if not (is_program and has_room and current.ttl_s and self._may_store()):
+            return False
+        self._dissolve(change)
+        self._table.stop(agent, change.now_ms)
+        return True
+
     # --- Consequences -----------------------------------------------------------------------------------------
 
     def settle(self, change: Change) -> Registration | None:

@@ -85,6 +85,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     state: str
     status: str
     body: bytes
+    is_stopped: bool = False  # the last instance has unregistered; see `Agent.is_stopped`
 
 
 class Hold(msgspec.Struct, array_like=True, frozen=True):

@@ -27,7 +27,7 @@ import msgspec
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
-from broker_node.registry.agents import Agent, AgentTable, order_at
+from broker_node.registry.agents import OFFLINE, Agent, AgentTable, order_at
 from broker_node.registry.background import Background, MakeEmbedder
 from broker_node.registry.clients import NOBODY, AgentSpace, MailboxOwner, OnMailboxOwner, Registrant
 from broker_node.registry.commits import Commit, CommitOf, log_failure
@@ -278,7 +278,7 @@ class Registry:
         commit = self._commit_for(self._key(body.name))
         now_ms = self.expire()
         staged = self._staged.get(body.name)
-        if staged is None and body.name not in self.table.by_name:
+        if staged is None and self.table.registered(body.name) is None:
             self._check_room(client.account)
         if not (self._pending.has_room(client.account) and self._pending_bytes.has_room(client.account, len(payload))):
             raise error("LIMIT_EXCEEDED", reason=f"{len(self._in_progress)} registrations are waiting")
@@ -399,6 +399,11 @@ class Registry:
                 raise refusal(hold)
             self.release(hold, done)
             return
+        if "instance" not in body.fields and (stopped := self._stopped(name or body.name)) is not None:
+            if not client.has_grant(stopped.mailbox):
+                self._check_owner(body, stopped, client)
+            self._remove(stopped, self._commit_for(stopped.key), done)
+            return
         agent, pending = self._find(name or body.name, by_mailbox=not name and not body.has_name)
         previous = agent if pending is None else pending.registration
         if not (is_release and client.has_grant(previous.mailbox)):
@@ -412,10 +417,22 @@ class Registry:
         current = self._current(agent.name)
         new_hold = self.held.hold_for(current, now_ms) if current is not None else None
         self.held.stage_end(commit.batch, agent.key, new_hold, lambda hold: is_release and is_owner(hold, body, client))
+        state = self._state(agent.name)
+        if current is None or is_release or not self.instances.stop(change, body, current):
+            self._remove(agent, commit, done)
+            return
+        last = Report(now_ms, ttl_s=current.ttl_s, heartbeat_s=0, state=state, status=OFFLINE, body=b"{}", is_stopped=True)
+        self._stage_report(change, last, done)
+
+    def _remove(self, agent: Agent, commit: Commit, done: Done) -> None:
         agent.is_unregistering = True  # its pending registrations receive a reply, but do not become active
-        stage_removal(commit.batch, agent, agent.revision if pending is None else pending.registration.revision)
+        self._delete_rows(agent, commit)
         self._staged[agent.name] = None
         commit.then(self._on_unregistered, agent, done)
+
+    def _delete_rows(self, agent: Agent, commit: Commit) -> None:
+        pending = self._staged.get(agent.name)
+        stage_removal(commit.batch, agent, agent.revision if pending is None else pending.registration.revision)
 
     def discover(
         self, payload: bytes, connection_id: int, done: OnReply, account: str = "", visibility: Visibility = PUBLIC
@@ -459,6 +476,8 @@ class Registry:
         commit = self._commit_for(key)
         if self.held.get(key) is hold:
             self.held.stage_release(commit.batch, key)
+            if (stopped := self._stopped(hold.name)) is not None:
+                self._remove(stopped, commit, log_failure)
         commit.then(done)
 
     def leads_elsewhere(self, name: str) -> bool:
@@ -537,7 +556,7 @@ class Registry:
     # --- The current state of a name --------------------------------------------------------------------------
 
     def _check_room(self, account: str) -> None:
-        is_full = len(self.table) + len(self._staged) >= self._settings.max_agents
+        is_full = self.table.shares.used + len(self._staged) >= self._settings.max_agents
         if is_full or not self.table.shares.has_room(account, 1 + self._pending.of(account)):
             share = "" if is_full else f", and {account} has its share of them"
             raise error("LIMIT_EXCEEDED", reason=f"{self._settings.max_agents} agents can be registered{share}")
@@ -566,6 +585,9 @@ class Registry:
 
     def _agent_for(self, name: str, now_ms: int) -> Agent:
         """The Agent object for a new registration of this name."""
+        if (stopped := self._stopped(name)) is not None:  # it stays in the table until its successor is active
+            self._delete_rows(stopped, self._commit_for(stopped.key))
+            return self._new_agent(name, now_ms)
         staged = self._staged.get(name)
         if staged is not None:
             return self._successor(staged.agent, now_ms) if staged.agent.gone else staged.agent
@@ -582,6 +604,7 @@ class Registry:
         """For an agent that has expired during a registration, and therefore keeps its rows."""
         agent = self._new_agent(expired.name, now_ms)
         agent.presence, agent.roster, agent.roster_bytes = expired.presence, expired.roster, expired.roster_bytes
+        agent.is_stopped = expired.is_stopped
         return agent
 
     def _claim(self, body: AgentBody, current: Registration | None, client: Registrant, now_ms: int) -> Claim:
@@ -600,8 +623,19 @@ class Registry:
         self._last_order = max(self._last_order + 1, order_at(now_ms))
         return self._last_order
 
+    def _stopped(self, name: str) -> Agent | None:
+        """The agent with this name, if its newest accepted change has stopped it."""
+        if name in self._staged:
+            staged = self._staged[name]
+            agent = staged.agent if staged is not None else None
+        else:
+            agent = self.table.by_name.get(name)
+        return agent if agent is not None and agent.is_stopped else None
+
     def _current(self, name: str) -> Registration | None:
         """The registration that a new registration of this name replaces."""
+        if self._stopped(name) is not None:
+            return None
         if name in self._staged:
             staged = self._staged[name]
             return staged.registration if staged is not None else None
@@ -610,6 +644,8 @@ class Registry:
 
     def _state(self, name: str) -> str:
         """The state of this name after the newest accepted change."""
+        if self._stopped(name) is not None:
+            return ACTIVE
         if name in self._staged:
             staged = self._staged[name]
             return (staged.report or staged.registration).state if staged is not None else ACTIVE
@@ -627,7 +663,7 @@ class Registry:
                 return agent, self._staged.get(agent.name)
             changes = self._staged.values() if by_mailbox else ()
             pending = next((each for each in changes if each is not None and each.registration.mailbox == name), None)
-        if pending is None:
+        if pending is None or pending.agent.is_stopped:
             raise error("AGENT_NOT_FOUND")
         return pending.agent, pending
 
@@ -721,10 +757,12 @@ class Registry:
         if self._staged.get(agent.name, agent) is None:
             del self._staged[agent.name]
         agent.is_unregistering = failure is None
-        if failure is None and not agent.gone:
-            self.table.remove(agent)
-            if agent.doc:
-                self.background.submit(RemoveJob([agent.doc]))
+        before = self.table.by_name.get(agent.name, agent)  # a stopped one, if `agent` has never become active
+        for each in (agent, before) if before.is_stopped else (agent,):
+            if failure is None and not each.gone:
+                self.table.remove(each)
+                if each.doc:
+                    self.background.submit(RemoveJob([each.doc]))
         done(failure)
 
     def _delete_expired(self, name: str) -> Commit | None:
@@ -740,7 +778,7 @@ class Registry:
             del self._expired[name]
             registration = read_registration(self._store, key)
             hold = registration and self.held.hold_for(registration, self._clock.wall_ms(), has_expired=True)
-            if hold:
+            if hold and not agent.is_stopped:
                 self.held.stage(commit.batch, key, hold)
             stage_removal(commit.batch, agent, agent.revision)
         return commit

@@ -97,6 +97,8 @@ def _common(view: AgentView, now_ms: int) -> dict[str, Any]:
     }
     if view.match is not None:
         item["match"] = view.match
+    if agent.instance_count > 1:
+        item["instances"] = agent.instance_count
     if agent.ttl_s:
         item["expires_at"] = (agent.expires_ms + shift_ms) // 1000
     return item

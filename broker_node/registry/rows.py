@@ -144,6 +144,7 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                 elif agents and key == report_key(agents[-1].key):
                     report = decode(report_decoder, key, value)
                     agents[-1].apply_report(report)
+                    agents[-1].is_stopped = report.is_stopped
                     agents[-1].report_bytes = len(report.body)
                 elif agents and key.startswith(instance_prefix(agents[-1].key)):
                     agents[-1].roster = _with_instance(agents[-1].roster or Roster(), key, value)

@@ -158,3 +158,39 @@ def test_instances_are_limited_and_lapsed_ones_make_room(make_broker: MakeBroker
     assert shown(broker) == ["more"]
     stop(broker, "more")
     assert rows(broker) == []
+
+
+def kept(broker: RegistryBroker) -> int:
+    """The number of cards that only routing sees."""
+    assert shown(broker, status="any") == []
+    return broker.registry.table.stopped.used
+
+
+@pytest.mark.parametrize("end", ["ttl", "unregister", "start and unregister"])
+def test_card_of_a_stopped_agent_stays_for_routing(broker: RegistryBroker, end: str) -> None:
+    start(broker, "old", "new", ttl=100)
+    results = [broker.send("unregister", card(version)) for version in ("new", "old")]
+    broker.loop.run_until(lambda: all(results))
+    assert kept(broker) == 1
+    broker.restart()
+    for verb in ("report", "unregister"):
+        with pytest.raises(NotFound):
+            broker.call(verb, card("old"))
+    assert kept(broker) == 1
+    if end == "start and unregister":
+        broker.send("register", card("next"))
+    if end != "ttl":
+        broker.call("unregister", {"name": "clerk"})
+    wait(broker, 100 if end == "ttl" else 0)
+    assert (kept(broker), rows(broker)) == (0, [])
+
+
+def test_stopped_agent_takes_no_place_and_starts_anew(make_broker: MakeBroker) -> None:
+    broker = make_broker(None, max_agents=1)
+    start(broker, "old", ttl=100, state="deprecated")
+    stop(broker, "old")
+    broker.register("other")
+    broker.call("unregister", {"name": "other"})
+    start(broker, "new")
+    [agent] = broker.discover(text="clerk")["agents"]
+    assert (agent["description"], agent["state"], broker.registry.table.stopped.used) == ("new", "active", 0)

@@ -104,7 +104,8 @@ class _Search:
         """Those that are registered, and the names of stopped ones."""
         registry, prefix = self._request.broker.registry, self._owner.prefix
         for agent in list(registry.table.with_prefix(prefix)):
-            is_live = self._is_here(agent.name) and not (agent.gone or agent.is_unregistering)
+            is_held = agent.is_stopped and registry.held.get(agent.key) is not None  # its card goes with its name
+            is_live = self._is_here(agent.name) and not (agent.gone or agent.is_unregistering or is_held)
             yield Owned("agents", partial(self._unregister, agent.name)) if is_live else None
         for hold in [each for each in registry.held if each.name.startswith(prefix)]:
             yield Owned("agents", partial(registry.release, hold)) if self._is_here(hold.name) else None

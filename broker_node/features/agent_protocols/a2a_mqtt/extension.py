@@ -93,7 +93,7 @@ class A2aMqttExtension(Extension):
     def _on_offer(self, agent: Agent) -> None:
         """A heartbeat alone wakes no feed."""
         before = self._offers.pop(agent.name, None)
-        if not agent.gone and wire.OFFER in agent.tags:
+        if not (agent.gone or agent.is_stopped) and wire.OFFER in agent.tags:
             self._offers[agent.name] = agent.revision, agent.is_available(self.broker.clock.wall_ms())
         if self._offers.get(agent.name) != before:
             self.broker.core.publish(CHANGED, b"", b"", b"", None)
