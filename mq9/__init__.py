@@ -58,6 +58,7 @@ if TYPE_CHECKING:
         TaskEnded,
         UnavailableError,
     )
+    from mq9.protocol.routing import Routing, RoutingCandidate
     from mq9.protocol.usage import Usage
 
 __version__: Final = "0.7.0"  # `make docs` copies it to all packages
@@ -91,6 +92,8 @@ __all__ = [
     "RequestError",
     "RequestTimeout",
     "RetryLater",
+    "Routing",
+    "RoutingCandidate",
     "RunningTask",
     "Schedule",
     "Step",
@@ -122,6 +125,7 @@ __all__ = [
 # Searched in this order, because the last ones take longest to import.
 _MODULES: Final = (
     "mq9.errors",
+    "mq9.protocol.routing",
     "mq9.client.data.message",
     "mq9.client.client",
     "mq9.client.tasks.task",

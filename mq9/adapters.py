@@ -3,6 +3,7 @@
 The adapters in mq9/integrations import nothing else from the client, except the names of `mq9` itself.
 """
 
+from mq9.client.data.capabilities import recipient_name, selection_of
 from mq9.client.data.sealing import header
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import CONTEXT
@@ -32,6 +33,8 @@ __all__ = [
     "header",
     "parsed",
     "public_address",
+    "recipient_name",
     "required_consent",
     "running_loop",
+    "selection_of",
 ]

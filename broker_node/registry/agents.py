@@ -411,7 +411,9 @@ class AgentTable:
             self._is_in_order = True
         return reversed(self.by_name.values())
 
-    def matching(self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None, *, with_stopped: bool = False) -> Iterator[Agent]:
+    def matching(
+        self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None, *, with_stopped: bool = False
+    ) -> Iterator[Agent]:
         """The agents that pass the filters of a DISCOVER, newest first. `visible` is for its visibility."""
         if params.name:
             agent = self.by_name.get(params.name)

@@ -118,6 +118,7 @@ class Instances:
         is_same = (instance.status, instance.heartbeat_s, instance.ttl_s) == (report.status, report.heartbeat_s, report.ttl_s)
         if not is_same and (card := self._card_of(change.agent, instance)) is not None:
             self._write(change, instance, _as_reported(card, report))
+        instance.program = stored_label(report, "program") or instance.program
 
     def unregister(self, change: Change, body: AgentBody, presence: Presence) -> bool:
         """End the instance that this UNREGISTER means, if another one runs. False: the agent ends. Raises AGENT_NOT_FOUND."""

@@ -189,6 +189,7 @@ class SyncClient:
     delete: Final = _sync(Client.delete)
     agent_register: Final = _sync(Client.agent_register)
     agent_report: Final = _sync(Client.agent_report)
+    agent_route: Final = _sync(Client.agent_route)
     agent_unregister: Final = _sync(Client.agent_unregister)
     agent_discover: Final = _sync(Client.agent_discover)
     access_get: Final = _sync(Client.access_get)

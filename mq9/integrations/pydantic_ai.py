@@ -93,7 +93,7 @@ async def run_agent(agent: AbstractAgent[Any, Any], prompt: Any, **options: Any)
 
 
 def agent_tool(agent: str, description: str, *, name: str = "") -> Tool[Any]:
-    """A tool that gives a subtask to the agent of mq9 with this name or address."""
+    """A tool that gives a subtask to the agent with this name, address or `Capability`."""
 
     async def ask(text: str) -> str:
         return await ask_agent(agent, text)

@@ -27,6 +27,7 @@ from mq9.client.client import Client
 from mq9.client.consumers.consumer import GROUP_DEFAULT
 from mq9.client.data.message import Capability, Message, Priority
 from mq9.client.data.wire import send_item
+from mq9.client.requests.agent_addresses import resolve
 from mq9.client.tasks.task import ASKING, ENDED, Task, TaskEvent
 from mq9.client.tasks.task_records import Question
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableError
@@ -62,6 +63,7 @@ HINTS: Final = {
 }
 
 Wait = Annotated[float, msgspec.Meta(ge=0, le=300)]
+Confidence = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 def shown(value: Any, chars: int = TEXT_CHARS_MAX) -> str:
@@ -69,6 +71,15 @@ def shown(value: Any, chars: int = TEXT_CHARS_MAX) -> str:
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     text = HIDDEN.sub("\ufffd", text.replace("\r\n", "\n"))
     return text if len(text) <= chars else f"{text[:chars]} [{len(text) - chars} more characters]"
+
+
+class Route(msgspec.Struct, forbid_unknown_fields=True):
+    """Options for a description in `to`."""
+
+    tags: list[str] = []
+    min_confidence: Confidence | msgspec.UnsetType = msgspec.UNSET
+    wait_for_offline: bool = False
+    dry_run: bool = False
 
 
 class ToolFailed(Exception):
@@ -96,6 +107,8 @@ def _tool(function: Callable[..., Coroutine[Any, Any, dict[str, Any]]]) -> Tool:
     arguments = msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=True)
     _, schemas = msgspec.json.schema_components([arguments])
     schema = {key: value for key, value in schemas[name].items() if key != "title"}
+    if "route" in schema["properties"]:  # several hosts do not follow references
+        schema["properties"]["route"] = {"type": "object", "properties": schemas[Route.__name__]["properties"]}
     return Tool(name, inspect.getdoc(function) or "", schema, arguments, function)
 
 
@@ -148,12 +161,12 @@ class AgentTools:
             return json.dumps(await tool.function(**values), ensure_ascii=False)
 
     async def submit(self, arguments: Mapping[str, Any]) -> Task | None:
-        """Open the task of a call of `ask_agent`, and do not wait. None: the call is an answer. Raises ToolFailed."""
+        """Open the task of a call of `ask_agent`, and do not wait. None: it is an answer or a dry run. Raises ToolFailed."""
         _, values = self._parse(self.ask_agent.__name__, arguments)
-        if "/" in values["to"]:
+        if _is_task(values["to"]) or (values["route"] or Route()).dry_run:
             return None
         async with self.connected():
-            return await self._submit(values["to"], values["text"])
+            return await self._submit(values["to"], values["text"], values["route"])
 
     def unknown_tool(self, name: str) -> str:
         """The text of this error."""
@@ -237,7 +250,7 @@ class AgentTools:
         Example: {"to": "reviewer", "text": "The tests pass again."}
         """
         priority = Priority.URGENT if urgent else Priority.NORMAL
-        receipt = await self._client.send(_target(to), text, priority=priority, headers={SENDER: self.address})
+        receipt = await self._client.send(await self._target(to), text, priority=priority, headers={SENDER: self.address})
         return (
             {"quarantined": "the agent gets the message only after a review"} if receipt.quarantined else {"sent": int(receipt)}
         )
@@ -261,14 +274,18 @@ class AgentTools:
         messages = [await self._describe(message) for message in await self._inbox.read(wait_s)]
         return {"messages": messages, **({"unfinished": unfinished} if unfinished else {})}
 
-    async def ask_agent(self, to: str, text: str, wait_s: Wait = 30) -> dict[str, Any]:
+    async def ask_agent(self, to: str, text: str, wait_s: Wait = 30, route: Route | None = None) -> dict[str, Any]:
         """Give a task to an agent, and wait for the result. If it takes longer, use check_task later.
 
         `to` is the address of the agent, or describes in several words what it must be able to do. If the agent asks a question,
         answer with ask_agent too: `to` is then the `task`. Example: {"to": "reviewer", "text": "Review branch fix-7."}
+        `route` has options for a description; `dry_run` only shows the choice.
         """
-        if "/" not in to:
-            return await self._follow(await self._submit(to, text), wait_s)
+        if route is not None and route.dry_run:
+            routing = await self._client.agent_route(_capability(to, route))
+            return {"routing": shown(str(routing)), "candidates": [shown(str(each)) for each in routing.candidates]}
+        if not _is_task(to):
+            return await self._follow(await self._submit(to, text, route), wait_s)
         task = self._client.task(to)
         question = self._shown.get(task.id) or await _open_question(task)  # other subtasks may have asked meanwhile
         if not await task.answer(answer_in(text, question), question=question):
@@ -311,8 +328,18 @@ class AgentTools:
 
     # ----------------------------------------------------------------------------------------------------------
 
-    async def _submit(self, to: str, text: str) -> Task:
-        return await self._client.submit(_target(to), text, headers={SENDER: self.address})
+    async def _submit(self, to: str, text: str, route: Route | None) -> Task:
+        return await self._client.submit(await self._target(to, route), text, headers={SENDER: self.address})
+
+    async def _target(self, to: str, route: Route | None = None) -> str:
+        """An address or a name; or, if any other text has several words, what the agent must be able to do."""
+        to = to.strip()
+        if route is not None and route != Route():
+            return _capability(to, route)
+        if " " not in to:
+            return to
+        await resolve(self._client, to)
+        return to if to in self._client.own_mailboxes else Capability(to)
 
     async def _follow(self, task: Task, wait_s: float, answered: str = "") -> dict[str, Any]:
         """The state of a task for the model. A parent on another broker shows an `answered` question for a moment longer."""
@@ -359,9 +386,14 @@ class AgentTools:
         return history[-EARLIER_MAX:]
 
 
-def _target(to: str) -> str:
-    """An address; or, if the text has several words, what the agent must be able to do."""
-    return Capability(to) if " " in to.strip() else to.strip()
+def _is_task(to: str) -> bool:
+    """A description can contain a slash too."""
+    return "/" in to and " " not in to.strip()
+
+
+def _capability(text: str, route: Route) -> Capability:
+    min_confidence = None if route.min_confidence is msgspec.UNSET else route.min_confidence
+    return Capability(text, tags=route.tags, min_confidence=min_confidence, wait_for_offline=route.wait_for_offline)
 
 
 async def _wait(task: Task, wait_s: float, answered: str) -> TaskEvent:
@@ -398,10 +430,11 @@ async def _open_question(task: Task, answered: str = "") -> Question | None:
 async def _outcome(task: Task, event: TaskEvent) -> dict[str, str]:
     """What the model learns about a task without an open question."""
     status = await task.status()
+    fields = {"routing": shown(str(status.routing))} if status.routing else {}
     if event.state in ENDED:
         result = "(a large result, which these tools cannot show)" if status.result_object else status.result
-        return {} if result is None else {"result": shown(result)}
-    fields = {"waiting": shown(status.waiting, SUMMARY_CHARS_MAX)} if status.waiting_code in _WAITS else {}
+        return fields if result is None else fields | {"result": shown(result)}
+    fields |= {"waiting": shown(status.waiting, SUMMARY_CHARS_MAX)} if status.waiting_code in _WAITS else {}
     if event.value is not None and event.state != "submitted":
         fields["question" if event.state in ASKING else "progress"] = shown(event.value)
     return fields

@@ -13,6 +13,7 @@ from mq9.protocol.duration import milliseconds
 _TYPES: Final[dict[str, tuple[type, ...]]] = {
     "boolean": (bool,), "integer": (int,), "number": (int, float), "string": (str,), "object": (dict,), "array": (list,),
 }  # fmt: skip
+NO_AGENT: Final = object()  # in `subtasks`: no agent fits this capability
 
 
 class ScriptError(AssertionError):
@@ -83,7 +84,7 @@ class Script:
         return After(answer.delay_ms / 1000, answer.value(question)) if callable(answer.value) else answer
 
     def subtask(self, address: str, payload: Any) -> After:
-        """Its value is the function of a worker."""
+        """Its value is the function of a worker, or NO_AGENT."""
         if address not in self._subtasks:
             raise ScriptError(f"no agent takes the subtask {payload!r:.200}: add subtasks={{{address!r}: ...}}")
         given = self._next("subtasks", address, self._subtasks[address])
@@ -93,7 +94,7 @@ class Script:
                 raise given.value
             return given.value
 
-        return given if callable(given.value) else After(given.delay_ms / 1000, constant)
+        return given if callable(given.value) or given.value is NO_AGENT else After(given.delay_ms / 1000, constant)
 
     def signals(self) -> Iterator[tuple[str, After]]:
         """Each with its name."""

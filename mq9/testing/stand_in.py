@@ -19,8 +19,10 @@ from mq9.client.requests.agent_addresses import looks_like_address
 from mq9.client.runs.history import SIGNAL, SLEEP, STEP, SUBTASK, WAIT
 from mq9.client.runs.snapshots import RECORD
 from mq9.client.tasks.task import ENDED
+from mq9.errors import error
 from mq9.protocol.agent_names import address_of
-from mq9.testing.script import After, Script, ScriptError, check_answer
+from mq9.protocol.routing import CAPABILITY
+from mq9.testing.script import NO_AGENT, After, Script, ScriptError, check_answer
 from mq9.testing.stored_tasks import Fields, Letter, StoredTask, StoredTasks
 
 _REACHED_KINDS: Final = (STEP, SLEEP, WAIT, SIGNAL)  # the rows at which `cancel_at` applies
@@ -102,7 +104,7 @@ class StandIn:
             rows[-1]["object"] = True
         for row in rows:
             self.tasks.add_row(task, row)
-        self.sent += [(self.names.get(item["to"], item["to"]), _letter(item)) for item in request.get("sends", ())]
+        self.sent += [(self._written(item), _letter(item)) for item in request.get("sends", ())]
         if state in ENDED:
             self.tasks.end(task, state, request.get("reason", ""))
         elif state != "working":
@@ -114,6 +116,10 @@ class StandIn:
         self._on_reached(task, *(row["name"] for row in rows if row["kind"] in _REACHED_KINDS))
         return {"state": task.state, "last_step": len(task.rows), "now_ms": self.tasks.now_ms}
 
+    def _written(self, item: Fields) -> str:
+        """The recipient of an element of `sends`, as the function has written it."""
+        return str(self.names.get(item["to"], item["to"]) or item["headers"].get(CAPABILITY, ""))
+
     def _on_reached(self, task: StoredTask, *names: object) -> None:
         if task is self.root and self._script.cancel_at is not None and self._script.cancel_at in names:
             self.is_canceled = True
@@ -122,10 +128,13 @@ class StandIn:
     def submit(self, task: StoredTask, request: Fields) -> Fields:
         """TASK.SUBMIT"""
         [item], key = request["sends"], request["key"]
-        address, letter = item["to"], _letter(item)
-        is_duplicate, written = (address, key) in task.children, self.names.get(address, address)
+        written, letter = self._written(item), _letter(item)
+        address = item["to"] or self.resolve(written)["mail_address"]
+        is_duplicate = (address, key) in task.children
         if not is_duplicate:
             agent = self._script.subtask(written, decode_payload(*letter))
+            if agent.value is NO_AGENT:
+                return {"error": error("NO_AGENT", reason="the script has none").text, "code": "NO_AGENT"}
             delay_ms = agent.delay_ms + round(float(letter.headers.get("mq9-delay", 0)) * 1000)
             task.children[address, key] = self.tasks.open(address, agent.value, letter, delay_ms)
         child = task.children[address, key]

@@ -84,8 +84,6 @@ async def test_file_as_message(client: Any, box: str, file: Path, tmp_path: Path
         assert (await message.size(), await message.read() == content, copy.read_bytes() == content) == (len(content), True, True)
     with pytest.raises(DriverError):
         await client.send(box, tmp_path / "missing")
-    with pytest.raises(DriverError, match="INVALID_REQUEST"):
-        await client.send(mq9.Capability("reads files"), file)
 
 
 async def test_results(client: Any, box: str, file: Path, tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-import mq9
 from sdk.conformance.broker import ScriptedBroker, scripted_broker, stored_message
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sealed import PLANNER, TRANSLATOR, VECTORS
@@ -130,9 +129,6 @@ async def test_submit_many_sends_nothing(client: Any, broker: ScriptedBroker) ->
         await client.submit_many("box", ["x", {"$number": "nan"}])
     with pytest.raises(DriverError, match="NO_KEY"):
         await client.submit_many("box", ["x"], seal_for="nobody")
-    if client.driver.language != "csharp":  # such a program does not compile
-        with pytest.raises(DriverError, match=r"(?i)capability.*INVALID_REQUEST"):
-            await client.submit_many(mq9.Capability("translate"), ["x"])
     assert not broker.requests
 
 

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import secrets
 import sys
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
@@ -35,15 +34,13 @@ HEARTBEAT_S: Final = 10  # after three missing heartbeats, DISCOVER does not ret
 TTL_S: Final = 86_400  # an agent that stays away for a day is removed
 CHECK_S: Final = 1.0  # the agent registers again this long after a reconnect
 FAILED_END_TIMEOUT_S: Final = 2.0  # a program that ends with an exception or a signal does not wait long for its broker
-OTHERS_CHECK_S: Final = 60
-OTHERS_KEPT_S: Final = 180
 
 
 class Agent:
     """A registered agent. `name` is its name, and `address` is its mailbox.
 
-    Several programs can run the same agent, and share its messages. Each of them has an *instance* id in its reports. So
-    each program can see that there are others, and that the agent must stay registered when this program ends.
+    Several programs can run the same agent, and share its messages. The broker tracks these *instances*: the agent stays
+    registered until the last one ends, and has the card of the newest one.
     """
 
     def __init__(
@@ -68,13 +65,14 @@ class Agent:
         self._card = {**(card or {}), "name": name, "heartbeat": HEARTBEAT_S, "ttl": TTL_S}
         if description:
             self._card["description"] = description
-        self._report: dict[str, Any] = {"instance": secrets.token_hex(8), "program": Path(sys.argv[0] if sys.argv else "").name}
+        self._identity: dict[str, Any] = {"instance": secrets.token_hex(8), "program": Path(sys.argv[0] if sys.argv else "").name}
+        self._identity |= {name: self._card[name] for name in self._identity.keys() & self._card.keys()}
+        self._report: dict[str, Any] = {}
         self._has_warned = False
-        self._others_until_s = 0.0  # the other programs that were seen probably still run
+        self._is_tracked = False  # an older broker knows no instances
         self._heartbeats: Call[None] | None = None
 
     async def __aenter__(self) -> Self:
-        await self._look_for_others(self._client)
         await self._register()
         reading = self._client.reading()
         self._heartbeats = Call(reading.loop, self._stay_registered(reading.client))
@@ -84,10 +82,11 @@ class Agent:
         timeout_s = None if kind is None else FAILED_END_TIMEOUT_S
         if self._heartbeats is not None:
             self._heartbeats.cancel()
+            self._heartbeats = None
         try:
-            await self._look_for_others(self._client, timeout_s)
-            if time.monotonic() >= self._others_until_s:
-                await self._client.agent_unregister(self.address.mailbox, name=self.name, timeout_s=timeout_s)
+            if self._is_tracked or await self._is_only_instance(timeout_s):
+                fields = {"name": self.name, "mailbox": self.address.mailbox, "instance": self._identity["instance"]}
+                await self._client.command("AGENT.UNREGISTER", fields=fields, timeout_s=timeout_s)
         except NotFound:
             log.debug("agent %s is unregistered: a repeated request, or it has expired", self.name)
         except Mq9Error as failure:
@@ -102,7 +101,9 @@ class Agent:
         dead_letters = dead_letter_address(mailbox)
         self._client.own_agents[self.name] = mailbox
         self._client.own_mailboxes.update({self.address: mailbox, public_address(dead_letters): dead_letters})
-        await self._client.agent_register({**self._report, **self._card, "mailbox": mailbox})
+        reply = await self._client.channel.register({**self._identity, **self._card, "mailbox": mailbox})
+        self._is_tracked = "instances" in reply
+        self._warn_of(reply.get("other_programs") or [])
 
     async def find_mailbox(self) -> MailboxInfo | None:
         """The state of the mailbox, also without running the agent; None if it does not exist, or if the key is another one."""
@@ -111,28 +112,25 @@ class Agent:
             self.address = AgentAddress(info.mail_address)
         return info
 
-    async def _look_for_others(self, client: CommandClient, timeout_s: float | None = None) -> None:
-        """See whether the latest report of this agent came from another program."""
+    async def _is_only_instance(self, timeout_s: float | None) -> bool:
+        """Whether no other instance has registered. An older broker would unregister it too."""
         fields = {"name": f"{self.name}*" if self.name.endswith("*") else self.name}  # a star at the end stands for any text
-        for agent in (await client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))["agents"]:
-            latest = {**agent, **(agent.get("report") or {})}
-            if agent["name"] == self.name.strip() and latest.get("instance") != self._report["instance"]:
-                self._others_until_s = time.monotonic() + OTHERS_KEPT_S
-                self._warn_of(latest.get("program"))
+        agents = (await self._client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))["agents"]
+        return any(each.get("revision") == 1 and each.get("instance") == self._identity["instance"] for each in agents)
 
-    def _warn_of(self, program: object) -> None:
+    def _warn_of(self, programs: list[str]) -> None:
         """Copies of one program share an agent on purpose. Two different ones probably have the same name by accident."""
-        if program and self._report["program"] and program != self._report["program"] and not self._has_warned:
+        if programs and not self._has_warned:
             self._has_warned = True
             text = "the program %s also runs the agent %r, and gets a part of its messages: different agents need different names"
-            log.warning(text, program, self.name)
+            log.warning(text, programs[0], self.name)
 
     async def _stay_registered(self, client: CommandClient) -> None:
-        """Send heartbeats, also at once after a reconnect. Register again if the broker does not know the agent.
+        """Send heartbeats, also at once after a reconnect.
 
         This runs on the background thread with its `client`, so the agent stays online while a function blocks the event loop.
         """
-        generation, waited_s, others_checked_s = client.generation, 0.0, time.monotonic()
+        generation, waited_s = client.generation, 0.0
         while True:
             await asyncio.sleep(CHECK_S)
             waited_s += CHECK_S
@@ -140,13 +138,7 @@ class Agent:
                 continue
             generation, waited_s = client.generation, 0.0
             try:
-                if time.monotonic() - others_checked_s >= OTHERS_CHECK_S:
-                    others_checked_s = time.monotonic()
-                    await self._look_for_others(client)
-                try:
-                    await self._send_report(client)
-                except NotFound:
-                    await self._register()
+                await self._send_report(client)
             except Mq9Error as failure:
                 log.warning("agent %s: %s; retrying", self.name, failure)
 
@@ -156,7 +148,15 @@ class Agent:
         await self._send_report(self._client)
 
     async def _send_report(self, client: CommandClient) -> None:
-        await client.agent_report({**self._report, "name": self.name, "mailbox": self.address.mailbox})
+        """Register again if the broker does not know this instance."""
+        report = {**self._identity, **self._report, "name": self.name, "instance": self._identity["instance"]}
+        try:
+            await client.agent_report({**report, "mailbox": self.address.mailbox})
+        except NotFound:
+            if self._heartbeats is None:  # the agent does not run
+                raise
+            await self._register()
+            await client.agent_report({**report, "mailbox": self.address.mailbox})
 
     async def receive(
         self, *, group_name: str = GROUP_DEFAULT, timeout_s: float | None = None, sealed_only: bool = False

@@ -4,6 +4,7 @@
     returns a value                  completed, with this result           acknowledged
     raises TaskFailed                failed or rejected                    moved to the dead-letter mailbox
     gets POLICY_VIOLATION            failed                                moved to the dead-letter mailbox
+    gets NO_AGENT for a subtask      failed                                -
     makes an invalid call of `task`  failed                                moved to the dead-letter mailbox
     raises RetryLater                tried again later; no attempt         tried again later; no attempt
     raises another exception         tried again later                     tried again later

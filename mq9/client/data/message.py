@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
@@ -304,17 +304,33 @@ class AgentAddress(str):
 
 
 class Capability(str):
-    """What an agent must be able to do, in plain words. Use it instead of an address: the broker selects the best agent.
+    """What an agent must be able to do, in plain words. Use it instead of an address: the broker selects an agent that fits.
 
-    With `verified`, it selects only among agents with a trusted signature, and with `owner` among those of this user.
+    If none reaches `min_confidence` (0 to 1), the call raises NO_AGENT; 0 accepts any similar agent. With `wait_for_offline`, the
+    request waits in the mailbox of an agent that fits but does not run. The broker selects only among agents that have all
+    `tags`, with `verified` among those with a trusted signature, and with `owner` among those of this user.
     """
 
     __slots__ = ("filters",)
     filters: dict[str, Any]
 
-    def __new__(cls, *text: Any, owner: str | None = None, verified: bool = False) -> Self:
+    def __new__(
+        cls,
+        *text: Any,
+        owner: str | None = None,
+        verified: bool = False,
+        tags: Iterable[str] | None = None,
+        min_confidence: float | None = None,
+        wait_for_offline: bool = False,
+    ) -> Self:
         capability = super().__new__(cls, *text)
-        capability.filters = {name: value for name, value in (("owner", owner), ("verified", verified)) if value}
+        listed = [tags] if isinstance(tags, str) else list(tags or ())
+        given = {"owner": owner, "verified": verified, "tags": listed, "wait_for_offline": wait_for_offline}
+        capability.filters = {name: value for name, value in given.items() if value}
+        if min_confidence is not None:
+            if not (hasattr(min_confidence, "__float__") and 0 <= min_confidence <= 1):  # NaN would be `null` in JSON
+                raise error("INVALID_REQUEST", reason=f"min_confidence must be a number from 0 to 1; it is {min_confidence!r}")
+            capability.filters["min_confidence"] = float(min_confidence)
         return capability
 
 
@@ -326,11 +342,13 @@ class Receipt(int):
     `duplicate` is true if the broker had already stored this message;
     the id is then that of the stored message.
     `quarantined` is true if the content policy holds the message back for a review; its id is -1 too.
+    For a `Capability`, `mail_address` is that of the chosen agent.
     """
 
     duplicate: bool
     quarantined: bool
     delay_id: str
+    mail_address: str = ""
 
     def __new__(cls, msg_id: int, *, duplicate: bool = False, quarantined: bool = False, delay_id: str = "") -> Self:
         receipt = super().__new__(cls, msg_id)

@@ -28,6 +28,7 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
+from mq9.client.data.capabilities import capability_headers, with_candidates
 from mq9.client.data.message import Capability, MailboxInfo, MailboxPage, Message, Priority, RawReply, Receipt
 from mq9.client.data.sealing import Sealer, header, new_head, new_id
 from mq9.client.data.spans import add_context
@@ -194,10 +195,11 @@ def check_options(options: Mapping[str, object], kind: type) -> None:
             raise TypeError(f"unexpected keyword argument {name!r}")
 
 
-def check_mailbox(mail_address: str, call: str) -> None:
+def check_mailbox(mail_address: str, call: str = "") -> None:
     """Raise INVALID_REQUEST for a Capability. Otherwise the broker would take its words for an address."""
     if isinstance(mail_address, Capability):
-        raise error("INVALID_REQUEST", reason=f"`{call}` needs an address, not a Capability: find one with `agent_discover`")
+        caller = f"`{call}`" if call else "this call"
+        raise error("INVALID_REQUEST", reason=f"{caller} needs an address, not a Capability: find one with `agent_route`")
 
 
 def mailbox_fields(options: Mapping[str, object]) -> dict[str, object]:
@@ -316,9 +318,10 @@ def _attempt_headers(options: AttemptOptions) -> dict[str, str]:
 def send_item(mail_address: str, payload: Payload, options: SendOptions, sealer: Sealer | None = None) -> dict[str, Any]:
     """A message for the field `sends` of an ACK or a TASK.UPDATE. `seal_for` needs the `sealer` of the client."""
     raw, headers = encode_message(payload, send_headers(options))
-    if (name := options.get("seal_for")) is not None:
-        if isinstance(mail_address, Capability):
-            raise error("INVALID_REQUEST", reason="`seal_for` and `Capability` exclude each other")
+    if isinstance(mail_address, Capability):
+        headers |= capability_headers(mail_address, options)
+        mail_address = ""
+    elif (name := options.get("seal_for")) is not None:
         head = new_head("message", mail_address, new_id(options.get("msg_id")))
         raw, headers = (sealer or Sealer(None, None)).seal_message(name, head, raw, headers)
     add_context(headers)
@@ -386,7 +389,7 @@ def reply_fields(data: bytes) -> Reply:
     if not isinstance(fields, dict):
         raise error("INVALID_REQUEST", reason="the reply is not a JSON object; is this an mq9 broker?")
     if fields.get("error"):
-        raise _reply_error(fields.get("error_code") or fields.get("code", ""), str(fields["error"]))
+        raise with_candidates(_reply_error(fields.get("error_code") or fields.get("code", ""), str(fields["error"])), fields)
     return Reply(fields)
 
 
@@ -564,7 +567,10 @@ def read_receipt(data: bytes) -> Receipt:
 def as_receipt(fields: Mapping[str, Any]) -> Receipt:
     """The same from its fields."""
     duplicate, quarantined = bool(fields.get("duplicate")), bool(fields.get("quarantined"))
-    return Receipt(fields["msg_id"], duplicate=duplicate, quarantined=quarantined, delay_id=fields.get("delay_id") or "")
+    receipt = Receipt(fields["msg_id"], duplicate=duplicate, quarantined=quarantined, delay_id=fields.get("delay_id") or "")
+    if "agent" in fields:
+        receipt.mail_address = fields["mail_address"]
+    return receipt
 
 
 def read_mailbox_page(data: bytes) -> MailboxPage:

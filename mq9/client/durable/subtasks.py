@@ -8,6 +8,8 @@ The broker knows a child by its address and a *key*, so a later run finds it aga
     neither         a hash of the payload, with a count of equal calls
 
 The position of a call would not do: a run that continues from a snapshot skips calls, and would get the result of another one.
+
+The description of a `Capability` stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
 """
 
 from __future__ import annotations
@@ -24,9 +26,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from mq9.backoff import next_pause
+from mq9.client.data.capabilities import NO_AGENT, capability_headers, recipient_name, selection_of, with_candidates
+from mq9.client.data.message import Capability
 from mq9.client.data.sealing import new_id
 from mq9.client.data.values import FileInValue, encode_payload, is_file
-from mq9.client.data.wire import Payload, SendOptions, check_mailbox, send_item
+from mq9.client.data.wire import Payload, SendOptions, send_item
 from mq9.client.requests.agent_addresses import find_agent
 from mq9.client.runs.history import RESULT, SUBTASK, Call, input_json
 from mq9.client.runs.run import Run
@@ -35,7 +39,7 @@ from mq9.client.runs.sends import address_of
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.task import ENDED, Task, TaskFailed, TaskReader, TaskStatus, submitted_task
 from mq9.client.tasks.task_records import Part, check_name
-from mq9.errors import Mq9Error, NotFound, error
+from mq9.errors import Mq9Error, NotFound, error, from_reply
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
@@ -48,7 +52,7 @@ _OBJECT_ID: Final = re.compile(rb'(?<=\{"\$object":\{"id":")[0-9a-f]{32}')  # ea
 class _Child(NamedTuple):
     """What a run knows of a child."""
 
-    id: str
+    id: str  # empty: no agent fits
     call: Call | None  # for the row of its result; None inside a step
     node: str = ""  # empty: this run has not submitted it
     is_known: bool = False  # an earlier run has started it
@@ -78,9 +82,12 @@ class Subtasks:
         await run.waits.enter()
         with run.waits.work():
             address = await address_of(run.link, mail_address)
+            address = recipient_name(address) if isinstance(address, Capability) else address
             if has_files := _has_files(payload):
-                payload, options = await self._client.objects.task_message(mail_address, payload, options, None, run.link.name)
+                holder = run.link.address if isinstance(mail_address, Capability) else mail_address
+                payload, options = await self._client.objects.task_message(holder, payload, options, None, run.link.name)
         stem = options.get("msg_id") or name or _digest(payload, has_files=has_files)
+        stem += selection_of(mail_address)
         call: Call | None
         if named is not None:
             key, call = f"{named.name}.{named.key}", named
@@ -89,13 +96,18 @@ class Subtasks:
             call = None if run.step is not None else run.history.call(RESULT, public_address(address), stem.encode())
         with self._using(address, key):
             child = await self._stored(call) or await self._start(mail_address, key, payload, options, call)
+            if child.outcome is not None and not child.id:
+                failure = with_candidates(from_reply(NO_AGENT, child.outcome["reason"]), child.outcome)
+                run.link.final_errors += (failure,)
+                raise failure
         return Subtask(run, child, self._output)
 
     async def _reserve(self, name: str, mail_address: str, payload: Payload) -> Call:
         """The call for the result of a child with a name. Its key is the number of the child."""
         run = self._run
         run.become_durable()
-        call = run.history.call(SUBTASK, name, input_json([public_address(mail_address), payload]), has_place=True)
+        recipient = recipient_name(mail_address) + selection_of(mail_address)
+        call = run.history.call(SUBTASK, name, input_json([recipient, payload]), has_place=True)
         row = await run.find(SUBTASK, call)
         if row is None:
             await run.begin_new_work()
@@ -145,14 +157,15 @@ class Subtasks:
 
     async def _start(self, mail_address: str, key: str, payload: Payload, options: SendOptions, call: Call | None) -> _Child:
         run, client = self._run, self._client
-        used, address = client.own_mailboxes.get(mail_address), client.channel.destination(mail_address)
+        used, is_routed = client.own_mailboxes.get(mail_address), isinstance(mail_address, Capability)
+        address = mail_address if is_routed else client.channel.destination(mail_address)
         if run.is_collecting:  # the function may need nothing but the object
-            return _Child(f"{public_address(address)}/unknown", call)
+            return _Child(f"{run.link.address if is_routed else public_address(address)}/unknown", call)
         if child_round := self._round_of(key):
             key = f"{key}.r{child_round}"
         if len(key.encode()) > KEY_BYTES_MAX and key != options.get("msg_id"):
             key = hashlib.sha256(key.encode()).hexdigest()
-        is_own = public_address(address) == run.link.address
+        is_own = not is_routed and public_address(address) == run.link.address
         if is_own:  # otherwise all waiting parents would start before the first child
             options.setdefault("priority", "urgent")
         msg_id = f"{run.link.current.task}/{key}"
@@ -162,15 +175,24 @@ class Subtasks:
         with run.waits.work():
             try:
                 reply = await run.link.command("TASK.SUBMIT", {"key": key, "sends": [item]})
-            except NotFound as failure:  # the next attempt needs the present address
-                await find_agent(client, mail_address, failure, used)
+            except NotFound as failure:
+                if failure.code == NO_AGENT and call is not None:
+                    return await self._record_refusal(call, failure)
+                await find_agent(client, mail_address, failure, used)  # the next attempt needs the present address
                 raise
-        if is_own:
+        if is_own or reply["mail_address"] == run.link.address:
             self._make_room()
         elif self._yields_place and self._watcher is None and not run.link.has_ended:
             self._watcher = asyncio.create_task(self._make_room_when_blocked())
         task = submitted_task(client, reply["mail_address"], reply["task"], options.get("seal_for"), new_id(msg_id))
         return _Child(task.id, call, reply.get("node", ""), is_known=bool(reply.get("duplicate")))
+
+    async def _record_refusal(self, call: Call, failure: Mq9Error) -> _Child:
+        outcome = {"id": "", "state": "failed", "reason": failure.text, "candidates": msgspec.to_builtins(failure.candidates)}
+        row = call.row(RESULT, outcome)
+        row.error = NO_AGENT
+        await self._run.record(row)
+        return _Child("", call, outcome=outcome)
 
     async def _make_room_when_blocked(self) -> None:
         """A run that cannot end while it waits must not stop its agent, for example while a child waits for a person."""
@@ -294,7 +316,8 @@ class Subtask(Task):
 
 
 def _check(run: Run, mail_address: str, name: str | None, options: SendOptions) -> None:
-    check_mailbox(mail_address, "submit")
+    if isinstance(mail_address, Capability):
+        capability_headers(mail_address, options)
     if not run.link.current.task:
         raise TaskFailed("there can be no subtask, because the message was not sent with `submit`")
     if name is not None:

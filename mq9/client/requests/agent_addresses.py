@@ -118,7 +118,7 @@ async def find_agent(client: CommandClient, address: str, failure: Mq9Error, use
     `used` is what `own_mailboxes` had for the request. A concurrent call may have changed it since.
     """
     own, is_missing = client.own_mailboxes, failure.code == "MAILBOX_NOT_FOUND"
-    if not (is_missing or failure.code == "FORBIDDEN") or "~" in address:
+    if not (is_missing or failure.code == "FORBIDDEN") or "~" in address or isinstance(address, Capability):
         return False
     if is_missing and address not in own:
         await open_with_key(client, address)

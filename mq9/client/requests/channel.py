@@ -5,26 +5,33 @@ It provides deadlines, addresses, the connection, and the decoding of messages. 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Coroutine, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from mq9.client.data.message import AgentAddress, MailboxInfo, Message
+import msgspec
+
+from mq9.client.data.capabilities import capability_headers
+from mq9.client.data.message import AgentAddress, Capability, MailboxInfo, Message
 from mq9.client.data.wire import (
     STATUS,
     STREAM_END,
+    SendOptions,
+    check_mailbox,
     is_streamed,
     json_body,
     json_messages,
     read_mailbox_info,
     reply_fields,
+    send_headers,
     streamed_message,
     subject,
     take_context,
     usual_message,
 )
 from mq9.client.transport.connection import Connection
-from mq9.client.transport.retry import Attempts
+from mq9.client.transport.retry import MODEL_PATIENCE, Attempts
 from mq9.errors import (
     Mq9Error,
     error,
@@ -32,6 +39,7 @@ from mq9.errors import (
 from mq9.nats.replies import Delivery, publish, read_headers
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
+from mq9.protocol.routing import ROUTE_ID, Routing
 
 if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient
@@ -81,11 +89,13 @@ class Channel:
 
     def complete_address(self, mail_address: str) -> str:
         """The complete address, if this client or another one of the program runs the agent."""
+        check_mailbox(mail_address)
         own = self._client.own_mailboxes.get(mail_address)
         return own or (mail_address.mailbox if isinstance(mail_address, AgentAddress) else mail_address)
 
     def destination(self, mail_address: str) -> str:
         """The address for sending. It differs if the program uses a name, or the address of an earlier release."""
+        check_mailbox(mail_address)
         own = self._client.own_mailboxes.get(mail_address)
         return public_address(own) if own else mail_address
 
@@ -102,6 +112,24 @@ class Channel:
         return await self.connection.call(
             self.attempts(timeout_s), self.subject("MAILBOX.INFO", mail_address), b"", read_mailbox_info
         )
+
+    def model_timeout_s(self, timeout_s: float | None) -> float:
+        """The deadline of a request for which the broker may have to load its embedding model."""
+        return MODEL_PATIENCE * self._client.timeout_s if timeout_s is None else timeout_s
+
+    async def register(self, card: Mapping[str, Any], timeout_s: float | None = None) -> dict[str, Any]:
+        """Register an agent, and return the fields of the reply."""
+        reply = await self.command("AGENT.REGISTER", (), card, None, self.model_timeout_s(timeout_s))
+        if reason := reply.get("not_verified"):
+            logging.getLogger("mq9.client").warning("the signed card of %r is not verified: %s", card.get("name"), reason)
+        return reply
+
+    async def route(self, capability: Capability, options: SendOptions, timeout_s: float | None, route_id: str = "") -> Routing:
+        """The agent for a message with these options. Requests with this `route_id` get the same one. Raises NO_AGENT."""
+        headers = capability_headers(capability, options) | ({ROUTE_ID: route_id} if route_id else {})
+        headers = send_headers({"session": options.get("session"), "headers": headers})
+        reply = await self.command("AGENT.ROUTE", (), {}, headers, self.model_timeout_s(timeout_s))
+        return msgspec.convert(dict(reply), Routing)
 
     def report_outcomes(self, outcomes: list[bytes]) -> bool:
         """Acknowledge messages of a window by their subjects for this. Returns False if the client is not connected.

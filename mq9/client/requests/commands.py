@@ -8,7 +8,6 @@ raises the exception of the error code (mq9.errors). Replies become the records 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 import msgspec
 
+from mq9.client.data.capabilities import capability_headers
 from mq9.client.data.message import Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
 from mq9.client.data.older_forms import accepts_older
 from mq9.client.data.sealing import Head, Sealer, new_head, new_id
@@ -53,7 +53,6 @@ from mq9.client.requests.channel import Batch, Channel, WindowEvents  # noqa: F4
 from mq9.client.requests.objects import ObjectStore
 from mq9.client.requests.repeats import RepeatedMessages
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
-from mq9.client.transport.retry import MODEL_PATIENCE
 from mq9.errors import (
     AlreadyExists,
     DeliveryLost,
@@ -68,6 +67,7 @@ from mq9.limits import FETCH_MESSAGES_DEFAULT
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason
+from mq9.protocol.routing import Routing
 
 if TYPE_CHECKING:
     from mq9.client.transport.pubsub import Msg
@@ -139,7 +139,7 @@ class CommandClient:
         return await self._connection.call(self.channel.attempts(timeout_s), subject_, json_body(fields), reply_fields)
 
     async def _model_command(self, name: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
-        return await self._command(subject(name), fields, MODEL_PATIENCE * self.timeout_s if timeout_s is None else timeout_s)
+        return await self._command(subject(name), fields, self.channel.model_timeout_s(timeout_s))
 
     def next_id(self) -> str:
         """An idempotency id for one request and its retries."""
@@ -288,10 +288,8 @@ class CommandClient:
             await resolve(self, mail_address, timeout_s)
         used = self.own_mailboxes.get(mail_address)
         if isinstance(mail_address, Capability):
-            headers["mq9-capability"] = " ".join(mail_address.split())
-            if mail_address.filters:
-                headers["mq9-agent-filter"] = msgspec.json.encode(mail_address.filters).decode()
-            target = subject("AGENT.SEND")
+            headers |= capability_headers(mail_address, options)
+            target, timeout_s = subject("AGENT.SEND"), self.channel.model_timeout_s(timeout_s)
         else:
             target = subject("MSG.SEND", public_address(used) if used else mail_address)
         if (name := options.get("seal_for")) is not None:  # once for all attempts
@@ -457,9 +455,7 @@ class CommandClient:
         `agent_card` contains `name` or `mailbox`, and any fields that describe the agent. Without `mailbox`, the broker makes
         the address from the name.
         """
-        reply = await self._model_command("AGENT.REGISTER", self._with_owner(agent_card), timeout_s)
-        if reason := reply.get("not_verified"):
-            logging.getLogger("mq9.client").warning("the signed card of %r is not verified: %s", agent_card.get("name"), reason)
+        reply = await self.channel.register(self._with_owner(agent_card), timeout_s)
         return reply.get("mailbox")  # None: the broker is an older one
 
     async def agent_report(self, report: Mapping[str, Any], *, timeout_s: float | None = None) -> None:
@@ -490,6 +486,11 @@ class CommandClient:
         if filters.get("verified") and not all(each.get("verified") is True for each in agents):  # an older broker ignores it
             agents, reply["total"] = [each for each in agents if each.get("verified") is True], 0
         return Agents(agents, reply.get("total") or len(agents), partial=bool(reply.get("partial")))
+
+    async def agent_route(self, capability: str, *, session: str | None = None, timeout_s: float | None = None) -> Routing:
+        """A dry run: the agent that would get a request for this `Capability` or description now, and why. Raises NO_AGENT."""
+        wanted = capability if isinstance(capability, Capability) else Capability(capability)
+        return await self.channel.route(wanted, {"session": session}, timeout_s)
 
     # --- Access control ---------------------------------------------------------------------------------------
 

@@ -26,12 +26,13 @@ from mq9.client.data.files import File, is_stored
 from mq9.client.data.message import Capability
 from mq9.client.data.reference import FILES, FOR_TASK, KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
 from mq9.client.data.values import encode_with_files, is_file
-from mq9.client.data.wire import SendOptions, check_mailbox, json_body, reply_fields, send_headers, subject
+from mq9.client.data.wire import SendOptions, json_body, reply_fields, send_headers, subject
 from mq9.client.requests.agent_addresses import finds_agent
 from mq9.client.runtime.background import running_loop
 from mq9.errors import Mq9Error, error
 from mq9.limits import OBJECT_BYTES_MAX
 from mq9.protocol.address import public_address
+from mq9.protocol.routing import ROUTE_ID
 
 if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient
@@ -128,11 +129,16 @@ class ObjectStore:
             if not await reader.has_more_than(inline_max):
                 return await reader.read(inline_max), {**options, "headers": headers}
             if isinstance(mail_address, Capability):
-                reason = f"a file above {inline_max} bytes needs an address, not a Capability: find one with `agent_discover`"
-                raise error("INVALID_REQUEST", reason=reason)
+                mail_address, headers[ROUTE_ID] = await self._pin(mail_address, options, timeout_s)
             put = partial(self.put_part, mail_address, timeout_s=timeout_s, for_task=for_task)
             reference = await self.upload(mail_address, reader, put, is_sealed=options.get("seal_for") is not None)
         return reference.encoded(), {**options, "headers": {**headers, OBJECT: reference.header}}
+
+    async def _pin(self, capability: Capability, options: SendOptions, timeout_s: float | None) -> tuple[str, str]:
+        """Choose the agent before the upload. Returns its address, and the id that leads the message there."""
+        route_id = options.get("msg_id") or self._client.next_id()
+        routing = await self._client.channel.route(capability, options, timeout_s, route_id)
+        return routing.mail_address, route_id
 
     def _checked_headers(self, options: SendOptions) -> dict[str, str]:
         """The headers of the program. Wrong options must fail before a long upload."""
@@ -145,12 +151,14 @@ class ObjectStore:
         self, mail_address: str, value: Any, options: SendOptions, timeout_s: float | None, for_task: str = ""
     ) -> tuple[bytes, SendOptions]:
         """As `file_message`, for the input of a task: a file, or a value with files. `for_task` is its parent."""
-        if is_file(value) and (not is_stored(value) or "@" in mail_address):
+        is_remote = "@" in mail_address and not isinstance(mail_address, Capability)
+        if is_file(value) and (not is_stored(value) or is_remote):
             return await self.file_message(mail_address, value, options, timeout_s, for_task=for_task)
-        check_mailbox(mail_address, "File")
-        if "@" in mail_address:
+        if is_remote:
             raise error("INVALID_REQUEST", reason="for another cluster, a file must be the whole payload")
         headers = self._checked_headers(options)
+        if isinstance(mail_address, Capability):
+            mail_address, headers[ROUTE_ID] = await self._pin(mail_address, options, timeout_s)
         put = partial(self.put_part, mail_address, timeout_s=timeout_s, for_task=for_task)
         encoded, files = encode_with_files(value, "payload")
         payload, listed = await self.attach(mail_address, encoded, files, put, is_sealed=options.get("seal_for") is not None)

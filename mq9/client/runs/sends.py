@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from mq9.client.data.capabilities import recipient_name, selection_of
+from mq9.client.data.message import Capability
 from mq9.client.data.wire import Payload, SendOptions, encode_message, send_item
 from mq9.client.requests.agent_addresses import resolve
 from mq9.client.runs.history import SEND, Row
 from mq9.client.runs.run import Run
 from mq9.client.runs.task_link import TaskLink
-from mq9.protocol.address import public_address
 
 
 class Send(NamedTuple):
@@ -25,18 +26,20 @@ class Send(NamedTuple):
     raw: bytes
     options: SendOptions
     row: Row | None = None  # from `unsent`
+    capability: Capability | None = None  # then `item` has no address
 
 
 def new_send(link: TaskLink, mail_address: str, payload: Payload, options: SendOptions) -> Send:
     """Raises the errors that need no broker."""
     raw, options["headers"] = encode_message(payload, dict(options.get("headers") or {}))
-    return Send(send_item(mail_address, raw, options, link.client.sealer), raw, options)
+    capability = mail_address if isinstance(mail_address, Capability) else None
+    return Send(send_item(mail_address, raw, options, link.client.sealer), raw, options, capability=capability)
 
 
 async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] | None:
     """The field `sends` of a request."""
     items = []
-    for item, raw, options, _ in sends:
+    for item, raw, options, *_ in sends:
         address = await address_of(link, item["to"])
         if address != item["to"] and options.get("seal_for") is not None:  # the envelope contains the address
             item["payload"] = send_item(address, raw, options, link.client.sealer)["payload"]
@@ -48,17 +51,23 @@ def unsent(run: Run, sends: list[Send]) -> list[Send]:
     """The messages that no earlier run has sent, each with its new row. Equal payloads find their rows first."""
     history = run.history
     known, new = [send for send in sends if send.row is not None], [send for send in sends if send.row is None]
-    calls = [(send, history.call(SEND, public_address(send.item["to"]), _input_of(send), has_place=True)) for send in new]
+    calls = [(send, history.call(SEND, _recipient_of(send), _input_of(send), has_place=True)) for send in new]
     calls = [(send, call) for send, call in calls if history.take_equal(SEND, call) is None]
     return known + [send._replace(row=call.row(SEND)) for send, call in calls if history.take(SEND, call) is None]
 
 
+def _recipient_of(send: Send) -> str:
+    return recipient_name(send.capability or send.item["to"])
+
+
 def _input_of(send: Send) -> bytes:
     """A hash would let the broker guess a sealed payload."""
-    return b"" if send.options.get("seal_for") else send.raw
+    return b"" if send.options.get("seal_for") else selection_of(send.capability or "").encode() + send.raw
 
 
 async def address_of(link: TaskLink, text: str) -> str:
     """The address, if the text is a name. The broker would report a wrong address in a body too late."""
+    if isinstance(text, Capability):
+        return text
     await link.repeat(lambda _: resolve(link.client, text))
     return link.client.channel.destination(text)

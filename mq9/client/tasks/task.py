@@ -33,6 +33,7 @@ from mq9.protocol import task_states
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason
+from mq9.protocol.routing import Routing
 from mq9.protocol.usage import Usage
 
 log = logging.getLogger("mq9.client")
@@ -104,7 +105,8 @@ class TaskStatus(msgspec.Struct, frozen=True):
     """The state of a task, and its result if it is completed. Times are in milliseconds since 1970.
     `due_ms` is when a delayed task becomes due. With `result_object`, `result` is only a reference: see `Task.result`.
     `waiting` says why the task waits, and `waiting_code` is the same for programs, for example `no_worker`.
-    `usage` counts the calls of language models, also those of its subtasks."""
+    `usage` counts the calls of language models, also those of its subtasks.
+    `routing` says why a task for a `Capability` has gone to its agent."""
 
     id: str
     state: str
@@ -121,6 +123,7 @@ class TaskStatus(msgspec.Struct, frozen=True):
     waiting: str = ""
     waiting_code: str = ""
     usage: Usage = Usage()
+    routing: Routing | None = None
 
     @property
     def has_ended(self) -> bool:

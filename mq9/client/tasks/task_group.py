@@ -19,14 +19,17 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9.client.data.capabilities import capability_headers
+from mq9.client.data.message import Capability
 from mq9.client.data.sealing import new_head, new_id
-from mq9.client.data.wire import Payload, SendOptions, check_mailbox, encode_message, reply_fields, send_headers, subject
+from mq9.client.data.wire import Payload, SendOptions, encode_message, reply_fields, send_headers, subject
 from mq9.client.requests.commands import CommandClient, EncodedMessage
 from mq9.client.requests.objects import all_results
 from mq9.client.tasks.task import WAIT_S, Task, TaskFailed, follow, split_id
 from mq9.errors import Mq9Error, RequestTimeout, TaskEnded, error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
+from mq9.protocol.routing import ROUTE_ID
 
 log = logging.getLogger("mq9.client")
 
@@ -143,13 +146,14 @@ class GroupSender:
     """One call of `Client.submit_many`. The constructor raises the errors that need no broker, so nothing is sent then."""
 
     def __init__(self, client: CommandClient, mail_address: str, payloads: Iterable[Payload], options: SendOptions) -> None:
-        check_mailbox(mail_address, "submit_many")
-        if "@" in mail_address:
+        self._route = capability_headers(mail_address, options) if isinstance(mail_address, Capability) else {}
+        if "@" in mail_address and not self._route:
             raise error("INVALID_REQUEST", reason="`submit_many` needs a mailbox of this cluster: use `submit` for each task")
         if options.get("key"):
             raise error("INVALID_REQUEST", reason="`submit_many` has no `key`: each task would replace the one before it")
         self._client = client
         self._address = mail_address
+        self._options = options
         self._msg_id = options.get("msg_id")
         self._seal_for = options.get("seal_for")
         self._sealed_id = new_id(self._msg_id)
@@ -161,6 +165,9 @@ class GroupSender:
         """Create the group, or find it, and send its tasks."""
         client, fields = self._client, {"count": len(self._messages)}
         msg_id = self._msg_id or client.next_id()
+        if isinstance(self._address, Capability):  # a group has one agent
+            self._address = (await client.channel.route(self._address, self._options, timeout_s, msg_id)).mail_address
+            self._route[ROUTE_ID] = msg_id
         reply = await client.command("TASKGROUP.CREATE", self._address, fields=fields, msg_id=msg_id, timeout_s=timeout_s)
         seal = "" if self._seal_for is None else f".{client.sealer.recipient(self._seal_for).id}.{self._sealed_id}"
         group = TaskGroup(client, f"{public_address(self._destination)}/{reply['group']}{seal}")
@@ -200,7 +207,8 @@ class GroupSender:
     async def _send(self, group: str, index: int, timeout_s: float | None) -> None:
         client, (raw, headers) = self._client, self._sealed(index)
         headers = {**headers, "mq9-msg-id": client.next_id(), "mq9-task": "new", "mq9-task-group": f"{group}.{index}"}
-        target = subject("MSG.SEND", self._destination)
+        headers |= self._route
+        target = subject("AGENT.SEND") if self._route else subject("MSG.SEND", self._destination)
         with _naming(index):
             await client.channel.connection.call(
                 client.channel.attempts(timeout_s), target, raw, reply_fields, headers

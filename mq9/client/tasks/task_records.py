@@ -12,7 +12,8 @@ from mq9.errors import error
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.usage import Usage
 
-_VALUE_FIELDS: Final = frozenset({"result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"})  # see decision 0094
+# See decision 0094.
+_VALUE_FIELDS: Final = frozenset({"result", "bytes", "parts", "default", "id", "reason", "state", "candidates", "$sealed"})
 
 
 class Question(msgspec.Struct, frozen=True):

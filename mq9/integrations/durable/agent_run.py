@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple, TypedDict
 
 import msgspec
 
-from mq9 import RunningTask, TaskFailed, Usage, current_task
-from mq9.adapters import KeyedSteps, WaitInsideStep, encode_json, public_address
+from mq9 import Capability, NotFound, RunningTask, TaskFailed, Usage, current_task
+from mq9.adapters import KeyedSteps, WaitInsideStep, encode_json, public_address, recipient_name, selection_of
 from mq9.errors import error
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.conversation import Earlier, read_earlier, store_history
@@ -346,20 +346,29 @@ class AgentRun:
 
 async def ask_agent(agent: str, text: str, *, is_hand_off: bool = False) -> str:
     """The result of another agent for the model. A model also gets its failure as text, but a hand-off fails the task."""
-    run = current_run()
+    run, name = current_run(), recipient_name(agent) if isinstance(agent, Capability) else agent
     try:
-        result = await (current_task().call(agent, text, name=agent) if run is None else run.call_agent(agent, text))
+        result = await (current_task().call(agent, text, name=name) if run is None else run.call_agent(agent, text))
     except TaskFailed as failure:
         if is_hand_off:
             raise
         return f"The agent has no result: {failure.reason}"
+    except NotFound as failure:
+        if failure.code != "NO_AGENT":
+            raise
+        if is_hand_off:
+            raise TaskFailed(failure) from None
+        return f"The agent has no result: {failure.text}"
     return result if isinstance(result, str) else encode_json(result, "the result of the agent").decode()
 
 
 def tool_name_for(agent: str, prefix: str) -> str:
     """The APIs of models accept only 64 letters, digits and underscores."""
     name = "".join(each if each.isascii() and each.isalnum() else "_" for each in public_address(agent))
-    return f"{prefix}_{name}"[:64]
+    name = f"{prefix}_{name}"
+    if isinstance(agent, Capability) and (name[64:] or selection_of(agent) or not agent.isascii()):  # two could get one name
+        return f"{name[:51]}_{_digest(agent, selection_of(agent))}"
+    return name[:64]
 
 
 def _digest(*parts: object) -> str:

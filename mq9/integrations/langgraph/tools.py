@@ -31,7 +31,7 @@ _serde: Final = JsonPlusSerializer()
 
 
 def agent_tool(agent: str, description: str, *, name: str = "", hand_off: bool = False) -> BaseTool:
-    """A tool that gives a subtask to the agent of mq9 with this name or address. With `hand_off`, its result ends the agent."""
+    """A tool that gives a subtask to this name, address or `Capability`. With `hand_off`, its result ends the agent."""
 
     async def ask(text: str) -> str:
         return await ask_agent(agent, text, is_hand_off=hand_off)

@@ -12,8 +12,9 @@ from agents.usage import deserialize_usage
 from openai.types.responses import Response, ResponseOutputMessage, ResponseOutputText
 from pydantic_core import to_jsonable_python
 
+from mq9 import Capability
 from mq9.errors import error
-from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, ask_agent
+from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, ask_agent, tool_name_for
 
 
 def step_model(model: Model, run: AgentRun, name: str | None = None) -> Model:
@@ -88,7 +89,8 @@ def _reply_with(output: list[Any], usage: Any, response_id: str | None, model: s
 
 def agent_hand_off(agent: str, description: str) -> Agent[Any]:
     """An element of `handoffs`. The agent of mq9 gets the conversation as a subtask, and its result is the final output."""
-    return Agent(name=agent, handoff_description=description, model=_AgentModel(agent))
+    name = tool_name_for(agent, "transfer_to").removeprefix("transfer_to_") if isinstance(agent, Capability) else agent
+    return Agent(name=name, handoff_description=description, model=_AgentModel(agent))
 
 
 class _AgentModel(Model):

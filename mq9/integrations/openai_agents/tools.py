@@ -46,7 +46,7 @@ _patch_results: Final[TypeAdapter[Any]] = TypeAdapter(str | ApplyPatchResult | N
 
 
 def agent_tool(agent: str, description: str, *, name: str = "") -> FunctionTool:
-    """A tool that gives a subtask to the agent of mq9 with this name or address."""
+    """A tool that gives a subtask to the agent with this name, address or `Capability`."""
 
     async def ask(text: str) -> str:
         return await ask_agent(agent, text)
