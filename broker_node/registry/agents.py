@@ -123,10 +123,9 @@ class Agent:
                 instance.seen_ms = since_ms
 
     def run_until(self, end_ms: int) -> None:
-        """Its last instance lapses at this time, whatever the intervals of its card are."""
+        """One of its instances runs until this time, whatever the intervals of its card are."""
         self.expires_ms = max(self.expires_ms, end_ms)
-        if self.offline_ms != _NEVER:
-            self.offline_ms = end_ms
+        self.offline_ms = max(self.offline_ms, end_ms)
 
     def status_at(self, now_ms: int) -> str:
         """The reported status, unless heartbeats are missing, or nothing shows that the agent still runs."""

@@ -49,6 +49,7 @@ class Instances:
         current: Callable[[str], Registration | None],
     ) -> None:
         """`current` returns the newest accepted registration of a name."""
+        self.limit = AGENT_INSTANCES_MAX  # for each agent
         self._table = table
         self._store = store
         self._heartbeat_s = default_heartbeat_s
@@ -110,15 +111,17 @@ class Instances:
             self._account(change, roster)
         raise error("AGENT_NOT_FOUND")
 
-    def renew(self, change: Change, instance: Instance, report: Report, presence: Presence) -> None:
-        """Its row changes only with its status or its intervals."""
-        instance.seen_ms = change.now_ms
+    def renew(self, change: Change, instance: Instance, report: Report, presence: Presence) -> bool:
+        """Returns whether its status or its intervals have changed. Otherwise this needs no row and no other instance."""
+        instance.seen_ms = change.agent.last_seen_ms = change.now_ms
         if not instance.presence.is_connected:
             instance.presence = presence
         is_same = (instance.status, instance.heartbeat_s, instance.ttl_s) == (report.status, report.heartbeat_s, report.ttl_s)
         if not is_same and (card := self._card_of(change.agent, instance)) is not None:
             self._write(change, instance, _as_reported(card, report))
         instance.program = stored_label(report, "program") or instance.program
+        change.agent.run_until(instance.runs_until_ms(self._heartbeat_s, change.now_ms))
+        return not is_same
 
     def unregister(self, change: Change, body: AgentBody, presence: Presence) -> bool:
         """End the instance that this UNREGISTER means, if another one runs. False: the agent ends. Raises AGENT_NOT_FOUND."""
@@ -216,10 +219,10 @@ class Instances:
         return instance or self._add(change, roster, instance_id, is_newest=True)
 
     def _add(self, change: Change, roster: Roster, instance_id: str, *, is_newest: bool) -> Instance:
-        if len(roster.by_id) >= AGENT_INSTANCES_MAX:
+        if len(roster.by_id) >= self.limit:
             lapsed = [each for each in roster.by_id.values() if not each.has_card]
             if not lapsed:
-                raise error("LIMIT_EXCEEDED", reason=f"{AGENT_INSTANCES_MAX} instances run this agent")
+                raise error("LIMIT_EXCEEDED", reason=f"{self.limit} instances run this agent")
             self._remove(change, roster, min(lapsed, key=lambda each: each.seen_ms))
         return roster.add(instance_id, change.now_ms, is_newest=is_newest)
 

@@ -32,6 +32,9 @@ from broker_node.registry.background import Background, MakeEmbedder
 from broker_node.registry.clients import NOBODY, AgentSpace, MailboxOwner, OnMailboxOwner, Registrant
 from broker_node.registry.commits import Commit, CommitOf, log_failure
 from broker_node.registry.discovery import Discovery, OnReply
+from broker_node.registry.fit.query import FitQuery, OnFit
+from broker_node.registry.fit.search import fit_here
+from broker_node.registry.flatten import check_skills
 from broker_node.registry.held_names import HeldNames, is_owner, name_order, refusal
 from broker_node.registry.instances import Change, Instances
 from broker_node.registry.jobs import IndexJob, LoadJob, RemoveJob
@@ -274,6 +277,7 @@ class Registry:
     def register(self, payload: bytes, done: OnRegistered, client: Registrant = NOBODY) -> None:
         """Add or replace an agent. Raises if the request is wrong; later errors go to `done`."""
         body = parse_agent(payload, names=client.names)
+        check_skills(body.fields)
         self._prepare_slot(body.name)
         commit = self._commit_for(self._key(body.name))
         now_ms = self.expire()
@@ -355,9 +359,8 @@ class Registry:
         if instance is None or (roster := agent.roster) is None:
             self._stage_report(change, report, done)
             return
-        self.instances.renew(change, instance, report, client.presence)
-        agent.last_seen_ms = now_ms
-        if self._settle(change, done):
+        is_due = self.instances.renew(change, instance, report, client.presence) or roster.due_ms <= now_ms
+        if is_due and self._settle(change, done):
             done = log_failure
         if (shown := roster.shown or instance) is instance:
             self._stage_report(change, report, done)
@@ -441,6 +444,10 @@ class Registry:
         params = parse_discover(payload, visibility)
         self.expire()
         self.discovery.discover(params, connection_id, done, account or f"#{connection_id}")
+
+    def fit(self, query: FitQuery, done: OnFit) -> None:
+        """Find the agents that fit a description."""
+        fit_here(self, query, done)
 
     def find(self, mailbox: str) -> Agent:
         """The agent with this name or, if there is none, with this mailbox. Raises AGENT_NOT_FOUND."""
@@ -747,7 +754,8 @@ class Registry:
         done(failure)
 
     def _refresh(self, agent: Agent) -> None:
-        agent.expect_heartbeat(self._settings.agent_heartbeat_s, agent.last_seen_ms)
+        shown = agent.roster.shown if agent.roster is not None else None
+        agent.expect_heartbeat(self._settings.agent_heartbeat_s, agent.last_seen_ms if shown is None else shown.seen_ms)
         now_ms = self._clock.wall_ms()
         if agent.roster is not None:
             agent.run_until(self.instances.runs_until_ms(agent.roster, now_ms))

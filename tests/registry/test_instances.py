@@ -10,7 +10,7 @@ import pytest
 
 from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error, NotFound
-from mq9.limits import AGENT_INSTANCE_PLACE_S, AGENT_INSTANCES_MAX
+from mq9.limits import AGENT_INSTANCE_PLACE_S
 from tests.registry.broker import RegistryBroker
 from tests.registry.conftest import MakeBroker
 
@@ -147,10 +147,10 @@ def test_card_from_before_the_owner_never_returns(broker: RegistryBroker) -> Non
     assert shown(broker, status="any") == []
 
 
-@pytest.mark.slow
 def test_instances_are_limited_and_lapsed_ones_make_room(make_broker: MakeBroker) -> None:
     broker = make_broker(None)
-    start(broker, *map(str, range(AGENT_INSTANCES_MAX)))
+    broker.registry.instances.limit = 3
+    start(broker, "a", "b", "c", "a")
     with pytest.raises(Mq9Error, match="instances run this agent"):
         start(broker, "more")
     wait(broker, 30)

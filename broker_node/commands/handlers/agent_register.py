@@ -13,6 +13,7 @@ from broker_node.registry.requests import AgentBody, parse_agent
 from mq9.access.principal import OPERATOR_NAME
 from mq9.access.tenants import check_agent
 from mq9.errors import Mq9Error, error
+from mq9.limits import AGENT_INSTANCES_OVERDRAFT_MAX
 from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.replies import success
 
@@ -83,8 +84,10 @@ def _wait_for_keys(request: Request, payload: bytes) -> None:
 def _may_overdraw(request: Request, body: AgentBody) -> bool:
     """Whether the agent may start beyond its quota or the disk reserve: only it can work off its backlog."""
     registry, partition, size = request.broker.registry, request.partition, len(request.payload)
-    is_known = body.name in registry.table.by_name or registry.hold_of(body.name) is not None
-    if is_known and size <= _SMALL_CARD_BYTES:
+    agent = registry.table.by_name.get(body.name)
+    is_known = agent is not None or registry.hold_of(body.name) is not None
+    has_many = agent is not None and agent.instance_count >= AGENT_INSTANCES_OVERDRAFT_MAX
+    if is_known and not has_many and size <= _SMALL_CARD_BYTES:
         return True
     is_worker = is_known or "instance" in body.fields
     return is_worker and partition.mailboxes.room.has_storage_overdraft(partition.durable, request.account.name, size)
@@ -96,7 +99,8 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
 
     def on_registered(failure: Mq9Error | None, mailbox: str) -> None:
         broker.counters.agents_registered += failure is None
-        request.finish(failure, success(mailbox=mailbox, **{key: text for key, text in signature.items() if text}))
+        fields = {key: text for key, text in signature.items() if text} | broker.registry.instances.summary(body)
+        request.finish(failure, success(mailbox=mailbox, **fields))
 
     def register(failure: Mq9Error | None) -> None:
         try:
