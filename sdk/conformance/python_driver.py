@@ -92,9 +92,9 @@ def error(failure: BaseException) -> dict[str, Any]:
     if isinstance(failure, mq9.Mq9Error):
         answer |= {"code": failure.code, "retryable": failure.retryable}
         answer["kind"] = next(kind.__name__ for kind in type(failure).__mro__ if hasattr(mq9, kind.__name__))
+        answer["text"] += "".join(f"; {note}" for note in getattr(failure, "__notes__", ()))
     if candidates := getattr(failure, "candidates", ()):
         answer["candidates"] = candidates
-        answer["text"] += "".join(f"; {note}" for note in getattr(failure, "__notes__", ()))
     return answer
 
 
