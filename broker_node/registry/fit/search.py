@@ -53,7 +53,7 @@ class ShareSearch:
         now_ms, table = registry.expire(), registry.table
         visible = table.visible(query.visibility)
         if query.prefix or query.owner or query.verified or query.tags:
-            search.only = [agent.doc for agent in table.matching(self._filters, now_ms, visible)]
+            search.only = [agent.doc for agent in table.matching(self._filters, now_ms, visible, with_stopped=True)]
         elif visible is not None:
             search.only = list(visible.values())
         if not len(table if search.only is None else search.only):
@@ -94,7 +94,7 @@ class ShareSearch:
         return [
             Match(self._candidate(agent, evidence, now_ms), evidence)
             for doc, evidence in result.found.items()
-            if (agent := table.by_doc.get(doc)) and table.matches(agent, self._filters, now_ms)
+            if (agent := table.by_doc.get(doc)) and table.matches(agent, self._filters, now_ms, with_stopped=True)
         ]
 
     def _candidate(self, agent: Agent, evidence: Evidence, now_ms: int) -> Candidate:
