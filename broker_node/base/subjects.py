@@ -16,6 +16,7 @@ COMMAND_PREFIX: Final = b"$mq9.AI."
 SEND_PREFIX: Final = COMMAND_PREFIX + b"MSG.SEND."
 DONE_PREFIX: Final = COMMAND_PREFIX + b"MSG.DONE."  # for the outcomes of the messages of windows
 FROM_PEER: Final = b"$mq9.IN."  # in place of COMMAND_PREFIX, so that no client can use it: the link has written the headers
+ROUTED_PREFIX: Final = b"$mq9.ROUTED.MSG.SEND."  # the same for a task whose header says why a broker has chosen this mailbox
 BURSTS: Final = (SEND_PREFIX, COMMAND_PREFIX + b"MSG.ACK.")  # consecutive requests are processed together
 PUBLIC_LIST: Final = b"$mq9.AI.PUBLIC.LIST"
 

@@ -8,11 +8,14 @@ from typing import Protocol
 import msgspec
 
 from broker_node.base.callbacks import Done
+from broker_node.commands.routing.in_flight import InFlight
 from broker_node.mailbox.reports.flows import OnFlows
 from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.writing.mixed_sends import MixedSends
+from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.registry.clients import OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
+from broker_node.registry.fit.query import FitQuery, OnFit
 from broker_node.registry.registry import OnRegistered
 from broker_node.registry.visibility import Visibility
 from mq9.errors import Mq9Error
@@ -48,11 +51,11 @@ class Agents(Protocol):
     def discover(self, payload: bytes, owner: int, done: OnReply, account: str, visibility: Visibility) -> None:
         """Find agents of all brokers: `done(None, reply)` or `done(error, b"")`, at once or later. Raises for wrong requests.
 
-        To select an agent for a task, send `{"semantic": text, "limit": 5}`. `agents` in the reply then contains only
-        agents that can be used: registered, not revoked, not offline, and with the minimum score; the best first. Each has
-        `name`, `score`, `status`, and as `mailbox` the public address. A SEND to it succeeds even if the agent has not
-        created its mailbox. `partial` is true if some brokers did not reply. `owner` is the id of the client.
+        `partial` is true if some brokers did not reply. `owner` is the id of the client.
         """
+
+    def fit(self, query: FitQuery, done: OnFit) -> None:
+        """Find the agents of all brokers that can do something. `done` is called once, also with an error."""
 
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
         """Who owns the mailbox of an agent, which does not exist yet; None if no agent has this mailbox.
@@ -71,6 +74,13 @@ class AllBrokers(Protocol):
     @property
     def agents(self) -> Agents:
         """The commands about agents."""
+
+    @property
+    def routed(self) -> InFlight:
+        """The messages for which this broker has chosen an agent, and that are not stored yet."""
+
+    def request_slot(self, slot: int, subject: bytes, body: bytes, done: ReplyDone) -> None:
+        """In a cluster: send a request to the leader of a slot. It is repeated if a connection breaks."""
 
     def read_flows(self, done: OnFlows) -> None:
         """Sum the flows of tasks of all brokers."""

@@ -19,7 +19,8 @@ from math import inf
 from broker_node.access.control import ClientAccess
 from broker_node.commands.registrants import names_of
 from broker_node.commands.request import Command, Permission, Request, Route, Scope, address_in
-from broker_node.commands.sends import headers_block, payload_bytes
+from broker_node.commands.routing.need import is_for_capability
+from broker_node.commands.send_items import headers_block, payload_bytes
 from broker_node.commands.visibility import AGENTS, visibility_of
 from broker_node.mailbox.model import HIDDEN_PREFIX
 from broker_node.mailbox.writing.admission import check_item, check_send, needs_grants, priority_in
@@ -27,7 +28,7 @@ from broker_node.pubsub.client import Client
 from broker_node.registry.requests import RESTRICTED, parse_agent
 from mq9.access.grants import Decision
 from mq9.errors import Mq9Error, error
-from mq9.features import RESTRICTED_FIELDS
+from mq9.features import RESTRICTED_FIELDS, ROUTING
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.priority import NAMES, WORDS, tier_of
@@ -49,9 +50,17 @@ def authorize(request: Request, *, is_known: bool = False) -> None:
             check_send(access, address, request.header, len(request.payload), is_owner=bool(route.owner_hash))
         # JSON can contain the name of the field with escapes.
         if request.command.has_sends and (b'"sends"' in request.payload or b"\\" in request.payload):
-            for item in decode(sends_decoder, request.payload).sends or ():
-                check_item(access, split_token(item.to.encode())[0], headers_block(item.headers), payload_bytes(item))
+            _check_sends(request, access)
     request.is_authorized = True
+
+
+def _check_sends(request: Request, access: ClientAccess) -> None:
+    """The leader checks an item for a capability when it has chosen the mailbox: see routing/items.py."""
+    for item in decode(sends_decoder, request.payload).sends or ():
+        if not is_for_capability(item):
+            check_item(access, split_token(item.to.encode())[0], headers_block(item.headers), payload_bytes(item))
+        elif request.broker.feature_level < ROUTING:
+            raise error("UNAVAILABLE", reason="subtasks and `sends` for a capability need the newest release on all brokers")
 
 
 def authorize_message(request: Request, address: bytes) -> None:

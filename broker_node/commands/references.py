@@ -182,13 +182,16 @@ def _check_caller(request: Request, mailbox: Mailbox, task: bytes) -> None:
 def find_object(request: Request, offer: Offer, acknowledged: int, then: Callable[[], None]) -> None:
     """Give a prepared element of `sends` its object, and call `then`; or reject the request.
 
-    The object is an upload in the mailbox that gets the message, or that of the `acknowledged` message.
+    The object is an upload in the mailbox that gets the message, or that of the `acknowledged` message. For a capability,
+    the upload is in the mailbox of the request.
     """
     named, mailbox = parse_named(request, offer.options.reference), offer.source
     inquiry = _inquiry(request, offer.address, named, offer.options.idempotency_id)
+    if offer.is_upload_in_source:
+        inquiry = msgspec.structs.replace(_inquiry(request, mailbox.address, named, b""), is_shared=True)
     link = request.partition.tasks.inputs.link_of_delivered(mailbox, acknowledged)
     if link is not None and link.digest == object_digest(link.address, named.id):
-        inquiry = msgspec.structs.replace(inquiry, address=link.address, link=link)
+        inquiry = msgspec.structs.replace(inquiry, address=link.address, link=link, is_shared=False)
 
     def on_found(failure: Mq9Error | None, found: ObjectReply) -> None:
         try:

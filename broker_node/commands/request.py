@@ -16,7 +16,7 @@ from typing import ClassVar, Final, NamedTuple, Protocol
 
 import msgspec
 
-from broker_node.access.control import AccessControl, Need
+from broker_node.access.control import AccessControl, ClientAccess, Need
 from broker_node.access.injection_scores import InjectionScores
 from broker_node.base import dialect
 from broker_node.base.counters import Counters, Durations
@@ -225,6 +225,11 @@ class Request:
         return self.names.prefix
 
     @property
+    def access(self) -> ClientAccess | None:
+        """The grants of the client, also on another broker than its own. None: it may do everything."""
+        return self.client.access or self.broker.access.access_of_author(self.author)
+
+    @property
     def account(self) -> Principal:
         """Who pays for what the request creates, and for the time that it takes. SEND and ACK need no account."""
         return self.client.account if self.command.burst is None else NO_ACCOUNT
@@ -359,6 +364,11 @@ class Request:
         self.broker.audit.add(event, getattr(self, "partition", None))
 
     # --- For brokers that forward the request ---------------------------------------------------------------------
+
+    def on_ended_elsewhere(self, result: bytes) -> None:
+        """The other broker has no reply for the client. Only a SEND has a `result`."""
+        if self.span is not None:
+            self.span.on_reply(b"", result)
 
     @property
     def actor(self) -> Actor | None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import binascii
-import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -15,19 +12,19 @@ from broker_node.base.callbacks import Done
 from broker_node.commands.quarantine import admit_then
 from broker_node.commands.references import find_input_files, find_object
 from broker_node.commands.request import Request
+from broker_node.commands.routing.items import ItemRouter, RoutedItem
+from broker_node.commands.routing.need import is_for_capability
+from broker_node.commands.send_items import has_line_end, headers_block, item_payload
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.writing.admission import SENDS, SESSION_COPY, NewMessage, Offer, Origin, admit, copy_for_session, prepare
 from broker_node.mailbox.writing.sends import without_delay
 from mq9.errors import Mq9Error, error
-from mq9.limits import HEADERS_BYTES_MAX, SENDS_MAX, TASK_FILES_MAX
+from mq9.limits import SENDS_MAX, TASK_FILES_MAX
 from mq9.protocol.address import new_secret, split_token
 from mq9.protocol.headers import with_task
-from mq9.protocol.replies import BASE64, TEXT
 from mq9.protocol.requests import SendItem, decode
 
-_is_name: Final = re.compile(r"[!-9;-~]+").fullmatch
 _KEPT_HEADERS: Final = (b"mq9-context", b"mq9-schedule", b"mq9-cleanup")  # in the JSON of a dead letter that returns
-_has_line_end: Final = re.compile(r"[\r\n]").search
 
 
 class RedriveRequest(msgspec.Struct):
@@ -60,6 +57,11 @@ def commit_with_sends(
         return
     if len(items) > SENDS_MAX:
         raise error("INVALID_REQUEST", reason=f"more than {SENDS_MAX} sends")
+    router = ItemRouter(request)
+
+    def on_committed(tasks: list[str], failure: Mq9Error | None) -> None:
+        router.close()
+        done(tasks, failure)
 
     def commit(sends: list[NewMessage]) -> None:
         transfers = tuple([transfer for each in sends for transfer in with_copy(request, mailbox, each)])
@@ -74,9 +76,16 @@ def commit_with_sends(
             change(finish)
 
         is_of_task = not acknowledged
-        request.partition.sends.commit_with(mailbox, transfers, request_id, apply, partial(done, tasks), is_accepted=is_of_task)
+        finish = partial(on_committed, tasks)
+        request.partition.sends.commit_with(mailbox, transfers, request_id, apply, finish, is_accepted=is_of_task)
 
-    admit_with_objects(request, [offer_of(SENDS, request, mailbox, item) for item in items], acknowledged, commit)
+    def offer(addressed: Sequence[SendItem]) -> None:
+        admit_with_objects(request, [offer_of(SENDS, request, mailbox, item) for item in addressed], acknowledged, commit)
+
+    if any(map(is_for_capability, items)):
+        router.route(items, offer)
+    else:
+        offer(items)
 
 
 def _allows_new(request: Request) -> bool:
@@ -117,45 +126,23 @@ def with_copy(request: Request, mailbox: Mailbox, message: NewMessage) -> list[T
 
 def offer_of(origin: Origin, request: Request, mailbox: Mailbox, item: SendItem) -> Offer:
     """The prepared message of an item. Raises an Mq9Error."""
-    if _has_line_end(item.to):  # a message for a quarantine has the address in a header, and nobody looks for this mailbox
+    if has_line_end(item.to):  # a message for a quarantine has the address in a header, and nobody looks for this mailbox
         raise error("INVALID_ADDRESS", reason="an address in sends contains a line end")
     address, author = split_token(item.to.encode())[0], request.author
     offer = Offer(origin, mailbox, address, headers_block(item.headers), b"", item_payload(item), author=author, request=request)
+    if isinstance(item, RoutedItem):
+        offer.choice, offer.is_upload_in_source = item.choice, True
     options = prepare(request.partition.mailboxes, offer)
     if options.task:
         task = new_secret()
         offer.opening = TaskOpening(
-            task, options.session, options.alternatives, options.start_within_ms, author=author, is_by_grant=True
+            task,
+            options.session,
+            options.alternatives,
+            options.start_within_ms,
+            author=author,
+            is_by_grant=True,
+            choice=offer.choice,
         )
         offer.header = with_task(without_delay(offer.header) if options.delay_ms else offer.header, task)
     return offer
-
-
-def item_payload(item: SendItem) -> bytes:
-    """The payload of a message. Raises INVALID_REQUEST."""
-    if item.encoding in (None, TEXT):
-        return item.payload.encode()
-    if item.encoding == BASE64:
-        try:
-            return base64.b64decode(item.payload, validate=True)
-        except (binascii.Error, ValueError):
-            raise error("INVALID_REQUEST", reason="a payload in sends is not base64") from None
-    raise error("INVALID_REQUEST", reason="encoding must be text or base64")
-
-
-def payload_bytes(item: SendItem) -> int:
-    """The size of the payload of a message."""
-    return len(item.payload) * 3 // 4 if item.encoding == BASE64 else len(item.payload.encode())
-
-
-def headers_block(headers: dict[str, str] | None) -> bytes:
-    """The NATS header block with these headers; empty if there are none. Raises INVALID_REQUEST."""
-    if not headers:
-        return b""
-    lines = [f"{name}: {value}" for name, value in headers.items()]
-    if not all(map(_is_name, headers)) or any(map(_has_line_end, headers.values())):
-        raise error("INVALID_REQUEST", reason="a header in sends contains an invalid character")
-    header = "\r\n".join(["NATS/1.0", *lines, "", ""]).encode()
-    if len(header) > HEADERS_BYTES_MAX:
-        raise error("INVALID_REQUEST", reason=f"the headers of a message in sends are longer than {HEADERS_BYTES_MAX} bytes")
-    return header

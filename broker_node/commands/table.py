@@ -15,6 +15,7 @@ from broker_node.commands.handlers import (
     agent_register,
     agent_report,
     agent_resolve,
+    agent_route,
     agent_send,
     agent_unregister,
     audit_read,
@@ -131,6 +132,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         agent_discover.handle, _S.BROKER, _P.RECEIVE, b"$agents", _R.ALWAYS, error_fields={"agents": [], "total": 0}
     ),
     (b"AGENT", b"RESOLVE"): Command(agent_resolve.handle, _S.BROKER, None, repeat=_R.ALWAYS),  # its result decides on the grant
+    (b"AGENT", b"ROUTE"): Command(agent_route.handle, _S.BROKER, _P.RECEIVE, b"$agents", _R.ALWAYS),
     (b"AGENT", b"SEND"): Command(agent_send.handle, _S.BROKER, _P.RECEIVE, b"$agents"),
     (b"ACCESS", b"CHECK"): Command(access_check.handle, _S.BROKER, None),
     (b"ACCESS", b"GET"): Command(access_get.handle, _S.BROKER, _P.MANAGE, b"$access"),

@@ -17,6 +17,7 @@ from msgspec import Raw
 
 from broker_node.commands.registrants import PREFIXED
 from broker_node.commands.request import Broker, Request, Route
+from broker_node.commands.routing.need import TENANT, is_for_capability
 from broker_node.pubsub.client import Client
 from broker_node.registry.requests import URI_PREFIX, address_in_card
 from mq9.access.tenants import Names, inbox_prefix
@@ -42,7 +43,7 @@ _FULL_ALREADY: Final = ("AUDIT.READ", "TENANT.STATE", "MSG.DONE")  # two name a 
 # In replies: the fields with addresses or names, and those that contain such fields. Others can have data of users.
 _SHOWN: Final = frozenset((
     "mail_address", "mail_id", "mailbox", "agent", "dead_letter", "session", "moved_to", "addresses",
-    "agents", "mailboxes", "tasks", "nodes", "parent", "questions", "parts",
+    "agents", "mailboxes", "tasks", "nodes", "parent", "questions", "parts", "routing", "candidates",
 ))  # fmt: skip
 _SHOWN_OF_AGENT: Final = frozenset(("name", "mailbox", "mailbox_uri", "agent_id", "report"))
 
@@ -202,6 +203,8 @@ class Tenant:
             if item.headers:
                 lists = {name: text for name, text in item.headers.items() if name.lower() in _HEADERS}
                 item.headers |= {name: _map_list(self._address, text) for name, text in lists.items()}
+            if is_for_capability(item):
+                item.headers = {**(item.headers or {}), TENANT: self.name}
         return {"sends": items}
 
 

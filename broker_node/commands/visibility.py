@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker_node.access.control import ClientAccess
 from broker_node.registry.visibility import PUBLIC, Patterns, Rule, Visibility
 from mq9.access.principal import OPERATOR_NAME
+from mq9.protocol.routing import Routing
 
 AGENTS: Final = b"$agents"
 
@@ -24,6 +27,12 @@ def visibility_of(access: ClientAccess | None) -> Visibility:
 def may_find(access: ClientAccess | None, name: str) -> bool:
     """Whether the client may find the agent with this name."""
     return access is None or _rule(access, "receive", AGENTS).permits(name)
+
+
+def visible_routing(access: ClientAccess | None, routing: Routing) -> Routing:
+    """A recorded decision without the other candidates that this reader may not find."""
+    visible = [each for each in routing.candidates if each.agent == routing.agent or may_find(access, each.agent)]
+    return replace(routing, candidates=tuple(visible))
 
 
 def only_recipients(visibility: Visibility, access: ClientAccess | None, root: bytes = b"") -> Visibility:

@@ -35,7 +35,7 @@ from broker_node.commands.names import resolve as resolve_name
 from broker_node.commands.quarantine import admit_or_hold, admit_then
 from broker_node.commands.request import Broker as CommandHost
 from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope, id_in, id_owner
-from broker_node.commands.sends import headers_block, item_payload
+from broker_node.commands.send_items import headers_block, item_payload
 from broker_node.commands.table import Commands
 from broker_node.commands.table import resolve as find_route
 from broker_node.commands.tenants import Tenant

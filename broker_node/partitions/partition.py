@@ -32,6 +32,7 @@ from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.reports.description import describe, describing_rows, summarize
 from broker_node.mailbox.reports.listing import Page
 from broker_node.mailbox.reports.waiting import Obstacle
+from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.tasks.answers import Answers
 from broker_node.mailbox.tasks.eviction import Eviction
 from broker_node.mailbox.tasks.pressure import Pressure
@@ -148,13 +149,14 @@ class Partition:
         self._id_mover = IdMover(self.mailboxes)
 
         # mailbox/tasks/ and mailbox/context/, and the changes that can concern a task.
-        self.tasks = Tasks(self.writer, self.transfers)
+        self.pins = Pins(self.mailboxes)
+        self.tasks = Tasks(self.writer, self.transfers, self.pins)
         self.contexts = Contexts(self.writer, self.transfers, host)
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
         self.answers = Answers(self.mailboxes, self.tasks, self.sends)
         self.dead_letters = DeadLetters(self.ack_processor, self.deleter, self.transfers, self.tasks)
         self.pressure: Pressure = Pressure(self.mailboxes, self.retention, Eviction(self.mailboxes, self.tasks))
-        self.reclaimer = Reclaimer(self.writer, self.archiver, self.tasks, self.pressure)
+        self.reclaimer = Reclaimer(self.writer, self.archiver, self.tasks, self.pressure, pins=self.pins)
 
         # v1/.
         self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)

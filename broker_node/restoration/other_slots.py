@@ -28,8 +28,11 @@ from broker_node.storage.layout import (
     mailbox_id,
     mailbox_key,
     mailbox_range,
+    name_in_pin_key,
     pack_u64,
+    pin_key,
     sequence_key,
+    slot_of,
     unpack_expiry_key,
     unpack_u64,
 )
@@ -66,6 +69,11 @@ def change_slots(
     if time := source.payload(Table.META, TIME_KEY):
         target.put_payload(Table.META, TIME_KEY, time)
     target.flush()
+
+
+def _of_pin(key: bytes) -> bytes:
+    name = name_in_pin_key(key)
+    return pin_key(slot_of(name), name)
 
 
 class _NewKeys:
@@ -114,6 +122,8 @@ class _NewKeys:
             yield self._with_new_id(key)
         elif table in _COMBINED_LATER:
             yield key
+        elif table == Table.STEP:
+            yield _of_pin(key)
         elif table == Table.OBJECT:
             yield key[9:11] + key[2:]  # the digest begins with the slot
         elif table in self._rules:
@@ -126,6 +136,8 @@ class _NewKeys:
         time_ms, kind, target = unpack_expiry_key(key)
         if not is_of_slot(target):
             target = self._with_new_id(target)
+        if kind == ExpiryKind.PIN:
+            target = _of_pin(target)
         if kind == ExpiryKind.MAILBOX:
             target = target[:8] + mailbox_key(target[10:])
         return expiry_key(int.from_bytes(target[:2]), time_ms, kind, target)

@@ -92,6 +92,7 @@ class ExpiryKind(IntEnum):
     TOMBSTONE = 14  # mailbox u64 | task id
     OPENED = 15  # the STEP key
     KEEP_CHANGE = 16  # the TASK_ORDER key of the next task that gets a new time
+    PIN = 17  # the STEP key
 
 
 class TaskRow(IntEnum):
@@ -133,6 +134,7 @@ class StepRow(IntEnum):
     LATEST_TURN = 8
     TOMBSTONE = 9
     OPENED = 10  # see mailbox/writing/opened_tasks.py
+    PIN = 11  # of a slot, and not of a mailbox: see mailbox/routing/pins.py
 
 
 class Direction(IntEnum):
@@ -199,6 +201,16 @@ def mailbox_key(address: bytes, slot: int | None = None) -> bytes:
 
 
 agent_key = mailbox_key  # AGENT and AGENT_VECTOR keys have the same form, with the agent name
+
+
+def pin_key(slot: int, name: bytes) -> bytes:
+    """STEP key of a pin. Also on a single server, `slot` is that of the name."""
+    return _IDS.pack(slot << SEQUENCE_BITS, StepRow.PIN) + name
+
+
+def name_in_pin_key(key: bytes) -> bytes:
+    """The inverse of `pin_key`."""
+    return key[_IDS.size :]
 
 
 def account_key(name: str, slot: int | None) -> bytes:

@@ -9,6 +9,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
+import msgspec
 
 from mq9.cli import output
 from mq9.cli.command import Session, command, own_mailbox
@@ -16,6 +17,7 @@ from mq9.cli.parameters import option
 from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields, span_text, usage_text
 from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line
 from mq9.errors import Mq9Error
+from mq9.protocol.routing import Routing
 from mq9.protocol.task_states import ENDED
 
 if TYPE_CHECKING:
@@ -25,7 +27,7 @@ app = click.Group()
 
 FIRST_LINES: Final = 20  # of a timeline with many steps
 LAST_LINES: Final = 60
-_DETAILS: Final = ("agent", "key", "parent", "dead_letter", "attempts", "cleanup", "cleanup_of", "trimmed")
+_DETAILS: Final = ("agent", "key", "parent", "dead_letter", "attempts", "cleanup", "cleanup_of", "trimmed", "routing")
 
 
 @command(app, "show")
@@ -100,9 +102,11 @@ def question_text(question: Question) -> str:
 
 def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
     parent, address = details.get("parent"), status.id.rpartition("/")[0]
+    routing = msgspec.convert(details.get("routing"), Routing | None)
     optional = {
         "due": status.due_ms and output.time_text(status.due_ms / 1000), "waiting": status.waiting,
         "input": details["input"] is not None and as_text(details["input"]), "agent": details.get("agent"),
+        "routed": routing and str(routing), "passed over": routing and ", ".join(map(str, routing.candidates[1:])),
         "fair key": details.get("key"), "parent": parent and f"{parent['mail_address']}/{parent['task']}",
         "models": status.usage and usage_text(status.usage),
         "dead letter": details.get("dead_letter", {}).get("mail_address"),

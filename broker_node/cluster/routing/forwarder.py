@@ -481,8 +481,8 @@ class Forwarder:
             if reply.outcome == ANSWER:
                 self._answered[link] = number, request
                 _respond(request, reply)
-            elif isinstance(request, Request) and request.span is not None:
-                request.span.on_reply(b"", reply.payload)
+            elif isinstance(request, Request):
+                request.on_ended_elsewhere(reply.payload)
             if slot in self.pending:
                 self.retry_slot(slot)
 

@@ -34,8 +34,11 @@ from broker_node.commands.forwardable import Forwardable, InternalRequest
 from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.names import LOOK_UP, uses_of
 from broker_node.commands.request import Request, Scope
+from broker_node.commands.routing.in_flight import InFlight
 from broker_node.mailbox.context import context
 from broker_node.mailbox.reports.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
+from broker_node.mailbox.routing.load import READ_LOAD, on_load_query
+from broker_node.mailbox.routing.pins import PIN
 from broker_node.mailbox.tasks import answers
 from broker_node.mailbox.writing import transfers
 from broker_node.partitions.partition import Partition
@@ -71,6 +74,7 @@ class MailboxRouter:
     ) -> None:
         """The router calls `on_closed` when it has rejected its requests, before the store is closed."""
         self.agents = agents
+        self.routed = InFlight()
         self.partitions_here = ServedPartitions(broker, view, self)
         self.mixed_sends = self.partitions_here.mixed_sends
         self._broker = broker
@@ -102,6 +106,8 @@ class MailboxRouter:
             READ_FLOWS: lambda _, __, done: done(None, msgspec.msgpack.encode(broker.flows.report(broker.clock.wall_ms()))),
             LOOK_UP: self._on_look_up,
             answers.ANSWER: lambda slot, body, done: self.partition(slot).answers.on_request(body, done),
+            READ_LOAD: lambda slot, body, done: on_load_query(self.partition(slot).writer, body, done),
+            PIN: lambda slot, body, done: self.partition(slot).pins.on_request(body, done),
             OLD_DEAD_LETTER: _reject_dead_letter,
         }
         self.remote_requests = RemoteRequestHandler(

@@ -1,122 +1,104 @@
-"""AGENT.SEND: store a message for the best agent that is available. The client describes what it needs."""
+"""AGENT.SEND: store a message for an agent that fits its description, or for none."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import closing
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
+from broker_node.base.coroutines import spawn, wait
+from broker_node.base.subjects import ROUTED_PREFIX, SEND_PREFIX
 from broker_node.commands.gate import authorize
-from broker_node.commands.request import Permission, Request
-from broker_node.commands.visibility import visibility_of
+from broker_node.commands.request import Request
+from broker_node.commands.routing.chooser import Chooser
+from broker_node.commands.routing.need import CHOICE, NOT_STORED, Need, parse_need
+from broker_node.mailbox.model import Choice
 from broker_node.mailbox.writing.admission import TO_AGENT
-from mq9.errors import Mq9Error, error
-from mq9.limits import ALTERNATIVES_MAX, CAPABILITY_BYTES_MAX
-from mq9.protocol.headers import has, value, with_lines, without
+from mq9.errors import Mq9Error, RequestError, error, from_reply
+from mq9.protocol.headers import with_lines, without
 from mq9.protocol.options import NEW_TASK
-from mq9.protocol.replies import success
+from mq9.protocol.routing import Reason
 
-_SUBJECT: Final = b"$mq9.AI.MSG.SEND."
-_FILTER: Final = "mq9-agent-filter"
+_NO_ROOM: Final = ("MAILBOX_FULL", "LIMIT_EXCEEDED")  # not STORAGE_FULL: another replica may have stored the message
+_FOR_ALL_AGENTS: Final = ("INVALID_HEADER", "POLICY_VIOLATION")
 
-
-class AgentFilter(msgspec.Struct, forbid_unknown_fields=True):
-    """The header mq9-agent-filter, with fields of DISCOVER. A wrong name must not send the message to just any agent."""
-
-    prefix: str | None = None
-    owner: str | None = None
-    verified: bool | None = None
-    tags: list[str] | str | None = None
-
-
-class Candidate(msgspec.Struct):
-    """An agent in the reply of DISCOVER."""
-
-    name: str
-    mailbox: str
-
-
-class Candidates(msgspec.Struct):
-    """The reply of DISCOVER."""
-
-    agents: list[Candidate]
-
-
-_candidates: Final = msgspec.json.Decoder(Candidates)
+Fields = dict[str, Any]  # of a reply
 
 
 def handle(request: Request) -> None:
     """The header mq9-capability describes the agent. Reply: that of SEND, with `agent` and `mail_address`."""
-    capability = TO_AGENT.parse(request.header).capability
-    if not 0 < len(capability) <= CAPABILITY_BYTES_MAX:
-        raise error("INVALID_HEADER", name="mq9-capability", reason=f"needs a text of up to {CAPABILITY_BYTES_MAX} bytes")
-    query = {"semantic": capability.decode("utf-8", "replace"), "limit": ALTERNATIVES_MAX + 1}
-    if has(request.header, _FILTER):
-        try:
-            query |= msgspec.structs.asdict(msgspec.json.decode(value(request.header, _FILTER), type=AgentFilter))
-        except (msgspec.MsgspecError, UnicodeError):
-            reason = 'needs JSON with prefix, owner, verified or tags, such as {"verified": true}'
-            raise error("INVALID_HEADER", name=_FILTER, reason=reason) from None
-        request.header = without(request.header, _FILTER)
-    query["prefix"] = request.names.full(str(query.get("prefix") or "")) or request.prefix
-    request.broker.agents.discover(
-        msgspec.json.encode(query),
-        request.client.id,
-        partial(_on_found, request),
-        request.account.name,
-        visibility_of(request.client.access),
-    )
+    need = parse_need(request.header, request.names, len(request.payload))
+    if not need.route_id:
+        TO_AGENT.check(need.options)
+    spawn(_deliver(request, need, Chooser(request, need)), partial(_reply, request))
 
 
-def _on_found(request: Request, failure: Mq9Error | None, reply: bytes) -> None:
-    if failure is not None:
-        request.fail(failure)
-        return
-    found = _candidates.decode(reply).agents
-    access = request.client.access
-    if access is not None:
-        found = [agent for agent in found if access.decide(Permission.SEND, agent.mailbox.encode()).is_permitted]
-    if found:
-        AgentRequest(request, found).send()
+async def _deliver(request: Request, need: Need, chooser: Chooser) -> Fields:
+    """If a mailbox refuses the message, an equally fit agent gets it."""
+    with closing(chooser):
+        while True:
+            choice = await chooser.choose()
+            routing = choice.routing
+            send = _RoutedSend(request, *_subject_and_header(request, need, chooser, choice))
+            reply: Fields = await wait(send.run)
+            if not reply["error"]:
+                return reply | {"agent": routing.agent, "mail_address": routing.mail_address}
+            failure = from_reply(reply.get("code"), reply["error"])
+            is_free = send.is_refusal(failure) and await chooser.withdraw(choice, failure)
+            if not is_free or failure.code in _FOR_ALL_AGENTS or routing.reason == Reason.CONVERSATION:
+                return reply
+
+
+def _subject_and_header(request: Request, need: Need, chooser: Chooser, choice: Choice) -> tuple[bytes, bytes]:
+    options, address = need.options, choice.routing.mail_address.encode()
+    header = without(request.header, *NOT_STORED)
+    if options.task != NEW_TASK or not chooser.has_pins:
+        return SEND_PREFIX + address, header
+    if options.alternatives:  # those of the client
+        choice = replace(choice, is_ordered=True)
+    elif not options.task_group and (others := chooser.alternatives(choice)):
+        header = with_lines(header, b"mq9-alternatives: %b\r\n" % ",".join(others).encode())
+    return ROUTED_PREFIX + address, with_lines(header, b"%b: %b\r\n" % (CHOICE.encode(), msgspec.json.encode(choice)))
+
+
+def _reply(request: Request, result: Fields | Mq9Error) -> None:
+    if isinstance(result, Mq9Error):
+        request.fail(result)
     else:
-        request.fail(error("NO_AGENT", reason="search with other words, or with DISCOVER"))
+        request.event = None  # the audit log has the SEND
+        request.respond(msgspec.json.encode(result))
 
 
-class AgentRequest(Request):
-    """A SEND to the first of several agents. If its mailbox cannot take the message, the next agent gets it."""
+class _RoutedSend(Request):
+    """A SEND with the rights of the client, whose reply returns to `_deliver`."""
 
-    __slots__ = ("_agents", "_original")
+    __slots__ = ("_done",)
 
-    def __init__(self, original: Request, agents: list[Candidate]) -> None:
-        header = original.header
-        if agents[1:] and TO_AGENT.parse(header).task == NEW_TASK:
-            alternatives = ",".join(agent.mailbox for agent in agents[1:])
-            header = with_lines(header, b"mq9-alternatives: %b\r\n" % alternatives.encode())
-        route = original.broker.route(_SUBJECT + agents[0].mailbox.encode())
-        super().__init__(original.broker, original.client, route, original.reply_to, header, original.payload)
-        self.span = original.span
-        self._original = original
-        self._agents = agents
+    def __init__(self, original: Request, subject: bytes, header: bytes) -> None:
+        broker = original.broker
+        super().__init__(broker, original.client, broker.route(subject), original.reply_to, header, original.payload)
 
-    def send(self) -> None:
-        """Process the request like one of the client."""
+    def run(self, done: Callable[[Fields], None]) -> None:
+        self._done = done
         try:
             authorize(self)
         except Mq9Error as failure:
             self.reply_error(failure)
-            return
-        self.broker.process(self)
+        else:
+            self.broker.process(self)
 
     def respond(self, payload: bytes, header: bytes = b"") -> None:
-        fields = msgspec.json.decode(payload)
-        if not fields.pop("error", ""):
-            agent, short = self._agents[0], self._original.names.short
-            payload = success(**fields, agent=short(agent.name), mail_address=short(agent.mailbox))
-        super().respond(payload, header)
+        self.end()
+        reply = payload or self.error_reply(error("UNAVAILABLE", reason="it is not known whether the message was stored, retry"))
+        self._done(msgspec.json.decode(reply))
 
-    def reply_error(self, failure: Mq9Error) -> None:
-        if self._agents[1:] and failure.code not in ("INVALID_HEADER", "POLICY_VIOLATION"):
-            AgentRequest(self._original, self._agents[1:]).send()
-        else:
-            super().reply_error(failure)
+    def on_ended_elsewhere(self, result: bytes) -> None:
+        self.respond(result)
+
+    def is_refusal(self, failure: Mq9Error) -> bool:
+        """Whether the message is certainly not stored. With a deadline, an earlier attempt may have reached another leader."""
+        return not self.deadline_s and (isinstance(failure, RequestError) or failure.code in _NO_ROOM)

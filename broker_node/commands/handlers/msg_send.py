@@ -7,15 +7,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.loops import SEND_REPLY
-from broker_node.base.subjects import FROM_PEER
+from broker_node.base.subjects import FROM_PEER, ROUTED_PREFIX
 from broker_node.commands.quarantine import admit_or_hold
 from broker_node.commands.references import attach_upload, find_input_files
 from broker_node.commands.request import Request, RequestBurst, Route
-from broker_node.mailbox.model import Mailbox
+from broker_node.commands.routing.need import CHOICE
+from broker_node.mailbox.model import Choice, Mailbox
 from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, Offer, admit, prepare
 from broker_node.mailbox.writing.delay_queue import delay_fields
 from broker_node.mailbox.writing.mixed_sends import Sender
@@ -23,6 +25,7 @@ from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
 from broker_node.partitions.partition import Partition
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
+from mq9.protocol.headers import value, without
 from mq9.protocol.options import IN_MEMORY
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
@@ -42,6 +45,9 @@ def handle(request: Request) -> None:
     offer = Offer(
         origin, mailbox, mailbox.address, header, request.reply_to, request.payload, author=request.author, request=request
     )
+    if request.subject.startswith(ROUTED_PREFIX):
+        offer.choice = msgspec.json.decode(value(header, CHOICE), type=Choice)
+        offer.header = without(header, CHOICE)
     options = prepare(mailboxes, offer)
     if options.task_group:
         if options.alternatives:

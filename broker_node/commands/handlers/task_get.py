@@ -11,6 +11,7 @@ import msgspec
 from broker_node.access.control import Need
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
+from broker_node.commands.visibility import visible_routing
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.crowding import has_backlog, is_blocked
 from broker_node.mailbox.reports.open_questions import oldest_questions, questions_mark
@@ -96,6 +97,8 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     fields = describe(task, head, request.partition.clock)
     if body.why or body.details:
         fields |= Reasons(request.partition, mailbox, is_receiver=request.is_receiver(mailbox)).fields(Task(task, head))
+        if head.opening.choice is not None:
+            fields["routing"] = visible_routing(request.access, head.opening.choice.routing)
     if body.details:
         fields |= _details(request, mailbox, Task(task, head))
     if body.queue and request.is_receiver(mailbox):

@@ -11,11 +11,13 @@ from msgspec.structs import replace
 
 from broker_node.commands.content import screen_reason
 from broker_node.commands.request import Request, id_in
+from broker_node.commands.routing.items import ItemRouter, addressed, need_of
+from broker_node.commands.routing.need import is_for_capability
 from broker_node.commands.sends import admit_with_objects, offer_of, with_copy
 from broker_node.mailbox.model import Mailbox, Transfer
 from broker_node.mailbox.tasks.overdraft import check_task_room
 from broker_node.mailbox.tasks.task_store import Task
-from broker_node.mailbox.tasks.tree import node_name
+from broker_node.mailbox.tasks.tree import latest_node, node_id, node_name
 from broker_node.mailbox.writing.admission import NewMessage, Origin
 from mq9.errors import Mq9Error, error
 from mq9.features import SUBTASKS
@@ -53,7 +55,9 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason=f"a subtask needs the fence of its parent, and a key of 1 to {KEY_BYTES_MAX} bytes")
     if outbox is not None and outbox.is_remote(address):
         raise error("INVALID_ADDRESS", reason="a subtask must be in the cluster of its parent")
-    call = _Call(request, mailbox, body, address)
+    is_routed = is_for_capability(item)
+    node = node_id(id_in(request.argument), need_of(request, item).digest if is_routed else address, body.key)
+    call = _Call(request, mailbox, body, node=node, router=ItemRouter(request))
     parent = call.parent()
     if call.reply_if_known(parent):
         return
@@ -61,11 +65,13 @@ def handle(request: Request) -> None:
         request.respond(OK)
         return
     headers = {name: value for name, value in (item.headers or {}).items() if name.lower() not in ("mq9-task", "mq9-msg-id")}
-    offer = offer_of(_ORIGIN, request, mailbox, replace(item, headers={**headers, "mq9-task": "new"}))
-    is_serial = address == mailbox.address and mailbox.definition.key_limit == 1
-    if is_serial and offer.options.fair_key == partition.tasks.inputs.options_of(mailbox, parent).get(b"fair-key"):
-        raise error("INVALID_REQUEST", reason="the subtask could never start: its parent has the only place of this fair key")
-    admit_with_objects(request, [offer], parent.head.kept_id or parent.current, call.on_admitted)
+    item = replace(item, headers={**headers, "mq9-task": "new"})
+    if not is_routed:
+        call.start([item])
+    elif (earlier := latest_node(mailbox, parent.id, node)) is not None:  # it runs again, where it has its steps
+        call.start([addressed(request, item, earlier.address.decode())])
+    else:
+        call.router.route([item], call.start)
 
 
 @dataclass(slots=True)
@@ -75,7 +81,9 @@ class _Call:
     request: Request
     mailbox: Mailbox
     body: TaskSubmitRequest
-    address: bytes  # of the child
+    node: int  # this field and the last one: of the child
+    router: ItemRouter
+    address: bytes = b""
 
     def parent(self) -> Task:
         """Raises an error unless the worker has the task now."""
@@ -84,12 +92,23 @@ class _Call:
         return tasks.get(self.mailbox, task)
 
     def reply_if_known(self, parent: Task) -> bool:
-        node = self.request.partition.tasks.subtasks.find(self.mailbox, parent, self.address, self.body.key)
+        node = self.request.partition.tasks.subtasks.find(self.mailbox, parent, self.node)
         if node is not None:
+            self.address = node.address
             self._reply(node.task, node.id, duplicate=True)
         return node is not None
 
-    def on_admitted(self, messages: list[NewMessage]) -> None:
+    def start(self, items: list[SendItem]) -> None:
+        """Admit the message of the child, which has an address."""
+        request, mailbox, parent = self.request, self.mailbox, self.parent()
+        offer = offer_of(_ORIGIN, request, mailbox, items[0])
+        self.address = offer.address
+        is_serial = offer.address == mailbox.address and mailbox.definition.key_limit == 1
+        if is_serial and offer.options.fair_key == request.partition.tasks.inputs.options_of(mailbox, parent).get(b"fair-key"):
+            raise error("INVALID_REQUEST", reason="the subtask could never start: its parent has the only place of this fair key")
+        admit_with_objects(request, [offer], parent.head.kept_id or parent.current, self._on_admitted)
+
+    def _on_admitted(self, messages: list[NewMessage]) -> None:
         sends = with_copy(self.request, self.mailbox, messages[0])
         addresses, done = [each.address for each in sends], partial(self._on_checked, sends)
         self.request.partition.transfers.check(self.mailbox, addresses, done, account=sends[0].account, is_accepted=True)
@@ -112,7 +131,7 @@ class _Call:
         assert child.opening is not None
         check_task_room(partition.writer, mailbox, parent, _NODE_BYTES)
         shown = key if screen_reason(self.request, mailbox, key) == key else ""
-        opening = partition.tasks.subtasks.add(mailbox, parent, self.address, key, replace(child.opening, key=shown))
+        opening = partition.tasks.subtasks.add(mailbox, parent, self.address, self.node, replace(child.opening, key=shown))
         if opening.task != child.opening.task:  # it runs again
             child = replace(child, header=with_task(child.header, opening.task), delay_ms=0)
         for each in [partition.transfers.hold(mailbox, each) for each in (replace(child, opening=opening), *copies)]:
@@ -121,9 +140,13 @@ class _Call:
 
     def _reply(self, task: bytes, node: int, **more: bool) -> None:
         reply = success(task=task.decode(), mail_address=self.address.decode(), node=node_name(node), **more)
-        transfers, done = self.request.partition.transfers, partial(self.request.finish, reply=reply)
+        transfers, done = self.request.partition.transfers, partial(self._on_arrived, reply)
         slot = transfers.other_slot(self.mailbox, self.address)
         if slot is None:
             self.mailbox.backend.commit.then(done)
         else:
             transfers.after_arrival(self.mailbox, slot, done)
+
+    def _on_arrived(self, reply: bytes, failure: Mq9Error | None) -> None:
+        self.router.close()
+        self.request.finish(failure, reply)

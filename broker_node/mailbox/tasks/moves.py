@@ -1,7 +1,8 @@
 """Gives a task to another agent.
 
 A task can name alternatives: mailboxes of other agents. The next one gets the task if the first one rejects it, or does
-not start it in time. The record then stays as a reference to the new place.
+not start it in time. The record then stays as a reference to the new place. If a broker has chosen the alternatives, their
+load decides.
 """
 
 from __future__ import annotations
@@ -11,7 +12,12 @@ from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.model import Mailbox, TaskOpening
+from broker_node.base.callbacks import ignore_result
+from broker_node.base.coroutines import gather, spawn
+from broker_node.mailbox.model import Choice, Mailbox, TaskOpening
+from broker_node.mailbox.routing import next_agent
+from broker_node.mailbox.routing.load import Load, ask_load
+from broker_node.mailbox.routing.pins import Follow, Pins
 from broker_node.mailbox.tasks.notes import MovedSignal, Signal
 from broker_node.mailbox.tasks.signals import latest_signals
 from broker_node.mailbox.tasks.task_rights import MOVES, may_pass_on
@@ -22,16 +28,20 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow
 from mq9.errors import Mq9Error, error
 from mq9.policy.checks import Action, violation
+from mq9.protocol.headers import has
 from mq9.protocol.options import SendOptions
+from mq9.protocol.routing import CAPABILITY
 from mq9.protocol.task_states import TaskState
 
 _RETRY_MS: Final = 5000
+_RECHECK_MS_MAX: Final = 600_000
 
 
 class Moves:
     """The tasks that leave one partition."""
 
-    def __init__(self, writer: MessageWriter, store: TaskStore, transfers: Transfers) -> None:
+    def __init__(self, writer: MessageWriter, store: TaskStore, transfers: Transfers, pins: Pins) -> None:
+        self._pins = pins
         self._writer = writer
         self._store = store
         self._transfers = transfers
@@ -41,27 +51,65 @@ class Moves:
 
     def begin(self, mailbox: Mailbox, task: Task) -> None:
         """The time of the agent here is over."""
+        choice = task.head.opening.choice
+        if choice is None and self._is_for_capability(mailbox, task):  # release 0.6 has listed agents that may not fit
+            self._stay(mailbox, task)
+            return
         task.head.start_by_ms = self._clock.wall_ms() + _RETRY_MS  # in case this process ends before the move
         self._store.change(mailbox, task, None)
-        self._move(mailbox, task)
+        if choice is None or choice.is_ordered:
+            self._move(mailbox, task)
+        else:
+            spawn(self._move_by_load(mailbox, task, choice), ignore_result)
+
+    def _is_for_capability(self, mailbox: Mailbox, task: Task) -> bool:
+        found = [self._writer.fetcher.reader.read(mailbox, *first, 0) for first in task.head.messages[:1]]
+        return any(message is not None and has(message.header, CAPABILITY) for message in found)
+
+    async def _move_by_load(self, mailbox: Mailbox, due: Task, choice: Choice) -> None:
+        opening, generation = due.head.opening, due.head.generation
+        starts = [partial(ask_load, self._writer, each) for each in (mailbox.address, *opening.alternatives)]
+        here, *others = await gather(starts)
+        task = self._if_unchanged(mailbox, due.id, generation, opening)
+        if task is None:
+            return
+        loads: dict[bytes, Load] = dict(zip(opening.alternatives, others, strict=True))
+        ranked = sorted(loads, key=lambda each: next_agent.rank(loads[each]))
+        head, now_ms = task.head, self._clock.wall_ms()
+        if head.is_rejected or next_agent.should_leave(choice, here, loads[ranked[0]]):
+            head.opening = msgspec.structs.replace(opening, alternatives=tuple(ranked))
+            self._store.change(mailbox, task, None)
+            self._move(mailbox, task)
+        else:  # with a backoff, because each task of a long backlog does this
+            head.start_by_ms = now_ms + max(opening.start_within_ms, min((now_ms - head.created_ms) // 2, _RECHECK_MS_MAX))
+            self._store.change(mailbox, task, None)
+
+    def _if_unchanged(self, mailbox: Mailbox, task_id: bytes, generation: int, opening: TaskOpening) -> Task | None:
+        """The task after a request to another broker."""
+        is_here = not self._transfers.is_closed and self._writer.mailboxes.by_id.get(mailbox.id) is mailbox
+        task = self._store.find(mailbox, task_id) if is_here and not mailbox.is_removed else None
+        return task if task is not None and (task.head.generation, task.head.opening) == (generation, opening) else None
 
     def _move(self, mailbox: Mailbox, task: Task) -> None:
         """Give the task to the next agent, if its mailbox can take messages."""
         address = task.head.opening.alternatives[0]
-        done = partial(self._on_next_checked, mailbox, task.id, task.head.generation)
+        done = partial(self._on_next_checked, mailbox, task.id, task.head.generation, task.head.opening)
         if may_pass_on(self._stops, MOVES, mailbox, task.head.opening, address):
             self._transfers.check(mailbox, (address,), done)
         else:
             done(error("FORBIDDEN", reason="the caller lacks a grant"))
 
-    def _on_next_checked(self, mailbox: Mailbox, task_id: bytes, generation: int, failure: Mq9Error | None) -> None:
-        task = None if self._transfers.is_closed or mailbox.is_removed else self._store.find(mailbox, task_id)
-        if task is None or task.head.generation != generation or (failure is not None and failure.code == "UNAVAILABLE"):
+    def _on_next_checked(
+        self, mailbox: Mailbox, task_id: bytes, generation: int, old: TaskOpening, failure: Mq9Error | None
+    ) -> None:
+        task = self._if_unchanged(mailbox, task_id, generation, old)
+        if task is None or (failure is not None and failure.code == "UNAVAILABLE"):
             return  # it has changed, or `on_due` tries again
         head = task.head
         address, *others = head.opening.alternatives
+        choice = old.choice and next_agent.moved(old.choice, address.decode("utf-8", "replace"), is_rejected=head.is_rejected)
         opening = msgspec.structs.replace(
-            head.opening, alternatives=tuple(others), generation=head.generation + 1, is_by_grant=True
+            head.opening, alternatives=tuple(others), generation=head.generation + 1, is_by_grant=True, choice=choice
         )
         offers = self._messages_for(address, mailbox, task, opening) if failure is None else []
         try:  # The conditions that count messages have counted these when the task was opened.
@@ -77,15 +125,22 @@ class Moves:
                     self._transfers.send_note(mailbox.backend, mailbox.address, address, MovedSignal(task.id, signal))
                 head.moved_to = address
                 self._store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason="another agent has the task"))
+            if choice is not None and choice.conversation:
+                self._pins.notify(Follow(choice.conversation, mailbox.name, choice.routing.mail_address))
             return
         head.opening = msgspec.structs.replace(head.opening, alternatives=tuple(others))
         if others:
             self._store.change(mailbox, task, None)
             self._move(mailbox, task)
-        else:  # the task stays here, unless its agent has rejected it
-            head.start_by_ms = 0
-            event = TaskEvent(TaskState.REJECTED, reason="no other agent can take the task") if head.is_rejected else None
-            self._store.change(mailbox, task, event)
+        else:
+            self._stay(mailbox, task)
+
+    def _stay(self, mailbox: Mailbox, task: Task) -> None:
+        """No other agent gets the task. It ends if its agent has rejected it."""
+        head = task.head
+        head.opening, head.start_by_ms = msgspec.structs.replace(head.opening, alternatives=()), 0
+        event = TaskEvent(TaskState.REJECTED, reason="no other agent can take the task") if head.is_rejected else None
+        self._store.change(mailbox, task, event)
 
     def _signals_for(self, address: bytes, mailbox: Mailbox, task: Task) -> list[Signal]:
         """The signals of the task for the next agent. Raises an Mq9Error if it may not get them."""

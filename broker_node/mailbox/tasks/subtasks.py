@@ -30,7 +30,7 @@ from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
 from broker_node.mailbox.tasks.task_store import Family, Task, TaskEvent, TaskHead, TaskStore, put_row
-from broker_node.mailbox.tasks.tree import Node, latest_node, node_id, node_of, own_node, read_nodes
+from broker_node.mailbox.tasks.tree import Node, latest_node, node_of, own_node, read_nodes
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key
@@ -59,6 +59,13 @@ def _releases_children(head: TaskHead) -> bool:
     return head.state is TaskState.COMPLETED and is_space_short
 
 
+def _limit(reason: str) -> Mq9Error:
+    """The field tells a worker that no later attempt can succeed."""
+    failure = error("LIMIT_EXCEEDED", reason=reason)
+    failure.fields["limit"] = "subtasks"
+    return failure
+
+
 class Subtasks:
     """The parents and children in one partition."""
 
@@ -81,20 +88,20 @@ class Subtasks:
     # --- The parent -----------------------------------------------------------------------------------------------
 
     @staticmethod
-    def find(mailbox: Mailbox, parent: Task, address: bytes, key: str) -> Node | None:
-        """The child with this key, unless it must start. Raises LIMIT_EXCEEDED if it cannot."""
-        head, node = parent.head, latest_node(mailbox, parent.id, node_id(parent.id, address, key))
+    def find(mailbox: Mailbox, parent: Task, child: int) -> Node | None:
+        """The child with this `node_id`, unless it must start. Raises LIMIT_EXCEEDED if it cannot."""
+        head, node = parent.head, latest_node(mailbox, parent.id, child)
         if node is not None:
             return node if node.parent_rerun_id == head.rerun_id or node.state is TaskState.COMPLETED else None
         if len(head.opening.ancestors) >= SUBTASK_DEPTH_MAX:
-            raise error("LIMIT_EXCEEDED", reason=f"{SUBTASK_DEPTH_MAX} levels of subtasks")
+            raise _limit(f"{SUBTASK_DEPTH_MAX} levels of subtasks")
         if head.family is not None and head.family.descendants >= SUBTASKS_MAX:
-            raise error("LIMIT_EXCEEDED", reason=_TOO_MANY)
+            raise _limit(_TOO_MANY)
         return None
 
-    def add(self, mailbox: Mailbox, parent: Task, address: bytes, key: str, opening: TaskOpening) -> TaskOpening:
+    def add(self, mailbox: Mailbox, parent: Task, address: bytes, child: int, opening: TaskOpening) -> TaskOpening:
         """Stage the node of a child, in the atomic block of its message. A child that runs again keeps its id."""
-        own, now_ms, child = parent.head.opening, self._clock.wall_ms(), node_id(parent.id, address, key)
+        own, now_ms = parent.head.opening, self._clock.wall_ms()
         old = latest_node(mailbox, parent.id, child)
         node = old or Node(
             id=child, parent=own.node, key=opening.key, address=address, task=opening.task, created_ms=now_ms, updated_ms=now_ms

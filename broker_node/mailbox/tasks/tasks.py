@@ -22,11 +22,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, Receipt, StorageBackend, TaskOpening, Transfer
 from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delivery, Lease, StoredDelivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.tasks.attempt_log import put_traceback
 from broker_node.mailbox.tasks.cleanups import Cleanups
 from broker_node.mailbox.tasks.events import SessionCopies
@@ -65,7 +68,7 @@ _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r
 class Tasks:
     """The tasks of one partition."""
 
-    def __init__(self, writer: MessageWriter, transfers: Transfers) -> None:
+    def __init__(self, writer: MessageWriter, transfers: Transfers, pins: Pins) -> None:
         self.store = TaskStore(writer.mailboxes, self)
         self.ranking = Ranking(writer.mailboxes, self.store)
         self.watches = TaskWatches(writer.mailboxes, self.store)
@@ -78,7 +81,7 @@ class Tasks:
         self.signals = Signals(self.store, self._waits)
         self.reruns = Reruns(writer, self.store, transfers)
         self.sessions = SessionCopies(writer.mailboxes, transfers)
-        self._moves = Moves(writer, self.store, transfers)
+        self._moves = Moves(writer, self.store, transfers, pins=pins)
         self._writer = writer
         self._fetcher = writer.fetcher
         self._clock = writer.mailboxes.clock
@@ -247,7 +250,7 @@ class Tasks:
         if child is None:
             self.open(mailbox, opening, transfer.tier, msg_id, transfer.ttl_ms)
         elif child.head.state in UNFINISHED:
-            child.head.opening = opening
+            child.head.opening = replace(opening, choice=child.head.opening.choice)
             self.reruns.begin(mailbox, child, transfer.tier, msg_id, transfer.ttl_ms)
         else:  # it need not start again, so its group only acknowledges the message
             for link in transfer.files:

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from broker_node.access.control import AccessControl, ClientAccess, Need
 from broker_node.mailbox.mailboxes import Mailboxes
-from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.model import Choice, Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.writing import screening
 from broker_node.storage.layout import owner_of_ids
 from broker_node.storage.object_rows import Link
@@ -123,7 +123,7 @@ class Origin:
 
 _NOT_IN_V1: Final = "use the SEND of the current protocol"
 _NOT_IN_SENDS: Final = "not possible in `sends`; use a SEND"
-_NO_MAILBOX: Final = "a file needs a known mailbox: find the agent with DISCOVER, and send to it"
+_NO_MAILBOX: Final = "a file needs a known mailbox: choose it with AGENT.ROUTE, and send the same mq9-route-id"
 
 CLIENT: Final = Origin(name="a SEND", permits=ALL_USES, grant=None, policy="request", is_for_source=True)
 # A SEND that a broker makes for a sender without a connection. It has cleaned the headers, and added its own.
@@ -193,6 +193,8 @@ class Offer(msgspec.Struct):
     is_prepared: bool = False
     files: tuple[Link, ...] = ()  # those in mq9-files
     beginnings: tuple[bytes, ...] = ()  # of these files, for the policy "request"
+    is_upload_in_source: bool = False  # the sender of its file did not know the address
+    choice: Choice | None = None  # for the task that a SEND opens
 
 
 class NewMessage(msgspec.Struct, frozen=True, gc=False):
@@ -209,6 +211,7 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False):
     opening: TaskOpening | None = None
     files: tuple[Link, ...] = ()
     is_held: bool = False  # it has become a dead letter, and `address` is the quarantine
+    choice: Choice | None = None
 
     def transfer(self) -> Transfer:
         """The form in which it goes to another mailbox: see `from_transfer`."""
@@ -338,6 +341,7 @@ def _admitted(offer: Offer) -> NewMessage:
         link=offer.link,
         opening=offer.opening,
         files=offer.files,
+        choice=offer.choice,
     )
 
 

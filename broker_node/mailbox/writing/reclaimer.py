@@ -17,6 +17,7 @@ from typing import Final
 from broker_node.base.scans import Scan
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.model import Mailbox, StorageBackend
+from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.tasks.keep_changes import continue_keep_change
 from broker_node.mailbox.tasks.ledger import set_tombstone, tombstone_end_ms
 from broker_node.mailbox.tasks.pressure import Pressure
@@ -60,13 +61,14 @@ _SHARD_REST_S: Final = 1.0  # after a search in a shard has found nothing: a bro
 class Reclaimer:
     """Reclaims the space of one partition. Its owner calls `step` every RECLAIM_TICK_S, and `close` once."""
 
-    def __init__(self, writer: MessageWriter, archiver: Archiver, tasks: Tasks, pressure: Pressure) -> None:
+    def __init__(self, writer: MessageWriter, archiver: Archiver, tasks: Tasks, pressure: Pressure, pins: Pins) -> None:
         self.mailboxes = mailboxes = writer.mailboxes
         self.deleter = writer.deleter
         self.archiver = archiver
         self.tasks = tasks
         self.retention = writer.retention
         self.pressure = pressure
+        self.pins = pins
         self.running: set[StorageBackend] = set()  # backends whose last deletions are not durable, or not complete
         self.expired = {backend: ExpiredRows(backend) for backend in (mailboxes.durable, mailboxes.memory)}
         self.rests_until_s: dict[StorageBackend, float] = {}
@@ -232,6 +234,8 @@ class Reclaimer:
         elif kind in _OF_MAILBOX:
             mailbox = self.mailboxes.by_mailbox_id(backend, unpack_u64(key[:8]))
             return self._expire_in(mailbox, kind, key) if mailbox is not None and not mailbox.is_removed else 0
+        elif kind == ExpiryKind.PIN:
+            self.pins.expire(key)
         elif kind == ExpiryKind.PARTS:
             return self.mailboxes.large_objects.delete_parts(backend, key)
         return 0

@@ -135,7 +135,7 @@ class Sends:
             if idempotency_id:
                 writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + writer.task_dedup_window_ms)
             mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
-            opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=message.author)
+            opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=message.author, choice=message.choice)
             self._tasks.open_new(mailbox, opening, options.tier, msg_id)
         return True
 
@@ -270,6 +270,7 @@ class Sends:
                 start_within_ms=options.start_within_ms,
                 author=message.author,
                 is_by_grant=has_grant,
+                choice=message.choice,
             )
             if options.task_group:
                 generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)

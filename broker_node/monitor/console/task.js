@@ -5,7 +5,7 @@ import { UNFINISHED } from "./states.js";
 import { Steps } from "./steps.js";
 import { ACTIONS, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
 import { treeView } from "./tree.js";
-import { badge, elapsed, facts, h, link, plural, section, set, usageText } from "./ui.js";
+import { badge, elapsed, facts, h, link, plural, section, set, table, usageText } from "./ui.js";
 import { isSealed, isSealedMessage, messageValueView, SEALED, valueView } from "./values.js";
 
 const POLL_MS = 3000; // steps, subtasks and the reason to wait change without an event of the task
@@ -33,6 +33,7 @@ export async function task({ parts: [address, id], refresh, isShown }) {
     found.trimmed && h("p.hint", "To free space, the broker has evicted the steps, signals and live output of this task."),
     steps.view(isSealedTask(found), redraw),
     found.attempts?.length > 0 && section("Attempts", found.attempts.toReversed().map(attemptView)),
+    found.routing && section("Why this agent", routingView(found.routing)),
     found.input && section("Input", messageValueView(found.input)),
     found.result !== undefined && section("Result", valueView(found.result, found.result_object || found.result_files)),
     section(
@@ -181,6 +182,24 @@ function causeView(address, { state, reason, waiting }) {
   if (!waiting || (waiting.code === "answer" && !waiting.repeated)) return null;
   const kind = isPlannedWait(waiting) ? "ok" : "warn";
   return h(`section.verdict.${kind}`, h("h2", "Why it waits"), h("p", waitingView(address, waiting)));
+}
+
+function routingView({ capability, min_confidence: threshold, reason, candidates }) {
+  const words = code => code.replaceAll("_", " ");
+  const rows = candidates.map(each => [
+    each.agent || each.mail_address,
+    each.confidence.toFixed(2),
+    String(each.backlog ?? ""),
+    words(each.verdict),
+  ]);
+  return [
+    facts([
+      ["Capability", capability],
+      ["Reason", words(reason)],
+      ["Minimum confidence", threshold.toFixed(2)],
+    ]),
+    table(["Agent", "#Confidence", "#Backlog", "Verdict"], rows),
+  ];
 }
 
 /** Each has its own id, so that `Place` replaces the buttons if the agent asks the same again. */

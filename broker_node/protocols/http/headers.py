@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import re
 from typing import Final
 
+import msgspec
+
 from broker_node.protocols.http.caller import HttpCaller
+from broker_node.protocols.http.shapes import Capability
 from mq9.errors import error
+from mq9.protocol.routing import CAPABILITY, FILTER
 
 _OWN: Final = b"mq9-header-"
 _KEY: Final = b"idempotency-key"
@@ -36,3 +41,18 @@ def message_header(caller: HttpCaller, lines: bytes = b"") -> bytes:
     if is_json and not _is_object_or_list(caller.body) and "mq9-type" not in request.headers:
         lines += b"mq9-type: json\r\n"
     return command_header(caller, lines)
+
+
+def capability_headers(wanted: Capability) -> dict[str, str]:
+    """Those that describe an agent."""
+    options = msgspec.to_builtins(wanted)
+    headers = {CAPABILITY: " ".join(options.pop("capability").split())}
+    return headers | {FILTER: json.dumps(options)} if options else headers
+
+
+def capability_lines(caller: HttpCaller, wanted: Capability) -> bytes:
+    """The same as header lines."""
+    headers = capability_headers(wanted)
+    if FILTER in headers and FILTER in caller.request.headers:
+        raise error("INVALID_HEADER", name=FILTER, reason="put all options either into this header or into the URL")
+    return "".join(f"{name}: {text}\r\n" for name, text in headers.items()).encode(errors="replace")

@@ -12,10 +12,11 @@ from aiohttp import web
 from broker_node.protocols.http import pages, shapes, steps
 from broker_node.protocols.http.caller import HttpCaller
 from broker_node.protocols.http.files import download
-from broker_node.protocols.http.headers import command_header, message_header
+from broker_node.protocols.http.headers import capability_lines, command_header, message_header
 from broker_node.protocols.http.tasks import find_task, follow, read_task, with_address
 from mq9.errors import error
 from mq9.protocol.requests import decode
+from mq9.protocol.routing import Routing
 
 _NEW_TASK: Final = b"mq9-task: new\r\n"
 _decoder: Final = cache(msgspec.json.Decoder)
@@ -59,8 +60,11 @@ async def _submit(caller: HttpCaller, _: object) -> bytes:
 
 
 async def _submit_to_best(caller: HttpCaller, query: shapes.Capability) -> bytes:
-    line = b"mq9-capability: %b\r\n" % " ".join(query.capability.split()).encode(errors="replace")
-    return await caller.run("AGENT.SEND", caller.body, message_header(caller, _NEW_TASK + line))
+    return await caller.run("AGENT.SEND", caller.body, message_header(caller, _NEW_TASK + capability_lines(caller, query)))
+
+
+async def _route(caller: HttpCaller, query: shapes.Capability) -> bytes:
+    return await caller.run("AGENT.ROUTE", b"", command_header(caller, capability_lines(caller, query)))
 
 
 class _Messages(msgspec.Struct, omit_defaults=True):
@@ -118,6 +122,9 @@ OPERATIONS: Final = (
         body=bytes,
         reply=shapes.Submitted,
         query=shapes.Capability,
+    ),
+    Operation(
+        "route", "/v1/route", "Show which agent would get a task", _route, body=None, reply=Routing, query=shapes.Capability
     ),
     Operation(
         "read", _TASK, "Read the state and the result of a task", read_task, body=None, reply=shapes.Task, query=shapes.Wait

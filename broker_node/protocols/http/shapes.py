@@ -11,6 +11,7 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 from mq9.errors import Mq9Error
 from mq9.limits import OBJECT_PARTS_MAX
 from mq9.protocol.requests import AskRequest, CreateRequest, SendItem
+from mq9.protocol.routing import Routing, RoutingCandidate
 from mq9.protocol.usage import StepUsage, Usage
 
 Text = Annotated[str, Meta(min_length=1)]
@@ -110,12 +111,19 @@ class Output(Strict):
     first: int | None = None
 
 
+class Capability(Strict):
+    capability: Annotated[Text, Meta(description="What the agent must be able to do.")]
+    tags: Annotated[str, Meta(description="Tags that the agent must have, with commas between them.")] | UnsetType = UNSET
+    min_confidence: Annotated[float, Meta(ge=0, le=1, description="No agent with a lower confidence fits.")] | UnsetType = UNSET
+    wait_for_offline: Annotated[bool, Meta(description="An offline agent can get the task.")] | UnsetType = UNSET
+
+
 class Subtask(Strict):
-    """`to` is an address, or the name of an agent. The same `key` and `to` give the same subtask in each run."""
+    """`to` is an address, the name of an agent, or a capability. The same `key` and `to` give the same subtask in each run."""
 
     fence: Text
     key: Text
-    to: Text
+    to: Text | Capability
     input: Raw
     headers: dict[str, str] = {}
 
@@ -144,10 +152,6 @@ class Cancel(Strict):
     reason: str | None = None
 
 
-class Capability(Strict):
-    capability: Annotated[Text, Meta(description="What the agent must be able to do.")]
-
-
 class Wait(Strict):
     max_wait_ms: Annotated[Count, Meta(description="Wait until the task ends, or it or a subtask asks, for up to 60000 ms.")] = 0
     after: Annotated[Count, Meta(description="Return only events with a higher generation, and wait for any such event.")] = 0
@@ -172,10 +176,11 @@ class Reply(Struct):
 
 
 class Failure(Reply):
-    """`code` is stable, and `error` is for people."""
+    """`code` is stable, and `error` is for people. `candidates` explains why no agent has got a task."""
 
     error: str
     code: str
+    candidates: list[RoutingCandidate] = []
 
 
 class Mailbox(Reply):
@@ -294,6 +299,7 @@ class Task(PageTask, kw_only=True):
     mail_address: str
     task: str
     waiting: Waiting | None = None
+    routing: Routing | None = None
 
 
 class Token(Reply):

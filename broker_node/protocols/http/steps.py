@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 
 from broker_node.protocols.http import shapes
 from broker_node.protocols.http.caller import HttpCaller
-from broker_node.protocols.http.headers import command_header
+from broker_node.protocols.http.headers import capability_headers, command_header
 from broker_node.protocols.http.tasks import find_task
 from mq9.clock import shown_ms
 from mq9.errors import TaskEnded, error
@@ -47,7 +47,10 @@ async def start_subtask(caller: HttpCaller, body: shapes.Subtask) -> bytes:
     is_text = bytes(body.input).startswith(b'"')
     payload = msgspec.json.decode(body.input, type=str) if is_text else bytes(body.input).decode()
     headers = {"mq9-type": "text" if is_text else "json", **body.headers}
-    message = {"to": await caller.address_of(body.to), "payload": payload, "headers": headers}
+    if isinstance(body.to, str):
+        message = {"to": await caller.address_of(body.to), "payload": payload, "headers": headers}
+    else:
+        message = {"to": "", "payload": payload, "headers": headers | capability_headers(body.to)}
     return await caller.on_mailbox("TASK.SUBMIT", encode({"fence": body.fence, "key": body.key, "sends": [message]}))
 
 

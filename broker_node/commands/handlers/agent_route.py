@@ -1,0 +1,36 @@
+"""AGENT.ROUTE: the agent that AGENT.SEND would choose, and why. It sends nothing."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+from msgspec.structs import asdict
+
+from broker_node.base.coroutines import spawn
+from broker_node.commands.request import Request
+from broker_node.commands.routing.chooser import Chooser, Purpose
+from broker_node.commands.routing.need import parse_need
+from broker_node.commands.visibility import visible_routing
+from mq9.errors import Mq9Error
+from mq9.protocol.replies import success
+
+
+def handle(request: Request) -> None:
+    """The headers are those of AGENT.SEND. Reply: `{error, agent, mail_address, confidence, reason, candidates, ...}`."""
+    need = parse_need(request.header, request.names, 0)
+    chooser = Chooser(request, need, Purpose.RESERVATION if need.route_id else Purpose.DRY_RUN)
+    spawn(_route(chooser), partial(_reply, request))
+
+
+async def _route(chooser: Chooser) -> bytes:
+    with closing(chooser):
+        choice = await chooser.choose()
+    return success(**asdict(visible_routing(chooser.access, choice.routing)))
+
+
+def _reply(request: Request, result: bytes | Mq9Error) -> None:
+    if isinstance(result, Mq9Error):
+        request.fail(result)
+    else:
+        request.respond(result)

@@ -1,0 +1,85 @@
+"""Gives the items of `sends` that have a capability their address. This runs on the leader of the request, after the gate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from broker_node.base.coroutines import spawn
+from broker_node.base.loop_hooks import Cancellable
+from broker_node.commands.request import Request
+from broker_node.commands.routing.chooser import Chooser
+from broker_node.commands.routing.need import NOT_STORED, TENANT, Need, is_for_capability, parse_need
+from broker_node.commands.send_items import headers_block, payload_bytes
+from broker_node.mailbox.model import Choice
+from broker_node.mailbox.writing.admission import check_item
+from mq9.errors import Mq9Error, error
+from mq9.features import ROUTING
+from mq9.protocol.headers import value
+from mq9.protocol.requests import SendItem
+
+_IN_FLIGHT_S: Final = 2.0  # many steps can reject the request, and none of them reports this here
+
+
+class RoutedItem(SendItem):
+    """An item whose address the broker has chosen. Its file is an upload in the mailbox of the request."""
+
+    choice: Choice | None = None  # None: an earlier request has chosen
+
+
+def need_of(request: Request, item: SendItem) -> Need:
+    """Raises an Mq9Error."""
+    request.partition.check_level(ROUTING, "subtasks and `sends` for a capability")
+    header = headers_block(item.headers)
+    names = request.broker.access.names_of(value(header, TENANT).decode())
+    return parse_need(header, names, payload_bytes(item))
+
+
+def addressed(request: Request, item: SendItem, address: str, choice: Choice | None = None) -> RoutedItem:
+    """The item for this mailbox. Raises FORBIDDEN as the gate does for other items."""
+    headers = {name: text for name, text in (item.headers or {}).items() if name.lower() not in NOT_STORED}
+    if (access := request.access) is not None:
+        check_item(access, address.encode(), headers_block(headers), payload_bytes(item))
+    return RoutedItem(address, item.payload, item.encoding, headers=headers, choice=choice)
+
+
+class ItemRouter:
+    """For one request. Its messages count for the load of their agents until `close`, or for a short time."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._choosers: list[Chooser] = []
+        self._timer: Cancellable | None = None
+
+    def route(self, items: Sequence[SendItem], then: Callable[[list[SendItem]], None]) -> None:
+        """Call `then` with items that all have an address; or reject the request."""
+        audit = self._request.partition.audit
+        spawn(self._route(items, then if audit is None else audit.bind(then)), self._on_routed)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        while self._choosers:
+            self._choosers.pop().close()
+
+    async def _route(self, items: Sequence[SendItem], then: Callable[[list[SendItem]], None]) -> None:
+        request = self._request
+        mailbox = request.mailbox()
+        routed = [await self._with_address(item) if is_for_capability(item) else item for item in items]
+        request.partition.check_open()
+        if request.mailbox() is not mailbox:
+            raise error("UNAVAILABLE", reason="the mailbox has changed while the request waited; retry")
+        self._timer = request.broker.hooks.call_later(_IN_FLIGHT_S, self.close)
+        then(routed)
+
+    async def _with_address(self, item: SendItem) -> SendItem:
+        chooser = Chooser(self._request, need_of(self._request, item))
+        self._choosers.append(chooser)
+        choice = await chooser.choose()
+        return addressed(self._request, item, choice.routing.mail_address, choice)
+
+    def _on_routed(self, failure: Mq9Error | None) -> None:
+        if failure is not None:
+            self.close()
+            self._request.fail(failure)

@@ -1,0 +1,217 @@
+"""Pins: the agents that brokers have chosen for an idempotency id, and for a conversation. Decision 0141 has the reasons.
+
+    STEP    slot and 0, PIN, name   Pin
+    EXPIRY  its end
+
+The name of a pin selects its slot, so one leader orders all requests about it. Each request can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from broker_node.base.callbacks import Done, ignore_result
+from broker_node.base.holdings import holds
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Choice
+from broker_node.mailbox.writing.transfers import ReplyDone
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import ExpiryKind, pin_key, slot_of
+from broker_node.storage.records import seal, unseal
+from mq9.errors import Mq9Error, error
+from mq9.limits import CONVERSATION_AGENTS_MAX, CONVERSATION_PIN_S
+
+PIN: Final = b"$mq9.IN.ROUTING.PIN"
+PERMANENT: Final = 0  # a holder that never withdraws
+_HOLDERS_MAX: Final = 8  # further ones count as PERMANENT
+_RENEWAL_MS: Final = 3_600_000  # the pin of a conversation stays so much longer, so that most of its messages write nothing
+_CHUNK: Final = 64
+
+
+class Pin(msgspec.Struct, array_like=True, frozen=True):
+    """Stored as a msgpack array: append fields with defaults."""
+
+    until_ms: int = 0
+    choice: Choice | None = None  # this field and the next one: for an id
+    holders: frozenset[int] = frozenset()  # the requests that may have stored their message
+    agents: tuple[tuple[bytes, str], ...] = ()  # of a conversation, the latest first: the digest of a need, and a mailbox
+
+
+class PinRequest(msgspec.Struct, array_like=True, frozen=True, tag=True):
+    """Brokers send it as a msgpack array: append fields with defaults."""
+
+    name: bytes
+
+
+class Claim(PinRequest, frozen=True):
+    """The reply is the first choice for this id, or None."""
+
+    holder: int
+    proposal: Choice | None
+    keep_ms: int
+
+
+class Withdraw(PinRequest, frozen=True):
+    """The holder has certainly stored nothing. The reply is whether another agent can be chosen."""
+
+    holder: int
+
+
+class Stay(PinRequest, frozen=True):
+    """The reply is the mailbox that the conversation keeps; empty if it takes the proposal."""
+
+    need: bytes
+    best: list[str]
+    sufficient: list[str]  # others fit better, so these stay only for the same need
+    proposal: str
+    is_dry_run: bool
+
+
+class Follow(PinRequest, frozen=True):
+    """A task of the conversation has moved to another mailbox."""
+
+    old: str
+    new: str
+
+
+_NO_PIN: Final = Pin()
+_pins: Final = msgspec.msgpack.Decoder(Pin)
+_requests: Final[msgspec.msgpack.Decoder[Claim | Withdraw | Stay | Follow]] = msgspec.msgpack.Decoder(
+    Claim | Withdraw | Stay | Follow
+)
+
+
+def digest(*parts: object) -> bytes:
+    """Stored names contain the result, so it must never change."""
+    return blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
+
+
+def pin_name(tenant: str, *parts: object) -> bytes:
+    """The pins of a tenant are neighbours, so that its removal finds them."""
+    return _start_of(tenant) + digest(*parts)
+
+
+def _start_of(tenant: str) -> bytes:
+    return digest(tenant)[:8]
+
+
+@holds(for_requests="_staged")
+class Pins:
+    """Those of one partition."""
+
+    def __init__(self, mailboxes: Mailboxes) -> None:
+        self._mailboxes = mailboxes
+        self._backend = mailboxes.durable
+        self._clock = mailboxes.clock
+        self._staged: dict[bytes, Pin] = {}  # by key: their commit has not returned
+
+    def notify(self, request: PinRequest) -> None:
+        """Send a request to the leader of its pin. It can get lost."""
+        slot, body = self._backend.slot_of(request.name), msgspec.msgpack.encode(request)
+        if slot is None:
+            self.on_request(body, ignore_result)
+        else:
+            self._mailboxes.owner.request_slot(slot, PIN, body, ignore_result)
+
+    def on_request(self, body: bytes, done: ReplyDone) -> None:
+        """Reply to PIN, when the state that the reply reports is durable."""
+        request = _requests.decode(body)
+        key = pin_key(slot_of(request.name, self._mailboxes.slots), request.name)
+        pin = self._read(key)
+        if pin.until_ms <= self._clock.wall_ms():
+            pin = _NO_PIN
+        reply: object = None
+        with self._backend.commit.atomic():
+            if isinstance(request, Claim):
+                reply = self._claim(key, pin, request)
+            elif isinstance(request, Withdraw):
+                reply = self._withdraw(key, pin, request)
+            elif isinstance(request, Stay):
+                reply = self._stay(key, pin, request)
+            else:
+                agents = [(need, request.new if mailbox == request.old else mailbox) for need, mailbox in pin.agents]
+                self._stage(key, replace(pin, agents=tuple(agents)))
+            self._backend.commit.then(done, msgspec.msgpack.encode(reply))
+
+    def _claim(self, key: bytes, pin: Pin, claim: Claim) -> Choice | None:
+        if pin.choice is None:
+            if claim.proposal is None:
+                return None
+            self._check_storage()
+            pin = Pin(self._clock.wall_ms() + claim.keep_ms, claim.proposal)
+        if PERMANENT not in pin.holders:
+            holder = claim.holder if len(pin.holders) < _HOLDERS_MAX else PERMANENT
+            self._stage(key, replace(pin, holders=pin.holders | {holder}))
+        return pin.choice
+
+    def _withdraw(self, key: bytes, pin: Pin, request: Withdraw) -> bool:
+        others = pin.holders - {request.holder}
+        self._stage(key, replace(pin, holders=others) if others else Pin())
+        return not others
+
+    def _stay(self, key: bytes, pin: Pin, stay: Stay) -> str:
+        def fits(need: bytes, mailbox: str) -> bool:
+            return mailbox in stay.best or (need == stay.need and mailbox in stay.sufficient)
+
+        kept = next((mailbox for need, mailbox in pin.agents if fits(need, mailbox)), "")
+        chosen = kept or stay.proposal
+        if chosen and not stay.is_dry_run:
+            self._check_storage()
+            agents = ((stay.need, chosen), *[each for each in pin.agents if each[0] != stay.need])
+            until_ms = self._clock.wall_ms() + CONVERSATION_PIN_S * 1000
+            until_ms = pin.until_ms if pin.until_ms >= until_ms else until_ms + _RENEWAL_MS
+            self._stage(key, Pin(until_ms, agents=agents[:CONVERSATION_AGENTS_MAX]))
+        return kept
+
+    def _check_storage(self) -> None:
+        if not (self._backend.is_writable or self._mailboxes.room.has_storage_overdraft(self._backend, "", 0)):
+            raise error("STORAGE_FULL")
+
+    # --- Rows -----------------------------------------------------------------------------------------------------
+
+    def expire(self, key: bytes) -> None:
+        """Delete a row, unless it has a later end, which has another EXPIRY row."""
+        if self._read(key).until_ms <= self._clock.wall_ms():
+            self._stage(key, Pin())
+
+    def keys_of(self, tenant: str, slot: int) -> Iterator[bytes]:
+        """Those of the stored pins."""
+        start = pin_key(slot, _start_of(tenant))
+        stop = start + b"\xff" * 17
+        while keys := self._backend.store.keys(Table.STEP, start, stop, _CHUNK):
+            yield from keys
+            start = keys[-1] + b"\0"
+
+    def remove(self, key: bytes, done: Done) -> None:
+        self._stage(key, Pin())
+        self._backend.commit.then(done)
+
+    def _read(self, key: bytes) -> Pin:
+        if key in self._staged:
+            return self._staged[key]
+        row = self._backend.store.get(Table.STEP, key)
+        return _NO_PIN if row is None else _pins.decode(unseal(key, row))
+
+    def _stage(self, key: bytes, pin: Pin) -> None:
+        """A pin without an end deletes the row."""
+        backend, old = self._backend, self._read(key)
+        if pin == old:
+            return
+        if old.until_ms:
+            backend.delete_expiry(old.until_ms, ExpiryKind.PIN, key)
+        if pin.until_ms:
+            backend.commit.batch.put(Table.STEP, key, seal(key, msgspec.msgpack.encode(pin)))
+            backend.put_expiry(pin.until_ms, ExpiryKind.PIN, key)
+        else:
+            backend.commit.batch.delete(Table.STEP, key)
+        self._staged[key] = pin
+        backend.commit.then(self._on_committed, key, pin)
+
+    def _on_committed(self, _: Mq9Error | None, key: bytes, pin: Pin) -> None:
+        if self._staged.get(key) is pin:
+            del self._staged[key]
