@@ -77,6 +77,7 @@ GRANTS: Final = {
     "AGENT.DISCOVER": "receive $agents",
     "AGENT.RESOLVE": "no grant",  # it finds only what the client has a right for
     "MAILBOX.MATCH": "no grant",  # the same
+    "AGENT.ROUTE": "receive $agents",
     "AGENT.SEND": "receive $agents",
     "WAIT.END": "no grant",  # it ends only requests of its own connection
     "WEBHOOK.SET": "manage ADDRESS",

@@ -76,6 +76,7 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
 
     address = asyncio.run(register(site, "Poem Writer", "writes poems"))
     best = http.post("/v1/tasks?capability=writes%0D%0Apoems", {"about": "rain"})
+    assert http.get("/v1/route?capability=writes+poems")["mail_address"] == address
     assert http.post(f"{address}/tasks/{best['task']}/cancel").status == 200
     task = http.submit("Poem%20Writer", KEY)
     assert task == http.submit(address, KEY)
@@ -103,6 +104,20 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
     assert http.download(send_file(site, http, "all", b"poem")) == b"poem"
     assert asyncio.run(download_result(site, http, b"scan")) == b"scan"
     assert http.used == {each["operationId"] for path in DESCRIPTION["paths"].values() for each in path.values()}
+
+
+def test_routing_has_options_and_reasons(site: ServerProcess, http: Http) -> None:
+    address = asyncio.run(register(site, "roofer", "repairs roofs"))
+    path = "/v1/tasks?capability=repairs+roofs&min_confidence=0.6&wait_for_offline=true"
+    [name] = {http.post(path, b"leak", KEY)["task"] for _ in range(2)}
+    task = f"{address}/tasks/{name}"
+    assert [http.get(task)["routing"][each] for each in ("agent", "min_confidence")] == ["roofer", 0.6]
+    child = {"fence": http.fetch(address)[0]["fence"], "key": "k", "to": {"capability": "repairs roofs"}, "input": "tile"}
+    assert http.post(f"{task}/subtasks", child)["mail_address"] == address
+    assert http.post(f"{path}&tags=eu", b"leak")["code"] == "NO_AGENT"
+    assert http.post(path, b"leak", {"mq9-agent-filter": "{}"})["code"] == "INVALID_HEADER"
+    nearest = http.get("/v1/route?capability=paints+fences+walls+doors+roofs")["candidates"][0]
+    assert (nearest["agent"], nearest["verdict"]) == ("roofer", "below_threshold")
 
 
 def test_download_has_all_parts_or_fails(site: ServerProcess, http: Http) -> None:
