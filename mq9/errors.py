@@ -8,7 +8,6 @@ compare them; the description of their row says so.
       RequestError                the request is wrong; the same request fails again
         NotFound / AlreadyExists / Forbidden / DeliveryLost / TaskEnded / TaskChanged
       CapacityError               a limit is reached or a disk is full; a retry may succeed later
-    candidates: tuple[RoutingCandidate, ...] = ()  # of NO_AGENT in a client: the nearest agents, and why each was passed over
       UnavailableError            the broker cannot reply now; a retry with the same mq9-msg-id is safe
         RequestTimeout            no reply before the deadline (only clients raise it)
         NotLoaded                 the request waits for a download or a score (clients get it only if that fails)
@@ -34,6 +33,7 @@ class Mq9Error(Exception):
     """An error with a stable code. Always create it with `error(code, ...)`."""
 
     retryable: ClassVar[bool] = False  # True: the same request may succeed later
+    candidates: tuple[RoutingCandidate, ...] = ()  # of NO_AGENT in a client: the nearest agents, and why each was passed over
 
     def __init__(self, code: str, text: str, *, status: int = 410) -> None:
         super().__init__(text)

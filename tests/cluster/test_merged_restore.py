@@ -18,7 +18,7 @@ from broker_node.restoration.other_slots import change_slots
 from broker_node.restoration.single_form import write_single
 from broker_node.restoration.slot_copies import BrokerDisk, Copy, SlotCopies
 from broker_node.storage.interface import Batch, Store, Table
-from broker_node.storage.layout import Direction, slot_of, slot_range, unpack_transfer_key
+from broker_node.storage.layout import Direction, ExpiryKind, expiry_key, pin_key, slot_of, slot_range, unpack_transfer_key
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.records import seal, unseal
 from meta_service.change import View
@@ -249,6 +249,8 @@ def test_rows_without_a_name_are_found_with_other_slots(tmp_path: Path, slots: i
     keys: list[tuple[Table, bytes, Any]] = [
         (Table.KAFKA_OFFSET, kafka_offset_key(slot_of(group, slots), group, b"topic", 0), group) for group in groups
     ]
+    pin = pin_key(slot_of(b"name", slots), b"name")
+    keys += [(Table.STEP, pin, b"pin"), (Table.EXPIRY, expiry_key(slot_of(b"name", slots), 9, ExpiryKind.PIN, pin), b"")]
     keys += [(Table.PEER, slot.to_bytes(2) + bytes((Kind.QUEUE,)) + digest(b"box@eu"), b"") for slot in range(slots)]
     for table, key, payload in keys:
         batch.put(table, key, seal(key, payload))
@@ -258,3 +260,6 @@ def test_rows_without_a_name_are_found_with_other_slots(tmp_path: Path, slots: i
         key = kafka_offset_key(slot_of(group), group, b"topic", 0)
         assert unseal(key, rows(single, Table.KAFKA_OFFSET)[key]) == group
     assert sum(key[0] == 0 for key in rows(single, Table.PEER)) == slots
+    pin = pin_key(slot_of(b"name"), b"name")
+    assert unseal(pin, rows(single, Table.STEP)[pin]) == b"pin"
+    assert list(rows(single, Table.EXPIRY)) == [expiry_key(0, 9, ExpiryKind.PIN, pin)]

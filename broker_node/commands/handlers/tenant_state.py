@@ -12,7 +12,7 @@ import msgspec
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
-from broker_node.partitions.tenant_state import Owned, Owner, State, mailboxes_with
+from broker_node.partitions.tenant_state import Owned, Owner, State, mailboxes_with, slots_of
 from broker_node.registry.clients import Registrant
 from broker_node.storage.layout import slot_of
 from mq9.access.tenants import check_name, tenant_with_mail_of
@@ -71,7 +71,8 @@ class _Search:
 
     def _scan(self) -> Scan:
         self._partition.check_open()
-        for owned in chain(self._note_other_agents(), self._agents(), self._mailboxes(), self._partition.state_of(self._owner)):
+        of_core = chain(self._note_other_agents(), self._agents(), self._mailboxes(), self._pins())
+        for owned in chain(of_core, self._partition.state_of(self._owner)):
             if owned is not None:
                 self._found[owned.kind] += 1
                 if self._body.remove:
@@ -128,6 +129,12 @@ class _Search:
                 yield None
             else:
                 yield Owned("mailboxes", partial(mailboxes.remove, mailbox))
+
+    def _pins(self) -> State:
+        pins = self._partition.pins
+        for slot in slots_of(self._partition):
+            yield from (Owned("routing decisions", partial(pins.remove, key)) for key in pins.keys_of(self._owner.name, slot))
+            yield None
 
     def _note_collision(self, agent: str, address: str) -> bool:
         """Returns whether this is the address of an agent outside the tenant."""
