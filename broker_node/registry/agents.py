@@ -19,7 +19,8 @@ from typing import Final
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report
 from broker_node.registry.requests import DiscoverParams, status_matches
-from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, UNAVAILABLE, Roster, instance_of
+from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster, instance_of
+from broker_node.registry.roster import UNAVAILABLE as UNAVAILABLE  # noqa: PLC0414  # with the other statuses
 from broker_node.registry.visibility import Rule, Visibility
 from mq9.shares import Shares
 

@@ -158,7 +158,7 @@ class Instances:
     def settle(self, change: Change) -> Registration | None:
         """Let silent instances lapse. Returns the card of the primary, if the agent has that of another instance."""
         agent, roster, card = change.agent, change.agent.roster, None
-        if roster is None:
+        if roster is None or agent.is_stopped:
             return None
         self._lapse_silent(change, roster)
         while (primary := roster.primary) is not None and primary is not roster.shown:
@@ -183,7 +183,7 @@ class Instances:
 
     def _lapse_silent(self, change: Change, roster: Roster) -> None:
         """If none runs, the agent keeps its card."""
-        kept = self._running(roster, change.now_ms) or {roster.shown}
+        kept = self._running(roster, change.now_ms) or {each for each in roster.registered if each is roster.shown}
         for instance in [each for each in roster.by_id.values() if each not in kept]:
             if instance.forgotten_ms <= change.now_ms:
                 self._remove(change, roster, instance)

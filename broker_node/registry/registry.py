@@ -551,7 +551,7 @@ class Registry:
         """Give an agent the card of its primary. Returns whether it had another one."""
         agent = change.agent
         card = self.instances.settle(change)
-        if agent.roster is not None and self.table.by_name.get(agent.name) is agent:
+        if agent.roster is not None and self.table.registered(agent.name) is agent:
             self._refresh(agent)
         if card is None:
             return False

@@ -42,9 +42,9 @@ def fleet(client: Any) -> Fleet:
 async def test_decisions(client: Any, fleet: Fleet) -> None:
     """A13: the options reach the broker; NO_AGENT, the dry run and the task explain its decision."""
     offline = await fleet.add(status="offline")
-    for refused in (lambda: client.submit(fleet.need(), "x"), lambda: client.agent_route(fleet.need())):
+    for call, arguments in ((client.submit, ["x"]), (client.agent_route, [])):
         with pytest.raises(DriverError, match="NO_AGENT") as caught:
-            await refused()
+            await call(fleet.need(), *arguments)
         assert [(each.agent, each.verdict) for each in caught.value.candidates] == [(offline, "offline")]
     task = await client.submit(fleet.need(wait_for_offline=True), "x")
     routing = (await task.status()).routing

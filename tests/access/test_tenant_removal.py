@@ -71,7 +71,8 @@ def use_mailboxes(scene: Scene, client: NatsClient) -> None:
         good(client.request("$mq9.AI.MSG.SEND.notes", b"x", header_block(**options)))
     good(client.request("$mq9.AI.OBJECT.PUT.notes", b"data", header_block(object="1" * 32, part="0")))
     for name in ("reviewer", "stopped"):
-        assert not register(scene, client, name=name, mailbox="notes", instance="1")
+        assert not register(scene, client, name=name, mailbox="notes", instance="1", ttl=1_000_000)
+    assert not register(scene, client, name="reviewer", mailbox="notes", instance="2")
     good(call(client, "AGENT.UNREGISTER", name="stopped", mailbox="notes"))
     assert not register(scene, client, name="old", state="revoked")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,8 +12,10 @@ import pytest
 from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error, NotFound
 from mq9.limits import AGENT_INSTANCE_PLACE_S
+from tests.cluster.discovery_cluster import DiscoveryCluster
 from tests.registry.broker import RegistryBroker
 from tests.registry.conftest import MakeBroker
+from tests.registry.test_commands import FullStore
 
 AGENT = {"name": "clerk", "mailbox": "clerk"}
 
@@ -54,6 +57,7 @@ def rows(broker: RegistryBroker) -> list[tuple[bytes, bytes]]:
     return broker.store.scan(Table.AGENT, b"", b"\xff" * 9, 10_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_card_is_that_of_the_newest_running_instance(make_broker: MakeBroker, seed: int) -> None:
     broker, dice = make_broker(None), random.Random(seed)
@@ -158,6 +162,41 @@ def test_instances_are_limited_and_lapsed_ones_make_room(make_broker: MakeBroker
     assert shown(broker) == ["more"]
     stop(broker, "more")
     assert rows(broker) == []
+
+
+@pytest.mark.slow
+def test_next_leader_knows_the_instances(tmp_path: Path) -> None:
+    nodes = DiscoveryCluster(tmp_path)
+    start(nodes.leader("clerk"), "first", "second", "third")
+    nodes.replicate()
+    nodes.kill(nodes.leader("clerk").node)
+    nodes.elect()
+    leader = nodes.leader("clerk")
+    wait(leader, 29)
+    for version in ("second", "first"):
+        beat(leader, version)
+    assert shown(leader) == ["third"]
+    wait(leader, 1)
+    assert shown(leader) == ["second"]
+    stop(leader, "second")
+    assert [shown(each, text="first") for each in nodes.members.values()] == [["first"]] * 2
+    nodes.close()
+
+
+def test_changes_that_the_disk_refuses_do_not_count() -> None:
+    store = FullStore()
+    broker = RegistryBroker(lambda: store, None)
+    start(broker, "old", "new")
+    store.full = True
+    for verb, version in (("register", "refused"), ("unregister", "new"), ("unregister", "old")):
+        with pytest.raises(Mq9Error, match="storage full"):
+            broker.call(verb, card(version))
+    store.full = False
+    wait(broker, 1)
+    assert shown(broker) == ["new"]
+    stop(broker, "new")
+    assert shown(broker) == ["old"]
+    broker.stop()
 
 
 def kept(broker: RegistryBroker) -> int:
