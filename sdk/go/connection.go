@@ -1,14 +1,14 @@
 package mq9
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
-	"net"
 	"net/url"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -37,7 +37,7 @@ type ConnectOptions struct {
 	Timeout time.Duration
 	// ConnectTimeout is the deadline for the first connection: 5 s.
 	ConnectTimeout time.Duration
-	// ReconnectAttempts is the number of attempts after the connection is lost; unlimited by default.
+	// ReconnectAttempts is the number of attempts for each server after the connection is lost; unlimited by default.
 	ReconnectAttempts int
 	// ReconnectDelay is the pause between attempts: 250 ms.
 	ReconnectDelay time.Duration
@@ -51,6 +51,10 @@ type ConnectOptions struct {
 	Credentials string
 	// TLS: with it, or with a tls URL, the client sends nothing to a server without TLS.
 	TLS *tls.Config
+	// TLSFirst requires TLS, and begins the handshake at once. Without it, the client detects a server that expects this.
+	TLSFirst bool
+	// AnnouncedServers is the variable MQ9_ANNOUNCED_SERVERS by default, or else AnnouncedAuto.
+	AnnouncedServers AnnouncedServers
 	// Name is the name of the connection in the monitoring: "mq9-go".
 	Name string
 	// InboxPrefix is "_INBOX" by default.
@@ -102,35 +106,6 @@ func redacted(server string) string {
 	return scheme + "://" + rest[strings.LastIndex(rest, "@")+1:]
 }
 
-// dialer opens the sockets of nats.go, which has no method to close one at once.
-type dialer struct {
-	timeout time.Duration
-	mu      sync.Mutex
-	latest  net.Conn
-	only    string // while the connection moves: the IP address and port of its next broker
-}
-
-// Dial opens a socket. nats.go calls it.
-func (d *dialer) Dial(network, address string) (net.Conn, error) {
-	if !d.permits(address) {
-		return nil, errors.New("the connection moves to another broker")
-	}
-	socket, err := net.DialTimeout(network, address, d.timeout)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.latest = socket
-	return socket, err
-}
-
-// abort closes the latest socket and discards the buffered data.
-func (d *dialer) abort() {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.latest != nil {
-		_ = d.latest.Close() // it fails if the socket is closed already
-	}
-}
-
 // pendingRequest is a request that waits for its reply.
 type pendingRequest struct {
 	subject  string
@@ -150,32 +125,28 @@ func (r *pendingRequest) fail(err error) {
 // connection is one NATS connection: requests, their replies, and what happens to them when the connection breaks.
 //
 // All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the connection
-// breaks, every waiting request fails at once, and nats.go reconnects.
+// breaks, every waiting request fails at once, and the client reconnects.
 //
 // A server closes the connection after some errors, for example if a request exceeds a limit that the client does not know.
-// nats.go then ends for ever, so the client opens another connection. All requests that were waiting are repeated, one of them
-// for ever the wrong one. So the client sends each of these *suspects* alone, with a PING. If the server closes the connection
-// again before its PONG, only this request fails.
+// All requests that were waiting are repeated, one of them for ever the wrong one. So the client sends each of these *suspects*
+// alone, with a PING. If the server closes the connection again before its PONG, only this request fails.
 type connection struct {
-	dial      func() (*nats.Conn, error)
-	reopening time.Duration // the pause between attempts
-	attempts  int           // how often to try it; unlimited if negative
-	checking  chan struct{} // contains an item while a suspect is being checked
-	sockets   *dialer
-	urls      []string
-	login     []nats.Option // the settings that each connection needs
-	nextMove  time.Time     // only the goroutine for replies uses it
-	inbox     string
-	where     string // the servers, for messages
-	silence   time.Duration
-	replies   atomic.Int64
-	logger    *slog.Logger
-	connected *event // also set when the connection is closed
-	closing   *event // the program closes the client
-	ended     *event
+	dialer      *dialer
+	checking    chan struct{} // contains an item while a suspect is being checked
+	suggestions chan string   // the address of a better broker
+	nextMove    time.Time     // only the goroutine of keepConnected uses it
+	inbox       string
+	where       string // the servers, for messages
+	silence     time.Duration
+	replies     atomic.Int64
+	logger      *slog.Logger
+	connected   *event          // also set when the connection is closed
+	lifetime    context.Context // until the program closes the client
+	stop        context.CancelFunc
+	ended       *event
 
 	mu          sync.Mutex
-	latest      *nats.Conn
+	latest      *link
 	generations int // the number of connections so far
 	pending     map[string]*pendingRequest
 	opened      map[string]*openRequest
@@ -189,57 +160,32 @@ func openConnection(servers string, options ConnectOptions, logger *slog.Logger)
 		return nil, err
 	}
 	c := &connection{
-		attempts: orDefault(options.ReconnectAttempts, -1), checking: make(chan struct{}, 1), closing: newEvent(),
+		checking: make(chan struct{}, 1), suggestions: make(chan string, 1),
 		silence: orDefault(options.Silence, 2*time.Second), logger: logger, connected: newEvent(), ended: newEvent(),
-		pending: map[string]*pendingRequest{}, opened: map[string]*openRequest{}, idle: newEvent(), generations: 1,
-		sockets: &dialer{timeout: orDefault(options.ConnectTimeout, 5*time.Second)},
-		inbox:   orDefault(options.InboxPrefix, "_INBOX") + "." + randomHex(11) + "-" + suggestion + ".",
+		pending: map[string]*pendingRequest{}, opened: map[string]*openRequest{}, idle: newEvent(),
+		inbox: orDefault(options.InboxPrefix, "_INBOX") + "." + randomHex(11) + inboxEnd + ".",
 	}
 	names := make([]string, len(urls))
 	for index, server := range urls {
 		names[index] = redacted(server)
 	}
 	c.where = strings.Join(names, ", ")
-	// Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
-	delay := time.Duration(float64(orDefault(options.ReconnectDelay, 250*time.Millisecond)) * (0.9 + 0.2*rand.Float64()))
-	c.reopening = delay
-	c.urls = urls
-	if c.login, err = loginSettings(options); err != nil {
+	if c.dialer, err = newDialer(urls, options, c.onError); err != nil {
 		return nil, err
 	}
-	settings := []nats.Option{
-		nats.MaxReconnects(orDefault(options.ReconnectAttempts, -1)), nats.ReconnectWait(delay), nats.ReconnectJitter(0, 0),
-		nats.IgnoreAuthErrorAbort(), nats.ReconnectBufSize(-1), nats.SetCustomDialer(c.sockets),
-		nats.DisconnectErrHandler(func(link *nats.Conn, _ error) { c.onDisconnected(link) }),
-		nats.ReconnectHandler(func(*nats.Conn) { c.onReconnected() }),
-		nats.ClosedHandler(c.onClosed),
-		nats.ErrorHandler(func(_ *nats.Conn, _ *nats.Subscription, err error) { c.onError(err) }),
-	}
-	settings = append(settings, c.login...)
-	c.dial = func() (*nats.Conn, error) {
-		link, err := nats.Connect(strings.Join(urls, ","), settings...)
-		if err != nil {
-			return nil, err
-		}
-		subscription, err := link.Subscribe(c.inbox+"*", c.onReply)
-		if err == nil {
-			// No limits: only requested data arrives, and a dropped reply would only cause a timeout.
-			err = subscription.SetPendingLimits(-1, -1)
-		}
-		return link, err
-	}
-	if c.latest, err = c.dial(); err != nil {
+	first, err := c.dialer.connect(context.Background(), c.dialer.paths.inOrder()...)
+	if err != nil {
 		return nil, c.connectError(err)
 	}
-	c.connected.set()
+	c.lifetime, c.stop = context.WithCancel(context.Background())
+	c.use(first)
+	go c.keepConnected()
 	go c.watch()
 	return c, nil
 }
 
 func loginSettings(options ConnectOptions) ([]nats.Option, error) {
-	settings := []nats.Option{
-		nats.Name(orDefault(options.Name, "mq9-go")), nats.Timeout(orDefault(options.ConnectTimeout, 5*time.Second)),
-	}
+	settings := []nats.Option{nats.Name(orDefault(options.Name, "mq9-go"))}
 	if options.User != "" {
 		settings = append(settings, nats.UserInfo(options.User, options.Password))
 	}
@@ -253,9 +199,6 @@ func loginSettings(options ConnectOptions) ([]nats.Option, error) {
 		}
 		settings = append(settings, credentials)
 	}
-	if options.TLS != nil {
-		settings = append(settings, nats.Secure(options.TLS))
-	}
 	return settings, nil
 }
 
@@ -264,13 +207,14 @@ func (c *connection) connectError(err error) *Error {
 	if strings.Contains(text, "authorization") || strings.Contains(text, "authentication") {
 		return &Error{Kind: ErrForbidden, Code: "FORBIDDEN", Text: "not allowed: the server rejected these credentials", Cause: err}
 	}
-	failure := unavailable(ErrUnavailable, "cannot connect to %s: %v", c.where, err)
+	reasons := slices.Compact(strings.Split(err.Error(), "\n"))
+	failure := unavailable(ErrUnavailable, "cannot connect to %s: %s", c.where, strings.Join(reasons, "; "))
 	failure.Cause = err
 	return failure
 }
 
 // link returns the latest connection.
-func (c *connection) link() *nats.Conn {
+func (c *connection) link() *link {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.latest
@@ -314,61 +258,67 @@ func (c *connection) endWait(token, subject string) {
 
 // close closes now. Waiting requests fail. Further calls have no effect.
 func (c *connection) close() {
-	c.closing.set()
-	c.sockets.abort() // otherwise buffered data would block a connection to a server that does not read
+	c.stop()
+	c.link().socket.abort() // otherwise buffered data would block a connection to a server that does not read
 	c.link().Close()
 	<-c.ended.done()
 }
 
-// --- Events of nats.go ----------------------------------------------------------------------------------------------
+// --- Links and their events -----------------------------------------------------------------------------------------
 
-func (c *connection) onDisconnected(link *nats.Conn) {
-	if !link.IsClosed() {
-		c.connected.clear()
-		c.failAll(unavailable(errResponseLost, "the connection broke"))
-	} // otherwise, onClosed follows
-}
-
-func (c *connection) onReconnected() {
+// use sends all further requests over this link.
+func (c *connection) use(next *link) {
+	c.dialer.paths.onLogin(next.socket)
+	next.SetDiscoveredServersHandler(func(*nats.Conn) { c.learnAddresses(next) })
+	// Both calls fail only if the link is lost already.
+	if subscription, err := next.Subscribe(c.inbox+"*", c.onReply); err == nil {
+		// No limits: only requested data arrives, and a dropped reply would only cause a timeout.
+		_ = subscription.SetPendingLimits(-1, -1)
+	}
 	c.mu.Lock()
+	c.latest = next
 	c.generations++
 	c.mu.Unlock()
 	c.connected.set()
+	if c.lifetime.Err() != nil {
+		next.socket.abort()
+	}
 }
 
-// onClosed: nats.go does not reconnect any more.
-func (c *connection) onClosed(link *nats.Conn) {
-	reason := link.LastError()
-	if !c.closing.happened() && reason != nil && !errors.Is(reason, nats.ErrNoServers) {
+// learnAddresses reads what the server has announced after its greeting. nats.go has no event for a removed address.
+func (c *connection) learnAddresses(from *link) {
+	c.dialer.paths.onAnnounced(from.socket, from.DiscoveredServers())
+}
+
+// keepConnected replaces each lost link, until the client closes or has no attempts left.
+func (c *connection) keepConnected() {
+	defer c.end()
+	for {
+		current := c.link()
+		paused := time.After(min(c.dialer.pause, dialStagger)) // a server that drops each client must not cause a busy loop
+		next := c.followSuggestions(current)
 		c.connected.clear()
-		c.failAll(unavailable(errLinkRejected, "the connection broke: %v", reason))
-		go c.reopen()
-		return
-	}
-	c.end()
-}
-
-// reopen opens another connection.
-func (c *connection) reopen() {
-	for attempt := 0; attempt != c.attempts && !c.closing.happened(); attempt++ {
-		link, err := c.dial()
-		if err != nil {
-			c.closing.waitFor(c.reopening)
-			continue
+		if c.lifetime.Err() == nil {
+			c.failAll(current.failure())
 		}
-		c.mu.Lock()
-		c.latest = link
-		c.mu.Unlock()
-		c.onReconnected()
-		if c.closing.happened() {
-			link.Close()
+		if next == nil {
+			select {
+			case <-paused:
+			case <-c.lifetime.Done():
+				return
+			}
+			c.learnAddresses(current)
+			var err error
+			if next, err = c.dialer.reconnect(c.lifetime); err != nil {
+				return
+			}
 		}
-		return
+		c.use(next)
 	}
-	c.end()
 }
 
 func (c *connection) end() {
+	c.stop()
 	c.connected.set() // wakes the callers that wait for a connection
 	c.failAll(c.closedError())
 	c.ended.set()
@@ -397,7 +347,10 @@ func (c *connection) onReply(msg *nats.Msg) {
 	request, open := c.pending[token], c.opened[token]
 	c.mu.Unlock()
 	if token == suggestion {
-		c.onSuggestion(string(msg.Data))
+		select {
+		case c.suggestions <- string(msg.Data):
+		default: // another one waits already
+		}
 	}
 	if open != nil {
 		open.onReply(msg)
@@ -432,8 +385,8 @@ func (c *connection) closedError() *Error {
 
 // watch detects a broker that disappeared without closing the connection, which TCP reports only after minutes.
 //
-// While requests wait and no data arrives, it sends a PING. Without a PONG, it aborts the connection: nats.go
-// reconnects, and the client retries the requests.
+// While requests wait and no data arrives, it sends a PING. Without a PONG, it aborts the connection: the client
+// reconnects, and retries the requests.
 func (c *connection) watch() {
 	var before int64
 	for !c.ended.happened() {
@@ -447,11 +400,12 @@ func (c *connection) watch() {
 		if !isSilent || !isWaiting || !c.connected.happened() {
 			continue
 		}
+		current := c.link()
 		abort := time.AfterFunc(c.silence, func() {
 			c.logger.Warn("mq9: no response; reconnecting", "servers", c.where)
-			c.sockets.abort()
+			current.socket.abort()
 		})
-		_ = c.link().FlushTimeout(2 * c.silence) // it fails if the connection breaks
+		_ = current.FlushTimeout(2 * c.silence) // it fails if the connection breaks
 		abort.Stop()
 	}
 }
@@ -469,7 +423,7 @@ func (c *connection) waitConnected(a *attempts) error {
 			return a.ctx.Err()
 		}
 	}
-	if c.ended.happened() || c.closing.happened() {
+	if c.lifetime.Err() != nil {
 		return c.closedError()
 	}
 	return nil

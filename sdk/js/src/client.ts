@@ -3,7 +3,7 @@
 import { Agent, type AgentOptions } from "./agent.js";
 import { Parcel } from "./attachments.js";
 import { CommandClient, recommend } from "./commands.js";
-import { type ConnectOptions, DEFAULT_URL } from "./connection.js";
+import type { ConnectOptions } from "./connection.js";
 import { type ConsumeOptions, Consumer, type WorkOptions } from "./consumer.js";
 import { Attachment, type FileSource } from "./content.js";
 import { isInFunction, runOutside } from "./context.js";
@@ -16,6 +16,7 @@ import { Inboxes, type ReceiveOptions } from "./receive.js";
 import { receiveLoops } from "./receive-loops.js";
 import type { CallOptions } from "./retry.js";
 import { NAME_DEFAULT, type Schedule, type ScheduleOptions, scheduleFields, scheduleFrom } from "./schedules.js";
+import { DEFAULT_URL } from "./servers.js";
 import { type WatchOptions, watch } from "./tail.js";
 import { submitted, Task, type TaskPage, type TaskState, taskStatus } from "./task.js";
 import { submitGroup, TaskGroup } from "./task-group.js";

@@ -10,7 +10,7 @@ import { knownKey } from "./agent-key.js";
 import { OwnAgents } from "./agent-mailbox.js";
 import { ownerToken } from "./agent-names.js";
 import { Parcel, type Stored } from "./attachments.js";
-import { Connection, type ConnectOptions, type Logger, type OpenRequest, type Reply } from "./connection.js";
+import { Connection, type ConnectOptions, type Logger, type OpenRequest } from "./connection.js";
 import { Attachment, type FileSource, isLocalFile } from "./content.js";
 import {
   AlreadyExists,
@@ -23,6 +23,7 @@ import {
   RequestError,
   UnavailableError,
 } from "./errors.js";
+import type { Reply } from "./frames.js";
 import { type MailboxOptions, type MailboxSettings, mailboxInfo, settingsFields } from "./mailbox-options.js";
 import {
   type Address,

@@ -2,39 +2,34 @@
  * One NATS connection: requests, their replies, and what happens to them when the connection breaks.
  *
  * All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the connection breaks,
- * every waiting request fails at once with `ResponseLost`, and nats.js reconnects. `generation` counts the connections.
+ * every waiting request fails at once with `ResponseLost`, and the client reconnects. `generation` counts the connections.
  *
  * A broker of a cluster can suggest another one, which has the mailboxes of this connection. If a login there succeeds, new
- * requests wait, the broker closes the connection after its last reply, and nats.js reconnects to the suggested one.
+ * requests wait, the broker closes the connection after its last reply, and the client continues at the suggested one.
  *
  * A server closes the connection after some errors, for example if a request exceeds a limit that the client does not know. All
  * requests that were waiting are then repeated, one of them for ever the wrong one. So the client sends each of these *suspects*
  * alone, with a PING. If the server closes the connection again before its PONG, only this request fails.
  */
 
-import {
-  type ConnectionOptions,
-  headers,
-  type Msg,
-  type NatsConnection,
-  type Server as NatsServer,
-  PermissionViolationError,
-  wsconnect,
-} from "@nats-io/nats-core";
-import { authenticatorOf } from "./credentials.js";
+import { Dialer } from "./dialer.js";
 import { Forbidden, invalidRequest, type Mq9Error, RequestError, unavailable } from "./errors.js";
+import type { Reply } from "./frames.js";
+import type { Link } from "./link.js";
+import { STAGGER_MS } from "./race.js";
 import { type Attempts, Closed, Event, LinkRejected, ResponseLost } from "./retry.js";
 import { newToken, randomHex } from "./wire.js";
 
 const TENANT = /^[a-z0-9]{1,32}$/;
-export const DEFAULT_URL = "nats://127.0.0.1:4222";
-const NO_RESPONDERS = 503;
+const NO_RESPONDERS = "NATS/1.0 503";
 const END_PAUSE_MS = 250; // between two attempts to end a FETCH: it may not wait yet, or be repeated after a reconnect
 const FETCH = "$mq9.AI.MSG.FETCH.";
 /** The subjects of the requests that can wait, with their address. */
 const WAITS = /^\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)$/;
 const LATE_MS = 10_000; // in a cluster, a message of a window can follow its last reply
-const SUGGESTION = "move"; // the token of the subject that gets the address of a better broker, and the end of the inbox's name
+const SUGGESTION = "move"; // the token of the subject that gets the address of a better broker
+const INBOX_END = "-p-move"; // asks for suggestions, and says that the client stays on its path
+const IDLE_PING_MS = 120_000; // as in the NATS libraries
 const LEAVE = "$mq9.AI.CONNECTION.MOVE";
 const MOVE_PAUSE_MS = 60_000; // between two suggestions that the client follows
 const LEAVE_TIMEOUT_MS = 2000; // a broker closes the connection one second after LEAVE at the latest
@@ -67,7 +62,7 @@ export interface ConnectOptions {
   timeoutMs?: number;
   /** The deadline for the first connection: 5000. */
   connectTimeoutMs?: number;
-  /** The number of attempts after the connection is lost; unlimited by default. */
+  /** The number of attempts for each server after the connection is lost; unlimited by default. */
   reconnectAttempts?: number;
   /** The pause between attempts: 250. */
   reconnectDelayMs?: number;
@@ -84,6 +79,13 @@ export interface ConnectOptions {
   agents?: string;
   /** With this option, or with a `tls://` URL, the client sends nothing to a server without TLS. */
   tls?: TlsOptions;
+  /** Require TLS, and begin the handshake at once. Without it, the client detects a server that expects this. */
+  tlsFirst?: boolean;
+  /**
+   * Whether failover and moves use the addresses that brokers announce. The default is MQ9_ANNOUNCED_SERVERS, or else "auto":
+   * only if the client has dialed a broker directly, and not through a load balancer or a tunnel.
+   */
+  announcedServers?: "auto" | "follow" | "ignore";
   /** The name of the connection in the monitoring: "mq9-js". */
   name?: string;
   /** "_INBOX" by default. */
@@ -94,52 +96,11 @@ export interface ConnectOptions {
   logger?: Logger;
 }
 
-interface Server {
-  /** Without the credentials. */
-  url: string;
-  user?: string;
-  password?: string;
-}
-
-/** The URLs in `servers`: a list, or one string with commas. Throws INVALID_REQUEST if one is not a server URL. */
-export function serverList(servers: string | Iterable<string>): Server[] {
-  const parts = (typeof servers === "string" ? servers.split(",") : [...servers]).map((part) => part.trim()).filter(Boolean);
-  if (!parts.length) throw invalidRequest("no server URL");
-  return parts.map((part) => {
-    const text = part.includes("://") ? part : `nats://${part}`;
-    const [, scheme, credentials, host] = /^(nats|tls|ws|wss):\/\/(?:(.*)@)?([^@]+)$/.exec(text) ?? [];
-    if (!host || !URL.canParse(`http://${host}`) || new URL(`http://${host}`).port === "0") {
-      throw invalidRequest(`not a server URL: ${text.replace(/\/\/.*@/, "//")}`);
-    }
-    const [, user, password] = /^([^:]*)(?::(.*))?$/s.exec(credentials ?? "") ?? []; // a password can contain colons
-    return { url: `${scheme}://${host}`, user: decoded(user), password: decoded(password) };
-  });
-}
-
-/** A part of a URL without its encoding. A `%` that encodes nothing stays. */
-function decoded(text: string | undefined): string | undefined {
-  return text?.replace(/(?:%[0-9a-f]{2})+/gi, (encoded) => {
-    try {
-      return decodeURIComponent(encoded);
-    } catch {
-      return encoded;
-    }
-  });
-}
-
 /** A request that waits for its reply. */
 interface PendingRequest {
   subject: string;
-  resolve(msg: Msg): void;
+  resolve(reply: Reply): void;
   reject(failure: Mq9Error): void;
-}
-
-/** One of the replies to an open request. @internal */
-export interface Reply {
-  /** The header block; empty if there is none. */
-  headers: string;
-  data: Uint8Array;
-  replyTo: string;
 }
 
 /** A request that gets any number of replies. @internal */
@@ -154,22 +115,18 @@ export interface OpenRequest {
 export class Connection {
   /** The number of connections so far. */
   generation = 0;
-  readonly #servers: string[];
-  readonly #options: ConnectionOptions;
+  readonly #dialer: Dialer;
   readonly #silenceMs: number;
-  readonly #credentials?: string;
   readonly #pending = new Map<string, PendingRequest>(); // by token
   readonly #late = new Map<string, PendingRequest>(); // open requests that have ended
   readonly #connected = new Event(); // also set when the connection is closed
   readonly #idle = new Event();
-  #inbox = "";
-  #firstPayloadMax = 0; // nats.js does not know the setting while it reconnects
-  #serverError = ""; // the last one of this connection
+  readonly #closed = new Event();
+  readonly #inbox: string;
   #checking: Promise<void> = Promise.resolve(); // one suspect at a time
   #nextMoveMs = 0;
-  #target = ""; // the server for the next attempt to reconnect
-  #nats?: NatsConnection;
-  #watcher?: ReturnType<typeof setInterval>;
+  #link?: Link; // the latest one
+  #moving?: Promise<Link | undefined>; // to the suggested broker
 
   constructor(
     servers: string | Iterable<string>,
@@ -178,85 +135,52 @@ export class Connection {
   ) {
     if (options.tenant && !TENANT.test(options.tenant))
       throw invalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits");
-    const list = serverList(servers);
-    this.#servers = list.map(({ url }) => url);
+    const prefix = options.tenant ? `_INBOX_TENANT.${options.tenant}` : (options.inboxPrefix ?? "_INBOX");
+    if (/[\s*>]/.test(prefix)) throw invalidRequest("`inboxPrefix` cannot contain white space or wildcards");
+    this.#inbox = `${prefix}.${randomHex(11)}${INBOX_END}.`;
+    this.#dialer = new Dialer(servers, options);
     this.#silenceMs = options.silenceMs ?? 2000;
-    this.#credentials = options.credentials;
-    const { user, password } = options.user ? options : (list.find((server) => server.user) ?? {});
-    const token = options.token ?? (password === undefined ? user : undefined); // a URL can contain a token
-    const delayMs = options.reconnectDelayMs ?? 250;
-    this.#options = {
-      servers: this.#servers,
-      name: options.name ?? "mq9-js",
-      timeout: options.connectTimeoutMs ?? 5000,
-      maxReconnectAttempts: options.reconnectAttempts ?? -1,
-      // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
-      reconnectDelayHandler: () => delayMs * (0.9 + 0.2 * Math.random()),
-      reconnectToServer: (pool) => {
-        const server = pool.find(({ listen }) => listen === this.#target);
-        this.#target = "";
-        return server ?? null;
-      },
-      ignoreAuthErrorAbort: true,
-      inboxPrefix: options.tenant ? `_INBOX_TENANT.${options.tenant}` : (options.inboxPrefix ?? "_INBOX"),
-      ...(token === undefined ? { user, pass: password } : { token }),
-    };
-    if (options.tls || list.some(({ url }) => url.startsWith("tls://"))) this.#options.tls = { ...options.tls };
   }
 
   // --- Opening and closing --------------------------------------------------------------------------------------
 
   /** Connect. Throws UNAVAILABLE if no server answers, and FORBIDDEN if a server rejects the credentials. */
   async open(): Promise<void> {
-    if (this.#credentials) this.#options.authenticator = await authenticatorOf(this.#credentials);
-    const connecting = dial(this.#options);
-    let timer: ReturnType<typeof setTimeout> | undefined;
-    const late = new Promise<never>((_, reject) => {
-      timer = setTimeout(() => reject(new Error("no answer")), this.#options.timeout);
-    });
+    await this.#dialer.readFiles();
     try {
-      this.#nats = await Promise.race([connecting, late]);
-    } catch (cause) {
-      connecting.then((nats) => nats.close()).catch(() => {}); // it may still succeed after the deadline
-      throw this.#connectError(cause);
-    } finally {
-      clearTimeout(timer);
+      void this.#keepConnected(await this.#dialer.connect(this.#dialer.paths.inOrder()));
+    } catch (failure) {
+      throw this.#connectError(failure as AggregateError);
     }
-    this.#inbox = `${this.#options.inboxPrefix}.${randomHex(11)}-${SUGGESTION}.`;
-    this.#nats.subscribe(`${this.#inbox}*`, { callback: (_, msg) => this.#onReply(msg) });
-    this.#firstPayloadMax = this.#nats.info?.max_payload ?? 0;
-    this.generation = 1;
-    this.#connected.set();
-    void this.#followStatus(this.#nats);
-    this.#watcher = this.#watch(this.#nats);
   }
 
-  #connectError(cause: unknown): Mq9Error {
-    const text = cause instanceof Error ? cause.message : String(cause);
+  #connectError(failure: AggregateError): Mq9Error {
+    const text = [...new Set(failure.errors.map(({ message }) => message))].join("; ");
+    const cause = failure.errors.length === 1 ? failure.errors[0] : failure;
     if (/authorization|authentication/i.test(text)) {
       return new Forbidden("FORBIDDEN", "not allowed: the server rejected these credentials", { cause });
     }
-    const advice = /refused/.test(text) ? ": start a server with `mq9 server`" : "";
+    const advice = text === "connection refused" ? ": start a server with `mq9 server`" : "";
     return unavailable(`cannot connect to ${this.where}: ${text}${advice}`, cause);
   }
 
   /** The servers, for messages. */
   get where(): string {
-    return this.#servers.join(", ");
+    return this.#dialer.paths.configured.map(({ url }) => url).join(", ");
   }
 
   /** Whether the server checks who its clients are. */
   get needsCredentials(): boolean {
-    return this.#nats?.info?.auth_required ?? false;
+    return this.#link?.info.auth_required ?? false;
   }
 
   /** The setting max_payload of the server. */
   get payloadMax(): number {
-    return this.#nats?.info?.max_payload ?? this.#firstPayloadMax;
+    return this.#link?.info.max_payload ?? 0;
   }
 
   get isClosed(): boolean {
-    return this.#nats?.isClosed() ?? true;
+    return !this.#link || this.#closed.isSet;
   }
 
   /** Wait until every running request has its reply. A FETCH waits for no more messages. */
@@ -276,47 +200,69 @@ export class Connection {
 
   /** Close now. Waiting requests fail. Further calls have no effect. */
   async close(): Promise<void> {
-    clearInterval(this.#watcher);
-    await this.#nats?.close();
-  }
-
-  // --- Events of nats.js ----------------------------------------------------------------------------------------
-
-  async #followStatus(nats: NatsConnection): Promise<void> {
-    for await (const status of nats.status()) {
-      if (status.type === "disconnect") {
-        this.#connected.clear();
-        const reason = this.#serverError;
-        this.#serverError = "";
-        const text = `unavailable: the connection broke: ${reason}`;
-        this.#failAll(() => (reason ? new LinkRejected("UNAVAILABLE", text) : responseLost("the connection broke")));
-      } else if (status.type === "reconnect") {
-        this.generation += 1;
-        this.#connected.set();
-      } else if (status.type === "error" && status.error instanceof PermissionViolationError) {
-        this.#onForbidden(status.error);
-      } else if (status.type === "error") {
-        this.#serverError = status.error.message;
-      }
-    }
-    await nats.closed();
+    this.#closed.set();
+    this.#dialer.cancel();
+    this.#dialer.paths.close();
     this.#connected.set(); // wakes the callers that wait for a connection
+    await this.#link?.close();
     this.#failAll(() => this.#closedError());
   }
 
-  #onForbidden(failure: PermissionViolationError): void {
+  // --- Links and their events -----------------------------------------------------------------------------------
+
+  /** Replace each lost link, until the client closes or has no attempts left. */
+  async #keepConnected(first: Link): Promise<void> {
+    let link: Link | undefined = first;
+    while (link && !this.#closed.isSet) {
+      // A server that drops each client must not cause a busy loop.
+      const earliestMs = performance.now() + Math.min(this.#dialer.pauseMs, STAGGER_MS);
+      await this.#use(link);
+      this.#dialer.cancel(); // the reconnect must not wait for a suggested broker
+      link = (await this.#moving) ?? (await this.#reconnect(earliestMs));
+      this.#moving = undefined;
+    }
+    link?.abort();
+    await this.close();
+  }
+
+  /** Send all requests over this link, until it is lost. */
+  async #use(link: Link): Promise<void> {
+    this.#link = link;
+    this.#dialer.paths.onLogin(link);
+    link.subscribe(`${this.#inbox}*`, {
+      onReply: (reply) => this.#onReply(link, reply),
+      onForbidden: (subject) => this.#onForbidden(subject),
+      onInfo: () => this.#dialer.paths.onInfo(link),
+    });
+    this.generation += 1;
+    this.#connected.set();
+    const watcher = this.#watch(link);
+    await link.lost.wait();
+    clearInterval(watcher);
+    if (this.isClosed) return;
+    this.#connected.clear();
+    const text = `unavailable: the connection broke: ${link.serverError}`;
+    this.#failAll(() => (link.serverError ? new LinkRejected("UNAVAILABLE", text) : responseLost("the connection broke")));
+  }
+
+  async #reconnect(earliestMs: number): Promise<Link | undefined> {
+    await this.#closed.wait(Math.max(earliestMs - performance.now(), 0));
+    return this.isClosed ? undefined : this.#dialer.reconnect().catch(() => undefined);
+  }
+
+  #onForbidden(subject: string): void {
     for (const request of this.#pending.values()) {
       // If the server rejects the inbox, no reply can arrive.
-      if (request.subject === failure.subject || failure.subject.startsWith(this.#inbox)) {
+      if (request.subject === subject || subject.startsWith(this.#inbox)) {
         request.reject(new Forbidden("FORBIDDEN", `not allowed: permissions violation for ${request.subject}`));
       }
     }
   }
 
-  #onReply(msg: Msg): void {
-    const token = msg.subject.slice(this.#inbox.length);
-    if (token === SUGGESTION) void this.#move(msg.string());
-    (this.#pending.get(token) ?? this.#late.get(token))?.resolve(msg);
+  #onReply(link: Link, reply: Reply): void {
+    const token = reply.subject.slice(this.#inbox.length);
+    if (token === SUGGESTION) this.#onSuggestion(link, decoder.decode(reply.data));
+    (this.#pending.get(token) ?? this.#late.get(token))?.resolve(reply);
   }
 
   #failAll(failure: () => Mq9Error): void {
@@ -324,68 +270,53 @@ export class Connection {
   }
 
   #closedError(): Mq9Error {
-    const reason = this.#nats ? `the connection to ${this.where} is closed` : "not connected yet";
+    const reason = this.#link ? `the connection to ${this.where} is closed` : "not connected yet";
     return new Closed("UNAVAILABLE", `unavailable: ${reason}`);
   }
 
   /**
    * Detect a broker that disappeared without closing the connection, which TCP reports only after minutes.
    *
-   * While requests wait and no data arrives, send a PING. Without a PONG, abort the connection: nats.js reconnects, and the
-   * client retries the requests.
+   * While requests wait and no data arrives, send a PING. Without a PONG, abort the connection: the client reconnects, and
+   * retries the requests.
    */
-  #watch(nats: NatsConnection): ReturnType<typeof setInterval> {
-    let messagesBefore = 0;
-    let check: { generation: number } | undefined; // of the PING that has no PONG yet
+  #watch(link: Link): ReturnType<typeof setInterval> {
+    let chunksBefore = link.chunksReceived;
+    let silentMs = 0;
+    let isUnanswered = false;
     return setInterval(() => {
-      const messages = nats.stats().inMsgs;
-      const isSilent = messages === messagesBefore;
-      messagesBefore = messages;
-      const isUnanswered = check?.generation === this.generation;
-      check = undefined;
-      if (!this.#connected.isSet || nats.isClosed()) return;
-      if (isUnanswered) {
+      silentMs = link.chunksReceived === chunksBefore ? silentMs + this.#silenceMs : 0;
+      chunksBefore = link.chunksReceived;
+      if (silentMs && isUnanswered) {
         this.logger.warn(`no response from ${this.where}; reconnecting`);
-        abortConnection(nats);
-      } else if (isSilent && this.#pending.size) {
-        const begun = { generation: this.generation };
-        const end = () => {
-          if (check === begun) check = undefined;
-        };
-        check = begun;
-        nats.flush().then(end, end); // it fails if the connection breaks, and never ends if the client is closed
+        link.abort();
+      } else if ((silentMs && this.#pending.size) || silentMs >= IDLE_PING_MS) {
+        isUnanswered = true;
+        link.ping(() => {
+          isUnanswered = false;
+          chunksBefore += 1; // the PONG does not end the silence
+          silentMs = 0;
+        });
       }
     }, this.#silenceMs);
   }
 
   // --- Moving to another broker ---------------------------------------------------------------------------------
 
-  async #move(address: string): Promise<void> {
-    const { generation } = this;
-    const nats = this.#nats;
-    const server = nats?.getServers().find(({ listen }) => listen === address); // others can publish to the inbox too
-    if (!nats || !server || performance.now() < this.#nextMoveMs) return;
+  #onSuggestion(link: Link, address: string): void {
+    const server = this.#dialer.paths.find(address); // others can publish to the inbox too
+    if (!server || performance.now() < this.#nextMoveMs) return;
     this.#nextMoveMs = performance.now() + MOVE_PAUSE_MS;
-    const isSameCluster = (await this.#clusterAt(server)) === (nats.info?.cluster ?? "");
-    if (!isSameCluster || generation !== this.generation || !this.publish(LEAVE)) return;
-    this.#target = address;
-    this.#connected.clear();
-    const timer = setTimeout(() => this.#target && !nats.isClosed() && abortConnection(nats), LEAVE_TIMEOUT_MS);
-    (timer as { unref?(): void }).unref?.();
+    this.#moving = this.#dialer.connect([server]).then(
+      (next) => this.#leave(link).then(() => next),
+      () => undefined,
+    );
   }
 
-  /** The cluster of the server at this address, if the client can log in there as nats.js would after a reconnect. */
-  async #clusterAt({ listen, hostname, port, tlsName }: NatsServer): Promise<string | undefined> {
-    const tls = this.#options.tls && { ...(tlsName ? { servername: tlsName } : {}), ...this.#options.tls };
-    try {
-      if (!(await speaks(hostname, port, this.#options.timeout))) return undefined;
-      const other = await dial({ ...this.#options, tls, reconnect: false, ignoreClusterUpdates: true }, listen);
-      const cluster = other.info?.cluster;
-      await other.close();
-      return cluster;
-    } catch {
-      return undefined;
-    }
+  async #leave(link: Link): Promise<void> {
+    if (this.publish(LEAVE)) this.#connected.clear();
+    await link.lost.wait(LEAVE_TIMEOUT_MS);
+    link.abort();
   }
 
   // --- Requests -------------------------------------------------------------------------------------------------
@@ -400,14 +331,14 @@ export class Connection {
   /** Publish a message that gets no reply. Returns false if the client is not connected. */
   publish(subject: string, payload?: Uint8Array, reply?: string): boolean {
     if (!this.#connected.isSet || this.isClosed) return false;
-    this.#nats?.publish(subject, payload, { reply });
+    this.#link?.publish(subject, reply, payload);
     return true;
   }
 
   /** A request with any number of replies. `onReply` gets an error if the connection breaks; nothing is repeated. */
   openRequest(subject: string, onReply: (reply: Reply | Mq9Error) => void): OpenRequest {
     const token = newToken();
-    const request = { subject, resolve: (msg: Msg) => onReply(replyFrom(msg)), reject: onReply };
+    const request = { subject, resolve: onReply, reject: onReply };
     this.#pending.set(token, request);
     return {
       send: (payload) => {
@@ -458,10 +389,11 @@ export class Connection {
     headers?: Record<string, string>,
     endCheck?: () => void,
   ): Promise<Uint8Array> {
-    if (!this.#connected.isSet && this.#nats) await this.#waitConnected(attempts);
-    const nats = this.#nats;
-    if (!nats || this.isClosed) throw this.#closedError();
-    checkSizes(subject, payload, headers ?? {}, nats.info?.max_payload ?? Number.POSITIVE_INFINITY);
+    while (!this.#connected.isSet && this.#link) await this.#waitConnected(attempts);
+    const link = this.#link;
+    if (!link || this.isClosed) throw this.#closedError();
+    const block = headers && headerBlock(headers);
+    checkSizes(subject, payload, block?.length ?? 0, link.info.max_payload ?? Number.POSITIVE_INFINITY);
     const { token } = attempts;
     let isChecked = !endCheck;
     const onPong = () => {
@@ -469,12 +401,12 @@ export class Connection {
       endCheck?.();
     };
     try {
-      const { headers: status, data } = await attempts.wait<Msg>((resolve, reject) => {
+      const { headers: status, data } = await attempts.wait<Reply>((resolve, reject) => {
         this.#pending.set(token, { subject, resolve, reject });
-        publish(nats, subject, payload, this.#inbox + token, headers);
-        if (endCheck) nats.flush().then(onPong, () => {}); // it fails if the connection breaks
+        link.publish(subject, this.#inbox + token, payload, block);
+        if (endCheck) link.ping(onPong);
       });
-      if (status?.code === NO_RESPONDERS && !data.length) {
+      if (status.startsWith(NO_RESPONDERS) && !data.length) {
         throw unavailable(`${this.where} has no mq9 broker that answers on ${subject}`);
       }
       return data;
@@ -488,48 +420,30 @@ export class Connection {
   }
 }
 
-/** Connect with the transport for the scheme of the servers, or only to `address`, which one of them has announced. */
-async function dial(options: ConnectionOptions, address?: string): Promise<NatsConnection> {
-  if (String(options.servers).startsWith("ws")) return wsconnect(options);
-  const servers = address ?? options.servers;
-  const { connect } = await import("@nats-io/transport-node"); // browsers do not have it
-  if (!options.tls) return connect({ ...options, servers });
-  // nats.js passes no host if it is an IP address. Then Node.js would accept any certificate for "localhost".
-  const { checkServerIdentity } = await import(/* webpackIgnore: true */ "node:tls" as string);
-  const hosts = (options.servers as string[]).map((url) =>
-    new URL(url.replace(/^\w+/, "http")).hostname.replace(/^\[|\]$/g, ""),
-  );
-  const check = (host: string, certificate: unknown): Error | undefined => {
-    const failures = (host === "localhost" ? hosts : [host]).map((each) => checkServerIdentity(each, certificate));
-    return failures.includes(undefined) ? undefined : failures[0];
-  };
-  return connect({ ...options, servers, tls: { checkServerIdentity: check, ...options.tls } as TlsOptions });
-}
-
-/** Whether a server sends anything. nats.js never closes a socket that stays silent, and this would keep the program alive. */
-async function speaks(host: string, port: number, timeout?: number): Promise<boolean> {
-  const { connect } = await import(/* webpackIgnore: true */ "node:net" as string);
-  const socket = connect({ host: host.replace(/^\[|\]$/g, ""), port, timeout }).unref();
-  return new Promise<boolean>((resolve) => {
-    socket.on("data", () => resolve(true));
-    for (const event of ["timeout", "error", "close"]) socket.on(event, () => resolve(false));
-  }).finally(() => socket.destroy());
+/** The headers of a request as bytes, if it has any. Throws INVALID_HEADER. */
+function headerBlock(fields: Record<string, string>): Uint8Array | undefined {
+  let lines = "";
+  for (const [name, value] of Object.entries(fields)) {
+    const line = `${name}: ${String(value).trim()}`;
+    if (/[\r\n]/.test(line)) throw new RequestError("INVALID_HEADER", `invalid header ${name}: it contains a line break`);
+    lines += `${line}\r\n`;
+  }
+  if (!lines) return undefined;
+  const block = encoder.encode(`NATS/1.0\r\n${lines}\r\n`);
+  if (block.length > HEADERS_BYTES_MAX) {
+    const [longest] = Object.entries(fields).sort(([, one], [, other]) => other.length - one.length)[0] ?? [];
+    const reason = `all headers together have ${block.length} bytes, and the limit is ${HEADERS_BYTES_MAX}`;
+    throw new RequestError("INVALID_HEADER", `invalid header ${longest}: ${reason}`);
+  }
+  return block;
 }
 
 /** A server closes the connection of a client that exceeds its limits, so the client must know them. */
-function checkSizes(subject: string, payload: Uint8Array, fields: Record<string, string>, payloadMax: number): void {
+function checkSizes(subject: string, payload: Uint8Array, headerBytes: number, payloadMax: number): void {
   const subjectBytes = utf8Length(subject);
   if (subjectBytes > SUBJECT_BYTES_MAX) {
     const reason = `the subject has ${subjectBytes} bytes, and the limit is ${SUBJECT_BYTES_MAX}`;
     throw new RequestError("INVALID_ADDRESS", `invalid mail_address: ${reason}`);
-  }
-  let lines = "";
-  for (const name of Object.keys(fields)) lines += `${name}: ${fields[name]}\r\n`;
-  const headerBytes = lines ? utf8Length(`NATS/1.0\r\n${lines}\r\n`) : 0;
-  if (headerBytes > HEADERS_BYTES_MAX) {
-    const [longest] = Object.entries(fields).sort(([, one], [, other]) => other.length - one.length)[0] ?? [];
-    const reason = `all headers together have ${headerBytes} bytes, and the limit is ${HEADERS_BYTES_MAX}`;
-    throw new RequestError("INVALID_HEADER", `invalid header ${longest}: ${reason}`);
   }
   if (payload.length + headerBytes > payloadMax) {
     const size = payload.length > payloadMax ? payload.length : `${payload.length} + ${headerBytes} header`;
@@ -540,37 +454,6 @@ function checkSizes(subject: string, payload: Uint8Array, fields: Record<string,
 /** The size of a text as UTF-8. `encode` allocates a buffer, which is expensive. */
 function utf8Length(text: string): number {
   return /[\u0080-\uffff]/.test(text) ? encoder.encode(text).length : text.length;
-}
-
-function publish(
-  nats: NatsConnection,
-  subject: string,
-  payload: Uint8Array,
-  reply: string,
-  fields?: Record<string, string>,
-): void {
-  const list = fields && headers();
-  for (const [name, value] of Object.entries(fields ?? {})) list?.append(name, value);
-  try {
-    nats.publish(subject, payload, { reply, headers: list });
-  } catch (failure) {
-    if (nats.isClosed()) throw responseLost(String(failure));
-    throw new RequestError("PAYLOAD_TOO_LARGE", `payload too large: with its headers, ${failure}`); // all else is checked before
-  }
-}
-
-/** `msg.headers` throws an error for names that other clients can send, for example with a space. So this reads their bytes. */
-function replyFrom(msg: Msg): Reply {
-  const { data, reply = "", _rdata: whole } = msg as Msg & { _rdata?: Uint8Array };
-  return { headers: decoder.decode(whole?.subarray(0, whole.length - data.length)), data, replyTo: reply };
-}
-
-/** Close the socket and discard the buffered data. nats.js has no method for this. */
-function abortConnection(nats: NatsConnection): void {
-  const { protocol } = nats as unknown as { protocol?: { transport?: { socket?: { destroy?(): void } } } };
-  const socket = protocol?.transport?.socket;
-  if (socket?.destroy) socket.destroy();
-  else nats.reconnect().catch(() => {}); // a WebSocket; it fails if the client is closed meanwhile
 }
 
 function responseLost(reason: string): Mq9Error {

@@ -7,7 +7,7 @@ import { describe } from "./reason.js";
 /** Whether it is the content of a file and not its path. An error must not contain it then. */
 const CONTENT = /[\r\n]|---\s*BEGIN|^\s*SU[A-Z2-7]{40,}\s*$/;
 
-/** How nats.js proves who the client is. `credentials` is the path of a file or its content. */
+/** How the client proves who it is. `credentials` is the path of a file or its content. */
 export async function authenticatorOf(credentials: string): Promise<Authenticator> {
   const isContent = CONTENT.test(credentials);
   // Keys have only ASCII characters, so this also reads UTF-16 and files with a byte-order mark.

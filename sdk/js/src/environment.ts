@@ -1,8 +1,9 @@
 /** Credentials from the environment. They go only to the servers that the environment names, or to the default one. */
 
-import { type ConnectOptions, DEFAULT_URL, serverList } from "./connection.js";
+import type { ConnectOptions } from "./connection.js";
 import { readAscii } from "./credentials.js";
 import { variable } from "./files.js";
+import { DEFAULT_URL, serverList } from "./servers.js";
 
 /** The options, with what the program has not set. */
 export async function withEnvironment(servers: string | string[], options: ConnectOptions): Promise<ConnectOptions> {

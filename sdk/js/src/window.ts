@@ -14,8 +14,9 @@
  */
 
 import type { CommandClient, FetchOptions } from "./commands.js";
-import type { OpenRequest, Reply } from "./connection.js";
+import type { OpenRequest } from "./connection.js";
 import { isError, Mq9Error } from "./errors.js";
+import type { Reply } from "./frames.js";
 import type { InflightMessages } from "./inflight.js";
 import { nowS } from "./leases.js";
 import type { Message } from "./message.js";

@@ -1,0 +1,220 @@
+package mq9
+
+// Dials several servers with staggered starts, so that a dead address delays no other one.
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"math/rand/v2"
+	"sync"
+	"time"
+
+	"github.com/nats-io/nats.go"
+)
+
+const (
+	dialStagger     = 250 * time.Millisecond // between the first dials of two servers, as in Happy Eyeballs (RFC 8305)
+	tlsFirstWait    = 250 * time.Millisecond // a server that is silent for so long may wait for the TLS handshake
+	greetingPercent = 40                     // of the timeout; then a new dial lets a load balancer select another broker
+)
+
+type dialer struct {
+	paths      *paths
+	settings   []nats.Option
+	tls        *tls.Config
+	isTLSFirst bool
+	timeout    time.Duration
+	pause      time.Duration // between two attempts to reconnect to one server
+	attempts   int           // for each server; unlimited if negative
+	tlsFirstAt sync.Map      // the addresses where this has worked
+}
+
+func newDialer(urls []string, options ConnectOptions, onError func(error)) (*dialer, error) {
+	known, err := newPaths(urls, options)
+	if err != nil {
+		return nil, err
+	}
+	settings, err := loginSettings(options)
+	if err != nil {
+		return nil, err
+	}
+	timeout := orDefault(options.ConnectTimeout, 5*time.Second)
+	report := nats.ErrorHandler(func(_ *nats.Conn, _ *nats.Subscription, err error) { onError(err) })
+	return &dialer{
+		paths:      known,
+		settings:   append(settings, nats.Timeout(timeout), report),
+		tls:        options.TLS,
+		isTLSFirst: options.TLSFirst,
+		timeout:    timeout,
+		pause:      orDefault(options.ReconnectDelay, 250*time.Millisecond),
+		attempts:   orDefault(options.ReconnectAttempts, -1),
+	}, nil
+}
+
+// connect tries each server until its first failure.
+func (d *dialer) connect(ctx context.Context, servers ...server) (*link, error) {
+	ctx, cancel := context.WithTimeout(ctx, d.timeout)
+	defer cancel()
+	search := &race{dialer: d, rounds: 1, greetingTimeout: d.timeout, redial: d.timeout / 100 * greetingPercent}
+	return search.run(ctx, servers)
+}
+
+func (d *dialer) reconnect(ctx context.Context) (*link, error) {
+	search := &race{dialer: d, rounds: d.attempts, greetingTimeout: d.timeout / 100 * greetingPercent}
+	return search.run(ctx, d.paths.inOrder())
+}
+
+// greet returns a socket whose server may get credentials.
+func (d *dialer) greet(ctx context.Context, target server, mayBeginWithTLS bool) (*socket, error) {
+	s, err := openSocket(ctx, target)
+	if err != nil {
+		return nil, err
+	}
+	defer context.AfterFunc(ctx, s.abort)()
+	if err = d.shakeHands(ctx, s, mayBeginWithTLS); err == nil {
+		return s, nil
+	}
+	s.abort()
+	if errors.Is(err, errNotTLSFirst) && !d.mustBeginWithTLS(target) { // the server was only slow
+		d.tlsFirstAt.Delete(target.address())
+		return d.greet(ctx, target, false)
+	}
+	return nil, err
+}
+
+func (d *dialer) mustBeginWithTLS(target server) bool {
+	return d.isTLSFirst || target.needsTLS && target.isWebSocket()
+}
+
+func (d *dialer) shakeHands(ctx context.Context, s *socket, mayBeginWithTLS bool) error {
+	target := s.server
+	_, hasWorked := d.tlsFirstAt.Load(target.address())
+	if mayBeginWithTLS && (hasWorked || d.mustBeginWithTLS(target) || s.isSilentFor(tlsFirstWait)) {
+		if err := s.startTLS(ctx, d.tls); err != nil {
+			return err
+		}
+		d.tlsFirstAt.Store(target.address(), true)
+	}
+	if target.isWebSocket() {
+		if err := s.startWebSocket(); err != nil {
+			return err
+		}
+	}
+	if err := s.readGreeting(ctx); err != nil {
+		return err
+	}
+	switch {
+	case !target.accepts(s.info):
+		return errors.New("the announced address belongs to another cluster")
+	case s.hasTLS || target.isWebSocket():
+		return nil
+	case s.info.TLSRequired || target.needsTLS && s.info.TLSAvailable:
+		return s.startTLS(ctx, d.tls)
+	case target.needsTLS:
+		return errors.New("the server has no TLS")
+	}
+	return nil
+}
+
+// race is one search for a link.
+type race struct {
+	dialer          *dialer
+	rounds          int // attempts for each server; unlimited if negative
+	greetingTimeout time.Duration
+	redial          time.Duration // unless 0, a server that takes so long gets a further attempt beside the running one
+	finish          context.CancelFunc
+
+	login  sync.Mutex // one at a time
+	winner *link
+}
+
+// run returns the first link that is ready, or the last error of each server.
+func (r *race) run(ctx context.Context, servers []server) (*link, error) {
+	ctx, r.finish = context.WithCancel(ctx)
+	defer r.finish()
+	failures := make([]error, len(servers))
+	var loops sync.WaitGroup
+	for index, target := range servers {
+		tried := newEvent()
+		loops.Add(1)
+		go func() {
+			defer loops.Done()
+			failures[index] = r.loop(ctx, target, tried)
+		}()
+		tried.waitFor(dialStagger)
+	}
+	loops.Wait()
+	if r.winner == nil {
+		return nil, errors.Join(failures...)
+	}
+	return r.winner, nil
+}
+
+func (r *race) loop(ctx context.Context, target server, tried *event) error {
+	for round := 1; ; round++ {
+		err := r.attemptWithRedials(ctx, target)
+		tried.set()
+		if err == nil || round == r.rounds {
+			return err
+		}
+		// Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
+		select {
+		case <-time.After(time.Duration(float64(r.dialer.pause) * (0.9 + 0.2*rand.Float64()))):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}
+
+func (r *race) attemptWithRedials(ctx context.Context, target server) error {
+	if r.redial == 0 {
+		return r.attempt(ctx, target)
+	}
+	later := make(chan error, 1)
+	timer := time.AfterFunc(r.redial, func() { later <- r.attemptWithRedials(ctx, target) })
+	err := r.attempt(ctx, target)
+	if timer.Stop() {
+		return err
+	}
+	return errors.Join(err, <-later)
+}
+
+func (r *race) attempt(ctx context.Context, target server) error {
+	if !r.dialer.paths.permits(target) {
+		return errors.New("the announced address would bypass the configured one")
+	}
+	r.login.Lock() // a running login will probably succeed, and then no further socket is needed
+	err := ctx.Err()
+	r.login.Unlock()
+	if err != nil {
+		return err
+	}
+	limited, cancel := context.WithTimeout(ctx, r.greetingTimeout)
+	defer cancel()
+	s, err := r.dialer.greet(limited, target, target.needsTLS)
+	if err != nil {
+		return err
+	}
+	if err = r.logIn(ctx, s); err != nil {
+		s.abort()
+	}
+	return err
+}
+
+func (r *race) logIn(ctx context.Context, s *socket) (err error) {
+	r.login.Lock()
+	defer r.login.Unlock()
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	keep := context.AfterFunc(ctx, s.abort)
+	r.winner, err = logIn(s, r.dialer.settings)
+	if !keep() {
+		r.winner, err = nil, errors.New("the server did not answer the login")
+	}
+	if err == nil {
+		r.finish()
+	}
+	return err
+}

@@ -1,0 +1,142 @@
+/** The two transports of a link: TCP with optional TLS, which browsers do not have, and WebSocket. */
+
+const CLOSE_TIMEOUT_MS = 250; // for the last written bytes; a server that does not read must not keep the program alive
+
+export interface SocketListener {
+  onData(data: Uint8Array): void;
+  /** It can be called more than once. */
+  onEnd(cause?: Error): void;
+}
+
+export interface Socket {
+  readonly hasTls: boolean;
+  /** A WebSocket hides them. */
+  readonly ends?: { localPort: number; remoteIp: string; remotePort: number };
+  write(data: Uint8Array<ArrayBuffer>): void;
+  /** Send the buffered data. `abort` follows. */
+  close(): Promise<void>;
+  /** Close now. */
+  abort(): void;
+}
+
+/** The parts of a socket of Node.js that the client needs. */
+interface NodeSocket {
+  localPort: number;
+  remoteAddress: string;
+  remotePort: number;
+  on(event: string, listener: (value: never) => void): NodeSocket;
+  removeAllListeners(event: string): NodeSocket;
+  setNoDelay(): void;
+  write(data: Uint8Array): void;
+  end(onFlushed: () => void): void;
+  destroy(cause?: Error): void;
+}
+
+export function isIp(host: string): boolean {
+  return /^[\d.]+$|:/.test(host);
+}
+
+/** The IP addresses of a host. It rejects for a name in browsers. */
+export async function resolveHost(host: string): Promise<string[]> {
+  if (isIp(host)) return [host];
+  const { lookup } = await import(/* webpackIgnore: true */ "node:dns/promises" as string);
+  const found: { address: string }[] = await lookup(host, { all: true });
+  return found.map(({ address }) => address);
+}
+
+/** Addresses in a random order, so that many clients use them evenly. */
+export function shuffled<T>(items: readonly T[]): T[] {
+  const result: T[] = [];
+  for (const item of items) result.splice(Math.floor(Math.random() * (result.length + 1)), 0, item);
+  return result;
+}
+
+export class TcpSocket implements Socket {
+  hasTls = false;
+  ends: Socket["ends"];
+  #socket?: NodeSocket;
+  #isAborted = false;
+
+  constructor(private readonly listener: SocketListener) {}
+
+  /** Resolve the name, and connect. Its IP addresses share the time. */
+  async connect(host: string, port: number, timeoutMs: number): Promise<void> {
+    const net = await import(/* webpackIgnore: true */ "node:net" as string).catch(() => ({}));
+    if (!net.connect) throw new Error("browsers have no TCP: use ws:// or wss://");
+    const addresses = shuffled(await resolveHost(host));
+    let failure: unknown;
+    for (const address of addresses) {
+      if (this.#isAborted) break;
+      const socket: NodeSocket = net.connect({ host: address, port });
+      const timer = setTimeout(() => socket.destroy(new Error("no answer")), timeoutMs / addresses.length);
+      try {
+        await this.#use(socket, "connect");
+        socket.setNoDelay();
+        this.ends = { localPort: socket.localPort, remoteIp: socket.remoteAddress, remotePort: socket.remotePort };
+        return;
+      } catch (cause) {
+        failure = (cause as { code?: string }).code === "ECONNREFUSED" ? new Error("connection refused", { cause }) : cause;
+      } finally {
+        clearTimeout(timer);
+      }
+    }
+    throw failure;
+  }
+
+  /** `tls` is the module of Node.js: nothing must arrive between the decision for TLS and its handshake. */
+  async startTls(tls: { connect(options: object): NodeSocket }, name: string, options: object = {}): Promise<void> {
+    const socket = this.#socket?.removeAllListeners("data").removeAllListeners("close");
+    const defaults = { host: name, servername: isIp(name) ? undefined : name, rejectUnauthorized: true };
+    await this.#use(tls.connect({ ...defaults, ...options, socket }), "secureConnect");
+    this.hasTls = true;
+  }
+
+  /** The listener gets the events of the socket from its event `ready` on. */
+  #use(socket: NodeSocket, ready: string): Promise<void> {
+    this.#socket = socket;
+    return new Promise((resolve, reject) => {
+      let failure: Error | undefined;
+      socket.on("error", (cause: Error) => {
+        failure ??= cause;
+        socket.destroy();
+      });
+      socket.on("close", () => reject(failure ?? new Error("the connection ended")));
+      socket.on(ready, () => {
+        socket.on("data", (data: Uint8Array) => this.listener.onData(data));
+        socket.on("end", () => socket.destroy());
+        socket.on("close", () => this.listener.onEnd(failure));
+        resolve();
+      });
+    });
+  }
+
+  write(data: Uint8Array): void {
+    this.#socket?.write(data);
+  }
+
+  close(): Promise<void> {
+    return new Promise((resolve) => {
+      const timer = setTimeout(resolve, CLOSE_TIMEOUT_MS);
+      this.#socket?.end(() => resolve(clearTimeout(timer)));
+    });
+  }
+
+  abort(): void {
+    this.#isAborted = true;
+    this.#socket?.destroy();
+  }
+}
+
+export function openWebSocket(url: string, listener: SocketListener): Socket {
+  const socket = new WebSocket(url);
+  socket.binaryType = "arraybuffer";
+  socket.onmessage = ({ data }) => listener.onData(new Uint8Array(data));
+  socket.onerror = (event) => listener.onEnd(new Error((event as ErrorEvent).message || "the WebSocket failed"));
+  socket.onclose = ({ reason }) => listener.onEnd(reason ? new Error(reason) : undefined);
+  return {
+    hasTls: url.startsWith("wss:"),
+    write: (data) => socket.send(data),
+    close: async () => socket.close(),
+    abort: () => socket.close(),
+  };
+}
