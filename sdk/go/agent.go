@@ -7,17 +7,16 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"strings"
 	"sync"
 	"time"
 )
 
 const (
-	heartbeat   = 10 * time.Second // after three missing heartbeats, DISCOVER does not return the agent
-	agentTTL    = 86_400           // seconds; an agent that stays away for a day is removed
-	agentCheck  = time.Second      // the agent registers again this long after a reconnect
-	othersCheck = time.Minute
-	othersKept  = 3 * time.Minute
+	heartbeat  = 10 * time.Second // after three missing heartbeats, DISCOVER does not return the agent
+	agentTTL   = 86_400           // seconds; an agent that stays away for a day is removed
+	agentCheck = time.Second      // the agent registers again this long after a reconnect
 )
 
 // AgentOptions are the options of Client.Agent.
@@ -33,27 +32,26 @@ type AgentOptions struct {
 	MailboxSettings
 }
 
-// Agent is a registered agent. Several programs can run the same agent, and share its messages. Each of them has an
-// *instance* id in its reports. So each program can see that there are others, and that the agent must stay registered
-// when this program ends.
+// Agent is a registered agent. Several programs can run the same agent, and share its messages. The broker tracks these
+// *instances*: the agent stays registered until the last one ends, and has the card of the newest one.
 type Agent struct {
 	Name string
 	// Address is its mailbox. Other programs can only send to this address. The program that runs the agent can also read it.
 	Address string
 
-	client        *Client
-	mailbox       *agentMailbox
-	settings      MailboxSettings
-	complete      string // the address with its owner token
-	card          map[string]any
-	mu            sync.Mutex
-	lastReport    map[string]any
-	instance      string
-	othersUntil   time.Time // the other programs that were seen probably still run
-	othersChecked time.Time
-	hasWarned     bool
-	closing       *event
-	ended         *event
+	client     *Client
+	mailbox    *agentMailbox
+	settings   MailboxSettings
+	complete   string // the address with its owner token
+	card       map[string]any
+	mu         sync.Mutex
+	lastReport map[string]any
+	closing    *event
+	ended      *event
+
+	registering sync.Mutex // no REGISTER may follow the UNREGISTER
+	isTracked   bool       // an older broker knows no instances
+	hasWarned   bool
 }
 
 func startAgent(ctx context.Context, client *Client, name, description string, options AgentOptions) (*Agent, error) {
@@ -67,21 +65,17 @@ func startAgent(ctx context.Context, client *Client, name, description string, o
 			return nil, err
 		}
 	}
-	card := map[string]any{}
+	card := map[string]any{"instance": randomHex(8), "program": filepath.Base(os.Args[0])}
 	maps.Copy(card, options.Card)
 	maps.Copy(card, map[string]any{"name": name, "heartbeat": int(heartbeat.Seconds()), "ttl": agentTTL})
 	if description != "" {
 		card["description"] = description
 	}
-	instance := randomHex(8)
 	agent := &Agent{
-		Name: name, client: client, card: card, instance: instance, settings: options.MailboxSettings,
+		Name: name, client: client, card: card, settings: options.MailboxSettings,
 		mailbox:    &agentMailbox{client: &client.commands, name: cleanName(name), chosen: options.Mailbox, key: key},
-		lastReport: map[string]any{"instance": instance, "program": filepath.Base(os.Args[0])},
+		lastReport: map[string]any{"program": card["program"]},
 		closing:    newEvent(), ended: newEvent(),
-	}
-	if err := agent.lookForOthers(ctx); err != nil {
-		return nil, err
 	}
 	if err := agent.register(ctx); err != nil {
 		return nil, err
@@ -92,6 +86,11 @@ func startAgent(ctx context.Context, client *Client, name, description string, o
 
 // register creates the mailbox, if it does not exist, and registers the agent.
 func (a *Agent) register(ctx context.Context) error {
+	a.registering.Lock()
+	defer a.registering.Unlock()
+	if a.closing.happened() {
+		return nil
+	}
 	address, err := a.mailbox.open(ctx)
 	if err != nil {
 		return err
@@ -107,56 +106,53 @@ func (a *Agent) register(ctx context.Context) error {
 		a.complete, a.Address = address, publicAddress(address)
 	}
 	a.mu.Unlock()
-	card := a.report()
-	maps.Copy(card, a.card)
-	return a.client.AgentRegister(ctx, card)
+	var reply struct {
+		Instances     *int  `json:"instances"`
+		OtherPrograms []any `json:"other_programs"`
+	}
+	if err := a.client.call(ctx, modelWaits*a.client.timeout, "", a.withIdentity(a.card), &reply, "AGENT.REGISTER"); err != nil {
+		return err
+	}
+	a.isTracked = reply.Instances != nil
+	a.warnOf(reply.OtherPrograms)
+	return nil
 }
 
-func (a *Agent) report() map[string]any {
+// withIdentity returns the body of a request of this instance.
+func (a *Agent) withIdentity(given fields) fields {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	report := maps.Clone(a.lastReport)
-	report["name"], report["mailbox"] = a.Name, a.complete
-	return report
+	body := maps.Clone(given)
+	body["name"], body["mailbox"], body["instance"] = a.Name, a.complete, a.card["instance"]
+	return body
 }
 
-// lookForOthers sees whether the latest report of this agent came from another program.
-func (a *Agent) lookForOthers(ctx context.Context) error {
+// isOnlyInstance reports whether no other instance has registered. An older broker would unregister it too.
+func (a *Agent) isOnlyInstance(ctx context.Context) (bool, error) {
 	pattern := a.Name
 	if strings.HasSuffix(pattern, "*") { // a star at the end stands for any text
 		pattern += "*"
 	}
-	reply, err := a.client.Command(ctx, "AGENT.DISCOVER", map[string]any{"name": pattern})
-	if err != nil {
-		return err
+	var reply Agents
+	err := a.client.call(ctx, 0, "", fields{"name": pattern}, &reply, "AGENT.DISCOVER")
+	isFirstAndOwn := func(agent map[string]any) bool {
+		return agent["revision"] == 1.0 && reflect.DeepEqual(agent["instance"], a.card["instance"])
 	}
-	a.othersChecked = time.Now()
-	agents, _ := reply["agents"].([]any)
-	for _, each := range agents {
-		latest, _ := each.(map[string]any)
-		if report, ok := latest["report"].(map[string]any); ok {
-			maps.Copy(latest, report)
-		}
-		if latest["name"] == strings.TrimSpace(a.Name) && latest["instance"] != a.instance {
-			a.othersUntil = time.Now().Add(othersKept)
-			a.warnOf(latest["program"])
-		}
-	}
-	return nil
+	return slices.ContainsFunc(reply.Agents, isFirstAndOwn), err
 }
 
 // warnOf logs a warning if another program runs the agent. Copies of one program share an agent on purpose. Two different ones
 // probably have the same name by accident.
-func (a *Agent) warnOf(program any) {
-	if name, _ := program.(string); name == "" || name == a.report()["program"] || a.hasWarned {
+func (a *Agent) warnOf(programs []any) {
+	if len(programs) == 0 || a.hasWarned {
 		return
 	}
 	a.hasWarned = true
 	a.client.logger.Warn("mq9: another program also runs the agent, and gets a part of its messages: different agents need "+
-		"different names", "agent", a.Name, "program", program)
+		"different names", "agent", a.Name, "program", programs[0])
 }
 
-// stayRegistered sends heartbeats, also at once after a reconnect. It registers again if the broker does not know the agent.
+// stayRegistered sends heartbeats, also at once after a reconnect.
 func (a *Agent) stayRegistered() {
 	defer a.ended.set()
 	generation, sent := a.client.connection.generation(), time.Now()
@@ -165,15 +161,7 @@ func (a *Agent) stayRegistered() {
 			continue
 		}
 		generation, sent = a.client.connection.generation(), time.Now()
-		ctx := context.Background()
-		err := a.Report(ctx, nil)
-		if errors.Is(err, ErrNotFound) {
-			err = a.register(ctx)
-		}
-		if err == nil && time.Since(a.othersChecked) >= othersCheck {
-			err = a.lookForOthers(ctx)
-		}
-		if err != nil {
+		if err := a.Report(context.Background(), nil); err != nil && !a.closing.happened() {
 			a.client.logger.Warn("mq9: cannot send a heartbeat; retrying", "agent", a.Name, "error", err)
 		}
 	}
@@ -184,7 +172,13 @@ func (a *Agent) Report(ctx context.Context, fields map[string]any) error {
 	a.mu.Lock()
 	maps.Copy(a.lastReport, fields)
 	a.mu.Unlock()
-	return a.client.AgentReport(ctx, a.report())
+	if err := a.client.AgentReport(ctx, a.withIdentity(a.lastReport)); !errors.Is(err, ErrNotFound) {
+		return err
+	}
+	if err := a.register(ctx); err != nil { // the broker does not know this instance
+		return err
+	}
+	return a.client.AgentReport(ctx, a.withIdentity(a.lastReport))
 }
 
 // Close ends the heartbeats, and unregisters the agent if no other program runs it. The client calls this when it closes.
@@ -194,12 +188,19 @@ func (a *Agent) Close() {
 	}
 	a.closing.set()
 	<-a.ended.done()
-	ctx := context.Background()
-	err := a.lookForOthers(ctx)
-	if err == nil && time.Now().After(a.othersUntil) {
-		err = a.client.AgentUnregister(ctx, a.report()["mailbox"].(string), a.Name)
-	}
+	err := a.unregister(context.Background())
 	if err != nil && !errors.Is(err, ErrNotFound) { // a repeated request does not find the agent any more
 		a.client.logger.Warn("mq9: an agent is not unregistered, and expires later", "agent", a.Name, "error", err)
 	}
+}
+
+func (a *Agent) unregister(ctx context.Context) error {
+	a.registering.Lock()
+	defer a.registering.Unlock()
+	if !a.isTracked {
+		if isOnly, err := a.isOnlyInstance(ctx); !isOnly {
+			return err
+		}
+	}
+	return a.client.call(ctx, 0, "", a.withIdentity(fields{}), &struct{}{}, "AGENT.UNREGISTER")
 }

@@ -348,7 +348,12 @@ func (c *commands) Send(ctx context.Context, mailAddress string, payload any, op
 	if err != nil {
 		return nil, err
 	}
-	return &Receipt{reply.MsgID, reply.Duplicate, reply.MsgID < 0 && !reply.Quarantined, reply.Quarantined, reply.DelayID}, nil
+	receipt := &Receipt{MsgID: reply.MsgID, Duplicate: reply.Duplicate, Quarantined: reply.Quarantined, DelayID: reply.DelayID}
+	receipt.Delayed = reply.MsgID < 0 && !reply.Quarantined
+	if isCapability(mailAddress) {
+		receipt.MailAddress = reply.MailAddress
+	}
+	return receipt, nil
 }
 
 type sentReply struct {
@@ -393,13 +398,10 @@ func (c *commands) postOnce(
 		headers[name] = value
 	}
 	var target string
-	if description, isCapability := strings.CutPrefix(mailAddress, capability); isCapability {
-		words, filter, hasFilter := strings.Cut(description, "\n")
-		headers["mq9-capability"] = words
-		if hasFilter {
-			headers["mq9-agent-filter"] = filter
-		}
-		target, err = subject("AGENT.SEND")
+	var wait time.Duration
+	if isCapability(mailAddress) {
+		target, wait = prefix+"AGENT.SEND", modelWaits*c.timeout
+		err = addCapability(headers, mailAddress, options)
 	} else {
 		target, err = subject("MSG.SEND", mailAddress)
 	}
@@ -419,7 +421,7 @@ func (c *commands) postOnce(
 		}
 		reply.sealedID = head.ID
 	}
-	a, err := c.attempts(ctx, 0)
+	a, err := c.attempts(ctx, wait)
 	if err != nil {
 		return nil, err
 	}

@@ -13,6 +13,7 @@ import (
 	"io"
 	"iter"
 	"log/slog"
+	"maps"
 	"os"
 	"reflect"
 	"regexp"
@@ -102,7 +103,10 @@ func describe(err error) map[string]any {
 	case errors.As(err, &failed):
 		return map[string]any{"kind": "TaskFailed", "code": "TASK_FAILED", "text": failed.Error(), "retryable": false}
 	case errors.As(err, &failure):
-		return map[string]any{"kind": failure.Kind.name, "code": failure.Code, "text": failure.Text, "retryable": failure.Retryable()}
+		return map[string]any{
+			"kind": failure.Kind.name, "code": failure.Code, "text": failure.Text, "retryable": failure.Retryable(),
+			"candidates": toJSON(reflect.ValueOf(failure.Candidates)),
+		}
 	}
 	return map[string]any{"kind": "CancelledError", "text": err.Error()}
 }
@@ -413,8 +417,10 @@ func toArgument(value any, kind reflect.Type) reflect.Value {
 	}
 	value = revived(value)
 	if item, isObject := value.(map[string]any); isObject && item["$capability"] != nil {
-		owner, _ := item["owner"].(string)
-		value = CapabilityWith(item["$capability"].(string), AgentFilter{Owner: owner, Verified: item["verified"] == true})
+		description := item["$capability"].(string)
+		filter := maps.Clone(item)
+		delete(filter, "$capability")
+		value = CapabilityWithOptions(description, optionsOf[CapabilityOptions](request{Options: filter}))
 	}
 	if kind == reflect.TypeFor[any]() {
 		return reflect.ValueOf(&value).Elem()
@@ -567,6 +573,9 @@ func toJSON(value reflect.Value) any {
 		default:
 			record[name] = toJSON(value.Field(index))
 		}
+	}
+	if value.Type() == reflect.TypeFor[Receipt]() && record["mail_address"] == "" {
+		delete(record, "mail_address")
 	}
 	if record["node"] == "" {
 		record["parent"] = nil

@@ -63,6 +63,8 @@ type Error struct {
 	Text string
 	// Cause is the reason, if the client knows more about it.
 	Cause error
+	// Candidates, for the code NO_AGENT, are the nearest agents, and why the broker has passed over each one.
+	Candidates []RoutingCandidate
 }
 
 // Error returns the text and the code.

@@ -121,15 +121,17 @@ func (c *commands) postAny(
 	}
 	c.sendingFiles.RLock()
 	defer c.sendingFiles.RUnlock()
-	put := func(ctx context.Context, data []byte, headers map[string]string) error {
-		return c.putPart(ctx, mailAddress, data, headers)
-	}
+	holder := sync.OnceValues(func() (string, error) { return c.pin(ctx, mailAddress, &options) })
 	isSealed := options.SealFor != ""
 	stored, err := c.storePayload(ctx, payload, isTask, isSealed, func(content io.Reader) (*reference, error) {
-		if err := checkMailbox(mailAddress, "a large file, or a file in a value,"); err != nil {
+		address, err := holder()
+		if err != nil {
 			return nil, err
 		}
-		return c.upload(ctx, mailAddress, content, isSealed, put)
+		put := func(ctx context.Context, data []byte, headers map[string]string) error {
+			return c.putPart(ctx, address, data, headers)
+		}
+		return c.upload(ctx, address, content, isSealed, put)
 	})
 	if err != nil {
 		return nil, err

@@ -61,11 +61,13 @@ type rowValue struct {
 	IsBytes   bool              `json:"bytes,omitempty"`
 	IsDefault bool              `json:"default,omitempty"`
 	Parts     []json.RawMessage `json:"parts,omitempty"`
-	ID        string            `json:"id,omitempty"`
+	ID        *string           `json:"id,omitempty"`
 	Reason    *string           `json:"reason,omitempty"`
 	State     string            `json:"state,omitempty"`
 	EndMs     int64             `json:"end_ms,omitempty"`
 	Row       json.RawMessage   `json:"row,omitempty"` // of a sealed task: the fields of the row
+
+	Candidates []RoutingCandidate `json:"candidates,omitempty"` // of a subtask with an empty ID: no agent fits
 
 	HasNestedKeys bool `json:"nested_keys,omitempty"` // of a failure: see storedTry.sharesKey
 }

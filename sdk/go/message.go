@@ -172,39 +172,6 @@ type Mailbox struct {
 	ExpiresAt   time.Time
 }
 
-const capability = "capability: " // no address can begin with it
-
-// Capability describes in plain words what an agent must be able to do. Use the result instead of an address: the broker
-// selects the best agent.
-func Capability(description string) string {
-	return capability + strings.Join(strings.Fields(description), " ")
-}
-
-// AgentFilter limits the agents that the broker selects.
-type AgentFilter struct {
-	// Owner: only agents that this user has registered.
-	Owner string `json:"owner,omitempty"`
-	// Verified: only agents whose card has a signature that the broker trusts.
-	Verified bool `json:"verified,omitempty"`
-}
-
-// CapabilityWith is a Capability for which the broker selects only among the agents that pass the filter.
-func CapabilityWith(description string, filter AgentFilter) string {
-	if filter == (AgentFilter{}) {
-		return Capability(description)
-	}
-	line, _ := json.Marshal(filter) // it cannot fail for these fields
-	return Capability(description) + "\n" + string(line)
-}
-
-// checkMailbox returns an error for the result of Capability.
-func checkMailbox(mailAddress, call string) error {
-	if strings.HasPrefix(mailAddress, capability) {
-		return invalidRequest("%s needs an address, not a Capability: find one with AgentDiscover", call)
-	}
-	return nil
-}
-
 // Receipt describes a sent message, which is durable.
 type Receipt struct {
 	// MsgID is -1 if the message is delayed: it gets its id when it becomes due. It is also -1 if it is quarantined.
@@ -216,6 +183,8 @@ type Receipt struct {
 	Quarantined bool
 	// DelayID names a delayed message for DelayedCancel and DelayedMove. It is a secret, and empty for other messages.
 	DelayID string
+	// MailAddress is that of the chosen agent, for a Capability.
+	MailAddress string
 }
 
 // Agents is one page of agents, the best match first. Total counts the matching agents of all pages.

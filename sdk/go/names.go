@@ -40,7 +40,7 @@ func (n *names) set(text, address string) {
 func (n *names) known(text string) string { return orDefault(n.get(text), text) }
 
 func canBeName(text string) bool {
-	return text != "" && text[0] != '$' && !strings.ContainsAny(text, "~@") && !strings.HasPrefix(text, capability)
+	return text != "" && text[0] != '$' && !strings.ContainsAny(text, "~@") && !isCapability(text)
 }
 
 // isUnknown reports whether the text can be a name, and the broker has not said what it means.

@@ -214,11 +214,16 @@ func (t *RunningTask) noted(err error) error {
 	}
 	isTreeFull := failure.Code == "LIMIT_EXCEEDED" && strings.Contains(failure.Text, "subtasks")
 	if isTreeFull || slices.Contains(finalCodes, failure.Code) {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		t.invalidCalls = append(t.invalidCalls, failure)
+		t.makeFinal(failure)
 	}
 	return err
+}
+
+// makeFinal: if the function ends with this error, its task gets no further attempt.
+func (t *RunningTask) makeFinal(failure *Error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.invalidCalls = append(t.invalidCalls, failure)
 }
 
 // --- For the worker -------------------------------------------------------------------------------------------------

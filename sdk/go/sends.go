@@ -92,7 +92,7 @@ func (r *taskRun) unsent(sends []*pendingSend) (fresh []*pendingSend) {
 	calls := make([]callID, len(sends))
 	for index, send := range sends {
 		if send.row == nil {
-			calls[index] = r.history.callWithPlace(kindSend, publicAddress(send.to), send.input())
+			calls[index] = r.history.callWithPlace(kindSend, recipientName(send.to), send.input())
 			send.row = r.history.takeEqual(kindSend, calls[index])
 		}
 	}

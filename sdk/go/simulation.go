@@ -22,7 +22,7 @@ const (
 type Script struct {
 	// Answers: by the name of the question, or else by its text. Without an answer, the deadline of the question passes.
 	Answers map[string]any
-	// Subtasks: by address, the result or a *TaskFailed.
+	// Subtasks: by address or by the description of a Capability, the result or a *TaskFailed.
 	Subtasks map[string]any
 	// Signals: by name, the values in their order. They have arrived before the task begins.
 	Signals map[string][]any
@@ -228,13 +228,13 @@ func (s *simulation) advance(untilMs int64) {
 
 func (s *simulation) runChild(item SendItem) fields {
 	s.outcome.Subtasks = append(s.outcome.Subtasks, simulatedMessage(item))
-	result, isScripted := s.script.Subtasks[item.To]
+	result, isScripted := s.script.Subtasks[item.recipient()]
 	if failed, isFailure := result.(*TaskFailed); isFailure {
 		return fields{"ended": true, "state": orDefault(failed.State, "failed"), "reason": failed.Reason}
 	}
 	data, err := encodeJSON(result, "the result of a subtask")
 	if !isScripted {
-		err = fmt.Errorf("the script has no subtask for %s", item.To)
+		err = fmt.Errorf("the script has no subtask for %s", item.recipient())
 	}
 	if err != nil {
 		s.scriptError = err
@@ -245,7 +245,7 @@ func (s *simulation) runChild(item SendItem) fields {
 
 func simulatedMessage(item SendItem) SimulatedMessage {
 	send := pendingSend{item: item}
-	return SimulatedMessage{item.To, decodePayload(send.input(), item.Headers)}
+	return SimulatedMessage{item.recipient(), decodePayload(send.input(), item.Headers)}
 }
 
 func simulatedValues(texts ...json.RawMessage) (values []any) {

@@ -152,10 +152,10 @@ func (s *standIn) update(task *standInTask, body standInRequest, hasObject bool)
 }
 
 func (s *standIn) submit(key string, item SendItem) fields {
-	id, isKnown := s.childIDs[[2]string{item.To, key}]
+	id, isKnown := s.childIDs[[2]string{item.recipient(), key}]
 	if !isKnown {
 		id = strconv.Itoa(len(s.children))
-		s.childIDs[[2]string{item.To, key}], s.children[id] = id, s.runChild(item)
+		s.childIDs[[2]string{item.recipient(), key}], s.children[id] = id, s.runChild(item)
 	}
 	return fields{"mail_address": "subtasks", "task": id, "node": id, "duplicate": isKnown}
 }

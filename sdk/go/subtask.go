@@ -30,8 +30,11 @@ func (s *subtask) stored(ctx context.Context) (*Task, error) {
 		if err != nil {
 			return nil, err
 		}
+		if outcome.Reason != nil && found.Error == noAgent {
+			return nil, s.refusal(outcome)
+		}
 		s.outcome = &outcome
-		return newTask(run.task.client, outcome.ID)
+		return newTask(run.task.client, *orDefault(outcome.ID, new(string)))
 	}
 	return nil, nil
 }
@@ -55,7 +58,7 @@ func (s *subtask) roundOf(key string) int64 {
 func (s *subtask) start(ctx context.Context, address, key string, payload any, options SendOptions) (*Task, error) {
 	run, parent := s.run, s.run.task
 	if run.isCollecting { // the function may need nothing but the object
-		return newTask(parent.client, publicAddress(address)+"/unknown")
+		return newTask(parent.client, publicAddress(parent.holderFor(address))+"/unknown")
 	}
 	if round := s.roundOf(key); round != 0 {
 		key = fmt.Sprintf("%s.r%d", key, round)
@@ -75,15 +78,34 @@ func (s *subtask) start(ctx context.Context, address, key string, payload any, o
 	delete(item.Headers, "mq9-msg-id")
 	reply := &sentReply{sentTo: address, sealedID: envelopeID(options.MsgID)}
 	if err := parent.command(ctx, 0, nil, fields{"key": key, "sends": []SendItem{item}}, reply, "TASK.SUBMIT"); err != nil {
-		return nil, err
+		return nil, s.recordRefusal(err)
 	}
-	if isOwn {
+	if isOwn || reply.MailAddress == parent.address() {
 		parent.giveUpPlace()
 	} else if parent.yieldsPlace {
 		run.subtasks.watcher.Do(func() { go run.giveUpPlaceWhenBlocked() })
 	}
 	s.node, s.isKnown = reply.Node, reply.Duplicate
 	return parent.client.submitted(reply, options.SealFor)
+}
+
+// recordRefusal stores NO_AGENT outside a step. It returns the error for the function.
+func (s *subtask) recordRefusal(err error) error {
+	failure := withCode(err, noAgent)
+	if failure == nil || s.call.Name == "" {
+		return err
+	}
+	outcome := rowValue{ID: Ptr(""), State: "failed", Reason: &failure.Text, Candidates: failure.Candidates}
+	added := s.call.newRow(kindResult, outcome)
+	added.Error = noAgent
+	return orDefault(s.run.record(added, rowExtras{}), s.refusal(outcome))
+}
+
+func (s *subtask) refusal(outcome rowValue) error {
+	failure := errorFromReply(noAgent, *outcome.Reason)
+	failure.Candidates = outcome.Candidates
+	s.run.task.makeFinal(failure)
+	return failure
 }
 
 // completed is Task.waitForResult for a child.
@@ -146,7 +168,7 @@ func (s *subtask) record(task *Task, value rowValue) error {
 	if task.seal != nil && s.run.task.seal == nil { // the rows of a plain parent are plain
 		value = rowValue{}
 	}
-	value.ID = task.ID
+	value.ID = &task.ID
 	added := s.call.newRow(kindResult, value)
 	added.Error = state
 	return s.run.record(added, rowExtras{})

@@ -6,6 +6,8 @@ package mq9
 //	a name          the name, and a number that a row reserves for this call before the child starts
 //	MsgID           this text
 //	neither         a hash of the payload, with a count of equal calls
+//
+// The description of a Capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
 
 import (
 	"context"
@@ -78,7 +80,7 @@ func (t *RunningTask) call(ctx context.Context, mailAddress string, into any, su
 
 func failureOfChild(mailAddress string, err error) error {
 	if failed := (*TaskFailed)(nil); errors.As(err, &failed) {
-		return taskFailed("subtask of %s is %s: %s", publicAddress(mailAddress), failed.State, failed.Reason)
+		return taskFailed("subtask of %s is %s: %s", recipientName(mailAddress), failed.State, failed.Reason)
 	}
 	return err
 }
@@ -138,7 +140,7 @@ func (t *RunningTask) checkSubtask(s *submission) error {
 	if _, err := sendItem(s.to, "", s.options, t.client.keys); err != nil {
 		return err
 	}
-	return orDefault(checkMailbox(s.to, "a subtask"), t.loadError())
+	return t.loadError()
 }
 
 // reserve finds or stores the number of a child with a name.
@@ -147,7 +149,7 @@ func (s *submission) reserve(ctx context.Context) error {
 	if s.options.SealFor != "" { // a hash would let the broker guess a sealed payload
 		payload = nil
 	}
-	address, _ := encodeJSON(publicAddress(s.to), "address") // a text always has a form in JSON
+	address, _ := encodeJSON(recipientName(s.to)+selectionOf(s.to), "address") // a text always has a form in JSON
 	input, err := inputJSON(payload, "payload")
 	if err != nil {
 		return err
@@ -175,7 +177,8 @@ func (s *submission) storeFiles(ctx context.Context) error {
 	stored := storedValue{value: s.payload, headers: map[string]string{}}
 	data, kind, err := encodePayload(s.payload)
 	if errors.Is(err, errFileInValue) {
-		if stored, err = task.client.storePayload(ctx, s.payload, true, isSealed, task.uploader(ctx, s.to, isSealed)); err == nil {
+		upload := task.uploader(ctx, task.holderFor(s.to), isSealed)
+		if stored, err = task.client.storePayload(ctx, s.payload, true, isSealed, upload); err == nil {
 			data, kind, err = encodePayload(stored.value)
 		}
 	}
@@ -191,19 +194,31 @@ func (s *submission) storeFiles(ctx context.Context) error {
 	return nil
 }
 
+// holderFor returns the mailbox for the files of a child. That of a Capability is not known before the child starts.
+func (t *RunningTask) holderFor(to string) string {
+	if isCapability(to) {
+		return t.mailAddress
+	}
+	return to
+}
+
 func (s *submission) findOrStart(ctx context.Context, address, session string) (*Task, error) {
 	run, child := s.run, &subtask{run: s.run}
 	used, key := &run.subtasks.keys, s.options.MsgID
+	recipient := address
+	if isCapability(address) {
+		recipient = recipientName(address)
+	}
 	switch {
 	case s.step != nil:
 		used = &s.step.subtaskKeys
 	case s.name != "":
 		child.call, key = s.named, s.named.Name+"."+s.named.Key
 	default:
-		child.call = run.history.call(kindResult, publicAddress(address), []byte(orDefault(key, s.rowDigest)))
+		child.call = run.history.call(kindResult, recipientName(address), []byte(orDefault(key, s.rowDigest)+selectionOf(address)))
 	}
 	if key == "" {
-		key = s.freeKey(used, address)
+		key = s.freeKey(used, recipient)
 	}
 	task, err := child.stored(ctx)
 	if task == nil && err == nil {
@@ -212,7 +227,7 @@ func (s *submission) findOrStart(ctx context.Context, address, session string) (
 		task, err = child.start(ctx, address, key, s.payload, options)
 	}
 	if err != nil {
-		used.Delete([2]string{address, key}) // the same call must have the same key
+		used.Delete([2]string{recipient, key}) // the same call must have the same key
 		return nil, err
 	}
 	task.child = child
@@ -222,7 +237,7 @@ func (s *submission) findOrStart(ctx context.Context, address, session string) (
 // freeKey counts the calls that have the same address and payload. A step that is skipped must not change the counts of other
 // calls. Neither must a snapshot.
 func (s *submission) freeKey(used *sync.Map, address string) string {
-	stem := orDefault(s.name, s.digest)
+	stem := orDefault(s.name, s.digest) + selectionOf(s.to)
 	if floor := s.run.history.currentFloor(); s.step != nil {
 		stem = s.step.key + "." + stem
 	} else if floor != 0 {

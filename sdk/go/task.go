@@ -58,6 +58,8 @@ type TaskStatus struct {
 	ResultObject bool
 	// Waiting says why the task waits, and WaitingCode is for example "no_worker". Both are empty if it runs or has ended.
 	Waiting, WaitingCode string
+	// Routing says why this agent has the task. It is nil unless the task was sent to a Capability.
+	Routing *Routing
 
 	hasFiles bool // the references in the result are files
 }
@@ -87,6 +89,7 @@ type wireTask struct {
 	ResultFiles  bool            `json:"result_files"`
 	Input        *wireMessage    `json:"input"`
 	Attempts     []wireAttempt   `json:"attempts"`
+	Routing      *Routing        `json:"routing"`
 
 	Waiting struct{ Code, Text string } `json:"waiting"`
 }
@@ -110,7 +113,7 @@ func (w *wireTask) status(id string) TaskStatus {
 		Created: time.UnixMilli(w.CreatedMs),
 		Updated: time.UnixMilli(w.UpdatedMs), Reason: w.Reason, Session: w.Session, Result: nullable(w.Result),
 		Deadline: momentMs(w.DeadlineMs), Due: momentMs(w.DueMs), ResultObject: w.ResultObject,
-		Waiting: w.Waiting.Text, WaitingCode: w.Waiting.Code, hasFiles: w.ResultFiles,
+		Waiting: w.Waiting.Text, WaitingCode: w.Waiting.Code, Routing: w.Routing, hasFiles: w.ResultFiles,
 	}
 }
 

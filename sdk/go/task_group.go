@@ -254,16 +254,20 @@ func (c *Client) SubmitMany(ctx context.Context, mailAddress string, payloads an
 	if err != nil {
 		return nil, err
 	}
+	holder, err := c.pin(ctx, mailAddress, &options)
+	if err != nil {
+		return nil, err
+	}
 	var reply struct {
 		Group     string `json:"group"`
 		Duplicate bool   `json:"duplicate"`
 	}
 	msgID := orDefault(options.MsgID, c.ids.next())
-	if err := c.call(ctx, 0, msgID, fields{"count": len(messages)}, &reply, "TASKGROUP.CREATE", mailAddress); err != nil {
+	if err := c.call(ctx, 0, msgID, fields{"count": len(messages)}, &reply, "TASKGROUP.CREATE", holder); err != nil {
 		return nil, err
 	}
 	mailAddress = c.names.known(mailAddress)
-	parts := idParts{address: publicAddress(mailAddress), name: reply.Group}
+	parts := idParts{address: publicAddress(c.names.known(holder)), name: reply.Group}
 	if options.SealFor != "" {
 		parts.keyID, parts.sealedID = c.keys.byName[options.SealFor].id, envelopeID(options.MsgID)
 	}
@@ -292,10 +296,7 @@ func (c *Client) SubmitMany(ctx context.Context, mailAddress string, payloads an
 
 // checkGroup returns the errors that need no broker, so that nothing is sent then.
 func (c *Client) checkGroup(mailAddress string, options SendOptions) error {
-	if err := checkMailbox(mailAddress, "SubmitMany"); err != nil {
-		return err
-	}
-	if strings.Contains(mailAddress, "@") {
+	if !isCapability(mailAddress) && strings.Contains(mailAddress, "@") {
 		return invalidRequest("SubmitMany needs a mailbox of this cluster: use Submit for each task")
 	}
 	if options.Key != "" {

@@ -335,14 +335,15 @@ func seconds(duration time.Duration) string {
 // sendItem returns a message for the field `sends` of an ACK or a TASK.UPDATE.
 func sendItem(address string, payload any, options SendOptions, keys *keyring) (SendItem, error) {
 	headers, err := sendHeaders(options, "")
+	if err == nil && isCapability(address) {
+		err = addCapability(headers, address, options)
+		address = ""
+	}
 	if err != nil {
 		return SendItem{}, err
 	}
 	data, err := encodeMessage(payload, headers)
 	if err == nil && options.SealFor != "" {
-		if strings.HasPrefix(address, capability) {
-			return SendItem{}, invalidRequest("a sealed message (SealFor) cannot have Capability")
-		}
 		data, err = keys.sealMessage(options.SealFor, newHead("message", address, envelopeID(options.MsgID), ""), data, headers)
 	}
 	if err != nil || utf8.Valid(data) {
@@ -370,6 +371,8 @@ func decode(data []byte, into any) error {
 		Error     string `json:"error"`
 		Code      any    `json:"code"`
 		ErrorCode string `json:"error_code"`
+
+		Candidates []RoutingCandidate `json:"candidates"`
 	}
 	if err := json.Unmarshal(data, &reply); err != nil || bytes.Equal(bytes.TrimSpace(data), []byte("null")) {
 		return invalidRequest("the reply is not a JSON object; is this an mq9 broker?")
@@ -378,7 +381,9 @@ func decode(data []byte, into any) error {
 		if reply.ErrorCode != "" {
 			reply.Code = reply.ErrorCode
 		}
-		return errorFromReply(reply.Code, reply.Error)
+		failure := errorFromReply(reply.Code, reply.Error)
+		failure.Candidates = reply.Candidates
+		return failure
 	}
 	if err := json.Unmarshal(data, into); err != nil {
 		return invalidRequest("the reply has an unknown form: %v", err)

@@ -84,12 +84,12 @@ function reviveArgument(_, value) {
   if (value?.$stored !== undefined) return files[value.$stored.handle];
   if (value?.$time !== undefined) return new Date(value.$time * 1000);
   if (value?.$number !== undefined) return { nan: Number.NaN, "-inf": Number.NEGATIVE_INFINITY }[value.$number];
-  return value?.$capability !== undefined ? new Capability(value.$capability, value) : value;
+  return value?.$capability !== undefined ? new Capability(value.$capability, toOptions(value)) : value;
 }
 
 function errorOf(failure) {
   const { name: kind, code, retryable, text } = failure;
-  if (failure instanceof Mq9Error) return { kind, code, retryable, text };
+  if (failure instanceof Mq9Error) return { kind, code, retryable, text, candidates: toJson(failure.candidates) };
   return { kind: kind === "AbortError" ? "CancelledError" : kind, text: String(failure) };
 }
 

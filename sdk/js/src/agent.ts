@@ -8,7 +8,7 @@ import { invalidRequest, NotFound } from "./errors.js";
 import { type MailboxSettings, settingsFields } from "./mailbox-options.js";
 import { type Message, publicAddress } from "./message.js";
 import type { ReceiveOptions } from "./receive.js";
-import { randomHex } from "./wire.js";
+import { type Fields, randomHex } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
 const HEARTBEAT_S = 10;
@@ -17,8 +17,6 @@ const HEARTBEAT_S = 10;
 const SILENCE_S = 40;
 const TTL_S = 86_400; // an agent that stays away for a day is removed
 const CHECK_MS = 1000; // the agent registers again this long after a reconnect
-const OTHERS_CHECK_MS = 60_000;
-const OTHERS_KEPT_MS = 180_000;
 
 /** The settings among them change the mailbox at each start. */
 export interface AgentOptions extends Omit<MailboxSettings, "timeoutMs" | "signal"> {
@@ -34,8 +32,8 @@ export interface AgentOptions extends Omit<MailboxSettings, "timeoutMs" | "signa
 }
 
 /**
- * A registered agent. Several programs can run the same agent, and share its messages. Each of them has an *instance* id in its
- * reports. So each program can see that there are others, and that the agent must stay registered when this program ends.
+ * A registered agent. Several programs can run the same agent, and share its messages. The broker tracks these *instances*: the
+ * agent stays registered until the last one ends, and has the card of the newest one.
  */
 export class Agent {
   /** The address of its mailbox. Other programs can only send to it. The program that runs the agent can also read it. */
@@ -44,10 +42,10 @@ export class Agent {
   readonly #settings: object;
   #complete = ""; // the address with its owner token
   readonly #card: Record<string, unknown>;
-  readonly #report: Record<string, unknown> = { instance: randomHex(8), program: programName() };
+  readonly #report: Record<string, unknown> = {};
   #hasWarned = false;
-  #othersUntilMs = 0; // the other programs that were seen probably still run
-  #othersCheckedMs = 0;
+  #isTracked = false; // an older broker knows no instances
+  #registering?: Promise<void>; // again, after the start
   #heartbeats?: ReturnType<typeof setInterval>;
 
   /** @internal */
@@ -61,13 +59,12 @@ export class Agent {
     this.address = publicAddress(mailbox || addressOf(name));
     this.#mailbox = new AgentMailbox(client, name, mailbox, key);
     this.#settings = settingsFields(settings);
-    this.#card = { ...card, name, heartbeat: SILENCE_S, ttl: TTL_S };
+    this.#card = { instance: randomHex(8), program: programName(), ...card, name, heartbeat: SILENCE_S, ttl: TTL_S };
     if (description) this.#card.description = description;
   }
 
   /** @internal */
   async start(): Promise<this> {
-    await this.#lookForOthers();
     await this.#register();
     let generation = this.client.generation;
     let sentMs = performance.now();
@@ -75,7 +72,9 @@ export class Agent {
       if (performance.now() - sentMs < HEARTBEAT_S * 1000 && generation === this.client.generation) return;
       generation = this.client.generation;
       sentMs = performance.now();
-      await this.#stayRegistered().catch((failure) => this.client.logger.warn(`agent ${this.name}: ${failure}; retrying`));
+      await this.report().catch((failure) => {
+        if (this.#heartbeats !== undefined) this.client.logger.warn(`agent ${this.name}: ${failure}; retrying`);
+      });
     }, CHECK_MS);
     return this;
   }
@@ -86,10 +85,8 @@ export class Agent {
     clearInterval(this.#heartbeats);
     this.#heartbeats = undefined;
     try {
-      await this.#lookForOthers();
-      if (performance.now() >= this.#othersUntilMs) {
-        await this.client.agentUnregister(this.#complete, { name: this.name });
-      }
+      await this.#registering?.catch(() => {}); // its caller gets the error
+      if (this.#isTracked || (await this.#isOnlyInstance())) await this.client.command("AGENT.UNREGISTER", [], this.#identity);
     } catch (failure) {
       if (failure instanceof NotFound) return; // a repeated request does not find the agent any more
       this.client.logger.warn(`agent ${this.name} is not unregistered, and expires later: ${failure}`);
@@ -108,46 +105,45 @@ export class Agent {
     if (Object.values(this.#settings).some((value) => value !== undefined)) {
       await this.client.command("MAILBOX.UPDATE", [this.#complete], this.#settings);
     }
-    await this.client.agentRegister({ ...this.#report, ...this.#card, mailbox: this.#complete });
+    const reply = await this.client.register({ ...this.#card, mailbox: this.#complete });
+    this.#isTracked = "instances" in reply;
+    this.#warnOf(reply.other_programs?.[0]);
   }
 
-  /** See whether the latest report of this agent came from another program. */
-  async #lookForOthers(): Promise<void> {
-    this.#othersCheckedMs = performance.now();
+  get #identity(): object {
+    return { name: this.name, mailbox: this.#complete, instance: this.#card.instance };
+  }
+
+  /** Whether no other instance has registered. An older broker would unregister it too. */
+  async #isOnlyInstance(): Promise<boolean> {
     const fields = { name: this.name.endsWith("*") ? `${this.name}*` : this.name }; // a star at the end stands for any text
     const { agents } = await this.client.command("AGENT.DISCOVER", [], fields);
-    for (const agent of agents) {
-      const latest = { ...agent, ...agent.report };
-      const isOther = agent.name === this.name.trim() && latest.instance !== this.#report.instance;
-      if (!isOther) continue;
-      this.#othersUntilMs = performance.now() + OTHERS_KEPT_MS;
-      this.#warnOf(latest.program);
-    }
+    return agents.some(({ revision, instance }: Fields) => revision === 1 && instance === this.#card.instance);
   }
 
   /** Copies of one program share an agent on purpose. Two different ones probably have the same name by accident. */
   #warnOf(program: unknown): void {
-    if (!program || !this.#report.program || program === this.#report.program || this.#hasWarned) return;
+    if (!program || this.#hasWarned) return;
     this.#hasWarned = true;
     const effect = `the program ${program} also runs the agent ${JSON.stringify(this.name)}, and gets a part of its messages`;
     this.client.logger.warn(`${effect}: different agents need different names`);
   }
 
-  /** Send a heartbeat. Register again if the broker does not know the agent. */
-  async #stayRegistered(): Promise<void> {
-    if (performance.now() - this.#othersCheckedMs >= OTHERS_CHECK_MS) await this.#lookForOthers();
-    try {
-      await this.report();
-    } catch (failure) {
-      if (!(failure instanceof NotFound)) throw failure;
-      await this.#register();
-    }
-  }
-
   /** Tell the registry the state of the agent, for example `{ status: "busy" }`. The fields stay until they are replaced. */
   async report(fields: Record<string, unknown> = {}): Promise<void> {
     Object.assign(this.#report, fields);
-    await this.client.agentReport({ ...this.#report, name: this.name, mailbox: this.#complete });
+    const send = () => this.client.agentReport({ program: this.#card.program, ...this.#report, ...this.#identity });
+    try {
+      await send();
+    } catch (failure) {
+      if (!(failure instanceof NotFound) || this.#heartbeats === undefined) throw failure;
+      // The broker does not know this instance.
+      this.#registering ??= this.#register().finally(() => {
+        this.#registering = undefined;
+      });
+      await this.#registering;
+      await send();
+    }
   }
 
   /** The next message of the agent; see `Client.receive`. */

@@ -119,11 +119,11 @@ export class Client extends CommandClient {
    * `msgId`, a call that fails cancels the tasks that it has sent. `timeoutMs` is the deadline of each request.
    */
   async submitMany(
-    mailAddress: Address,
+    mailAddress: Address | Capability,
     payloads: Iterable<Payload>,
     options: Omit<SendOptions, "key"> = {},
   ): Promise<TaskGroup> {
-    return submitGroup(this, checkMailbox(mailAddress, "submitMany"), payloads, options);
+    return submitGroup(this, mailAddress, payloads, this.pinned(mailAddress, options));
   }
 
   /** The task group with this id, for example one that another process has submitted. */

@@ -42,6 +42,7 @@ import { Names } from "./names.js";
 import { Objects, referenceFields, type Uploader } from "./objects.js";
 import { shortReason } from "./reason.js";
 import { Attempts, type CallOptions } from "./retry.js";
+import { capabilityHeaders, ROUTE_ID, type Routing, routingFrom } from "./routing.js";
 import { checkSealOptions, type Head, newHead, newId, Sealer } from "./sealing.js";
 import { type DueOptions, dueFields, type Moment, momentS, toSeconds, wholeMs } from "./times.js";
 import {
@@ -224,7 +225,12 @@ export class CommandClient {
   }
 
   #modelCommand(name: string, fields: object, options: CallOptions): Promise<Fields> {
-    return this.command(name, [], fields, { ...options, timeoutMs: options.timeoutMs ?? MODEL_PATIENCE * this.timeoutMs });
+    return this.command(name, [], fields, this.#forModel(options));
+  }
+
+  /** The options of a request for which the broker may have to load its embedding model. */
+  #forModel<T extends CallOptions>(options: T): T {
+    return { ...options, timeoutMs: options.timeoutMs ?? MODEL_PATIENCE * this.timeoutMs };
   }
 
   #command(name: string, tokens: string[], fields: object, options: CommandOptions): Promise<Fields> {
@@ -397,6 +403,7 @@ export class CommandClient {
     options: SendOptions,
     extra: Record<string, string> = {},
   ): Promise<Fields> {
+    options = this.pinned(mailAddress, options);
     const call = this.storeFiles(mailAddress, parcel, options).then(({ value, headers }) =>
       this.post(mailAddress, value, options, { ...extra, ...headers }),
     );
@@ -414,13 +421,14 @@ export class CommandClient {
     // Wrong options must not cost an upload.
     checkSealOptions(options, "sealFor");
     sendHeaders(options);
+    capabilityHeaders(mailAddress, options);
     const { sealFor, timeoutMs, signal } = options;
     const isSealed = sealFor !== undefined && sealFor !== null;
     if (isSealed) this.sealer.recipient(sealFor);
-    const store = (content: FileSource) => {
-      if (mailAddress instanceof Capability)
-        throw invalidRequest("an attachment or a large file needs an address, not a Capability: find one with `agentDiscover`");
-      return this.objects.store(String(mailAddress), content, { isSealed, timeoutMs, signal }, parent);
+    let mailbox: Promise<string> | undefined;
+    const store = async (content: FileSource) => {
+      mailbox ??= this.mailboxOf(mailAddress, options);
+      return this.objects.store(await mailbox, content, { isSealed, timeoutMs, signal }, parent);
     };
     if (!parcel.hasFiles) return { value: parcel.value, headers: {} };
     if (!isLocalFile(parcel.value)) return parcel.store(isSealed, store);
@@ -448,10 +456,27 @@ export class CommandClient {
     const send = (address: string, target = subject("MSG.SEND", address)) =>
       this.withSession(headers, options, () => this.#post(address, target, [raw, headers], options, head));
     if (!(mailAddress instanceof Capability)) return await this.names.use(String(mailAddress), options, send);
-    headers["mq9-capability"] = mailAddress.description.trim().replace(/\s+/g, " ");
-    const filter = JSON.stringify(filterFields(mailAddress.filter));
-    if (filter !== "{}") headers["mq9-agent-filter"] = filter;
+    Object.assign(headers, capabilityHeaders(mailAddress, options));
+    options = this.#forModel(options);
     return await send("", subject("AGENT.SEND"));
+  }
+
+  /** Options with which all requests for this Capability get the same agent. @internal */
+  pinned(to: Address | Capability, options: SendOptions): SendOptions {
+    if (!(to instanceof Capability)) return options;
+    return { ...options, headers: { [ROUTE_ID]: options.msgId || this.nextId(), ...options.headers } };
+  }
+
+  /** Where messages with the options from `pinned` go. @internal */
+  async mailboxOf(to: Address | Capability, options: SendOptions): Promise<string> {
+    return to instanceof Capability ? (await this.#route(to, options, options.headers?.[ROUTE_ID])).mailAddress : String(to);
+  }
+
+  async #route(capability: Capability, options: SendOptions, routeId?: string): Promise<Routing> {
+    const headers = { ...capabilityHeaders(capability, options), ...(routeId && { [ROUTE_ID]: routeId }) };
+    const request = () =>
+      this.#request(this.#attempts(this.#forModel(options)), subject("AGENT.ROUTE"), jsonBody({}), replyFields, headers);
+    return routingFrom(await this.withSession(headers, options, request));
   }
 
   /** Make a request after the header of its session has got an address. @internal */
@@ -630,8 +655,12 @@ export class CommandClient {
    * fields that describe the agent. Without `mailbox`, the broker makes the address from the name.
    */
   async agentRegister(agentCard: object, options: CallOptions = {}): Promise<string | undefined> {
-    const reply = await this.#modelCommand("AGENT.REGISTER", this.ownAgents.withOwner(agentCard), options);
-    return reply.mailbox; // older brokers do not return it
+    return (await this.register(agentCard, options)).mailbox; // older brokers do not return it
+  }
+
+  /** The same, with all fields of the reply. @internal */
+  register(agentCard: object, options: CallOptions = {}): Promise<Fields> {
+    return this.#modelCommand("AGENT.REGISTER", this.ownAgents.withOwner(agentCard), options);
   }
 
   /** Update the status of an agent, selected by its `name` or `mailbox`. This also renews its TTL. Throws NotFound. */
@@ -660,6 +689,11 @@ export class CommandClient {
     };
   }
 
+  /** A dry run: the agent that would get a request for this Capability or description now, and why. Throws NO_AGENT. */
+  async agentRoute(capability: Capability | string, options: { session?: Address } & CallOptions = {}): Promise<Routing> {
+    return this.#route(capability instanceof Capability ? capability : new Capability(capability), options);
+  }
+
   /** The access document: the users and the grants, one in each line. */
   async accessGet(options: CallOptions = {}): Promise<string> {
     return (await this.command("ACCESS.GET", [], {}, options)).document;
@@ -683,7 +717,14 @@ function filterFields({ owner, verified }: AgentFilter): AgentFilter {
 function receiptFrom(reply: Fields): Receipt {
   const { msg_id: msgId, duplicate, quarantined } = reply;
   const delayed = msgId < 0 && !quarantined;
-  return { msgId, duplicate: Boolean(duplicate), delayed, quarantined: Boolean(quarantined), delayId: reply.delay_id ?? "" };
+  return {
+    msgId,
+    duplicate: Boolean(duplicate),
+    delayed,
+    quarantined: Boolean(quarantined),
+    delayId: reply.delay_id ?? "",
+    ...("agent" in reply && { mailAddress: reply.mail_address }),
+  };
 }
 
 /** A handler that throws its error again, and names the call for files in PAYLOAD_TOO_LARGE. @internal */

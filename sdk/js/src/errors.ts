@@ -2,6 +2,7 @@
 
 import { DELAY_MS_MAX } from "./limits.js";
 import { describe } from "./reason.js";
+import type { RoutingCandidate } from "./routing.js";
 
 export class Mq9Error extends Error {
   override name = "Mq9Error";
@@ -9,6 +10,8 @@ export class Mq9Error extends Error {
   readonly retryable: boolean = false;
   /** Of an error of a task group: the position of the payload that it concerns. */
   declare index?: number;
+  /** Of NO_AGENT: the nearest agents, and why the broker has passed over each one. */
+  declare candidates?: RoutingCandidate[];
 
   constructor(
     readonly code: string,

@@ -22,6 +22,7 @@ export {
   type AgentFilter,
   type Agents,
   Capability,
+  type CapabilityOptions,
   type ContextMessage,
   type GroupInfo,
   Mailbox,
@@ -36,6 +37,7 @@ export {
 export type { AskOptions, Question } from "./questions.js";
 export type { ReceiveOptions } from "./receive.js";
 export type { CallOptions } from "./retry.js";
+export type { Routing, RoutingCandidate } from "./routing.js";
 export type { RunningTask } from "./running-task.js";
 export type { Schedule, ScheduleOptions } from "./schedules.js";
 export { type Outcome, type Script, simulate } from "./simulation.js";

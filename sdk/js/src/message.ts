@@ -226,11 +226,14 @@ export class Message {
   }
 }
 
-/** What an agent must be able to do, in plain words. Use it instead of an address: the broker selects the best agent. */
+/**
+ * What an agent must be able to do, in plain words. Use it instead of an address: the broker selects an agent that fits, or the
+ * call throws NO_AGENT.
+ */
 export class Capability {
   constructor(
     readonly description: string,
-    readonly filter: AgentFilter = {},
+    readonly filter: CapabilityOptions = {},
   ) {}
 }
 
@@ -240,6 +243,16 @@ export interface AgentFilter {
   owner?: string;
   /** Only agents whose card has a signature that the broker trusts. */
   verified?: boolean;
+}
+
+/** The options of a Capability. */
+export interface CapabilityOptions extends AgentFilter {
+  /** Only agents that have all these tags. */
+  tags?: readonly string[];
+  /** From 0 to 1; it replaces the threshold of the broker. 0 accepts any similar agent. */
+  minConfidence?: number;
+  /** The request waits in the mailbox of an agent that fits but does not run. */
+  waitForOffline?: boolean;
 }
 
 /** A sent message, which is durable. */
@@ -253,6 +266,8 @@ export interface Receipt {
   quarantined: boolean;
   /** Names a delayed message for `delayedCancel` and `delayedMove`. It is a secret, and empty for other messages. */
   delayId: string;
+  /** For a Capability: the address of the chosen agent. */
+  mailAddress?: string;
 }
 
 /** One page of agents, the best match first. `total` counts the matching agents of all pages. */

@@ -22,7 +22,7 @@ import { hasCode } from "./failures.js";
 import { History, type Row } from "./history.js";
 import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
-import type { Address, Message, Payload } from "./message.js";
+import type { Address, Capability, Message, Payload } from "./message.js";
 import type { AskOptions } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
 import { Closed } from "./retry.js";
@@ -41,7 +41,7 @@ import { Signals, type WaitForOptions } from "./task-signals.js";
 import { modelCall, type Tokens } from "./usage.js";
 import { encodeJson, jsonCopy } from "./values.js";
 import { Suspended, type Wait, Waits, waitFields } from "./waits.js";
-import { checkMailbox, type Fields, header, type SendOptions } from "./wire.js";
+import { type Fields, header, type SendOptions } from "./wire.js";
 
 const FINISH_MS = 60_000; // after an error in one branch, the steps of the others have this time to end and to be stored
 
@@ -169,10 +169,8 @@ export class RunningTask {
    *
    * In a later run, the same call returns the same subtask. If the payload can differ between runs, the call needs a `name`.
    */
-  submit(mailAddress: Address, payload: Payload, options: SubtaskOptions = {}): Promise<Task> {
-    return this.#call("submit", (run) =>
-      this.#children(run).submit(checkMailbox(mailAddress, "task.submit"), payload, options),
-    );
+  submit(mailAddress: Address | Capability, payload: Payload, options: SubtaskOptions = {}): Promise<Task> {
+    return this.#call("submit", (run) => this.#children(run).submit(mailAddress, payload, options));
   }
 
   /**
@@ -181,10 +179,10 @@ export class RunningTask {
    * With a `name`, or after a step, the task waits without a worker.
    */
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
-  call(mailAddress: Address, payload: Payload, options: SubtaskOptions = {}): Promise<any> {
+  call(mailAddress: Address | Capability, payload: Payload, options: SubtaskOptions = {}): Promise<any> {
     const run = this.#openRun();
     const result = this.submit(mailAddress, payload, options).then((child) =>
-      this.#children(run).result(String(mailAddress), (signal) => child.result({ signal }), options.signal),
+      this.#children(run).result(mailAddress, (signal) => child.result({ signal }), options.signal),
     );
     return run.forFunction(result);
   }
@@ -223,7 +221,7 @@ export class RunningTask {
    * Send a message together with the running step, or else with the result, the next wait or the next `save`. The broker stores
    * both or nothing. So the message arrives exactly once, even if this program crashes.
    */
-  send(mailAddress: Address, payload: Payload, options: SendOptions = {}): void {
+  send(mailAddress: Address | Capability, payload: Payload, options: SendOptions = {}): void {
     const run = this.#callersRun();
     if (run?.isDurable && run.waits.isSuspended) return; // the next run sends it
     const send = this.#checked("send", () => newSend(this.#link, mailAddress, payload, options));

@@ -7,9 +7,9 @@
  *     elsewhere, in a durable run       the same, or the next wait. It gets a row, because the next run calls `send` again
  */
 
-import { invalidRequest } from "./errors.js";
 import { type Call, newRow, type Row } from "./history.js";
-import { type Address, Capability, type Payload, publicAddress } from "./message.js";
+import { type Address, Capability, type Payload } from "./message.js";
+import { capabilityHeaders, recipientName } from "./routing.js";
 import type { Run } from "./run.js";
 import { checkSealOptions, newHead, newId } from "./sealing.js";
 import type { TaskLink } from "./task-link.js";
@@ -21,6 +21,7 @@ export type SendItems = (SendItem | Promise<SendItem>)[];
 /** An element of `sends`, with what it is made from. */
 export interface Send {
   item: SendItem | Promise<SendItem>;
+  /** The name of its row. */
   to: string;
   /** The input for the key of its row. A hash would let the broker guess a sealed payload. */
   input: Uint8Array | "";
@@ -29,15 +30,15 @@ export interface Send {
 }
 
 /** Throws the errors that need no broker. */
-export function newSend(link: TaskLink, mailAddress: Address, payload: Payload, options: SendOptions): Send {
+export function newSend(link: TaskLink, to: Address | Capability, payload: Payload, options: SendOptions): Send {
   checkSealOptions(options, "sealFor");
   const { names, sealer } = link.client;
   const { sealFor, session = "", msgId } = options;
-  const [raw, headers] = encodeMessage(payload, sendHeaders(options));
+  const [raw, headers] = encodeMessage(payload, { ...sendHeaders(options), ...capabilityHeaders(to, options) });
   const isSealed = sealFor !== undefined && sealFor !== null;
-  if (isSealed && mailAddress instanceof Capability) throw invalidRequest("`sealFor` and `Capability` exclude each other");
+  const mailAddress = to instanceof Capability ? "" : String(to);
   const build = (data: Uint8Array) => {
-    const address = names.known(String(mailAddress));
+    const address = names.known(mailAddress);
     if (session) headers["mq9-session"] = names.known(String(session));
     if (!isSealed) return sendItem(address, [data, headers]);
     return sealer
@@ -54,7 +55,7 @@ export function newSend(link: TaskLink, mailAddress: Address, payload: Payload, 
     item.catch(() => {}); // the request that contains the message reports the error
     link.hasLateSends = true;
   }
-  return { item, to: String(mailAddress), input: isSealed ? "" : raw };
+  return { item, to: recipientName(to), input: isSealed ? "" : raw };
 }
 
 export function sendItems(sends: Send[]): SendItems | undefined {
@@ -66,7 +67,7 @@ export function unsent({ history }: Run, sends: Send[]): Send[] {
   const calls = new Map<Send, Call>();
   for (const send of sends) {
     if (send.row) continue;
-    const call = history.callWithPlace("send", publicAddress(send.to), send.input);
+    const call = history.callWithPlace("send", send.to, send.input);
     send.row = history.takeEqual("send", call);
     if (!send.row) calls.set(send, call);
   }

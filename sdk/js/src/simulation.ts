@@ -8,6 +8,7 @@ import type { Lease } from "./leases.js";
 import type { Payload } from "./message.js";
 import { fits } from "./questions.js";
 import { Event } from "./retry.js";
+import { CAPABILITY } from "./routing.js";
 import { RunningTask } from "./running-task.js";
 import { CONTINUED, RECORD } from "./snapshots.js";
 import { StandIn, type StoredTask } from "./stand-in.js";
@@ -25,7 +26,7 @@ const LEASE = { mailAddress: ADDRESS, groupName: "default", fence: "simulated", 
 export interface Script {
   /** By the name of the question, or else by its text: the answer, or a function of the question. Without one, the deadline passes. */
   answers?: Record<string, unknown>;
-  /** By address: the result, or a function of the payload, which can throw TaskFailed. */
+  /** By address, or by the description of a Capability: the result, or a function of the payload, which can throw TaskFailed. */
   subtasks?: Record<string, unknown>;
   /** Names with their values. They have arrived before the task begins. */
   signals?: Record<string, unknown> | [name: string, value: unknown][];
@@ -224,5 +225,8 @@ function scripted(entry: unknown, input: unknown): unknown {
 }
 
 function sentValue({ to, payload, encoding, headers }: Fields): { address: string; value: unknown } {
-  return { address: to, value: decodePayload(encoding ? fromBase64(payload) : new TextEncoder().encode(payload), headers) };
+  return {
+    address: to || headers[CAPABILITY],
+    value: decodePayload(encoding ? fromBase64(payload) : new TextEncoder().encode(payload), headers),
+  };
 }

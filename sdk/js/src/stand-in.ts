@@ -1,8 +1,10 @@
 /** The broker of a simulation: the commands of a worker for one task, in memory. simulation.ts runs the function. */
 
+import { addressOf } from "./agent-names.js";
 import { CommandClient, type CommandOptions } from "./commands.js";
 import { Names } from "./names.js";
 import { Objects } from "./objects.js";
+import { CAPABILITY } from "./routing.js";
 import { jsonCopy, parseJson } from "./values.js";
 import { pause, Suspended } from "./waits.js";
 import { base64, type Fields, OBJECT } from "./wire.js";
@@ -98,13 +100,14 @@ export class StandIn extends CommandClient {
 
   async #submit({ key, sends: [item] }: Fields): Promise<Fields> {
     const task = base64(new TextEncoder().encode(key)).replaceAll("/", "-");
-    const id = `${item.to}/${task}`;
+    const address = item.to || addressOf(item.headers[CAPABILITY] ?? "");
+    const id = `${address}/${task}`;
     const duplicate = this.#children.has(id);
     if (!duplicate) {
       this.#crashIfDue();
       this.#children.set(id, { ended: true, ...(await this.runChild(item)) });
     }
-    return { mail_address: item.to, task, node: id, duplicate };
+    return { mail_address: address, task, node: id, duplicate };
   }
 
   /** The function never sees this error. */

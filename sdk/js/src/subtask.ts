@@ -12,6 +12,7 @@ import type { Fields } from "./wire.js";
 
 /** What a run knows of a child. */
 export interface Child {
+  /** Empty: no agent fits. */
   id: string;
   /** For the row of its result; absent inside a step. */
   call?: Call;

@@ -7,20 +7,23 @@
  *     `name`          the name, and a number that a row reserves for this call before the child starts
  *     `msgId`         this text
  *     neither         a hash of the payload, with a count of equal calls
+ *
+ * The description of a Capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
  */
 
 import { Parcel } from "./attachments.js";
-import { invalidRequest, TaskFailed } from "./errors.js";
+import { invalidRequest, isError, TaskFailed } from "./errors.js";
 import { type Call, checkName, hash, inputJson, newRow } from "./history.js";
 import { KEY_BYTES_MAX } from "./limits.js";
-import { type Payload, publicAddress } from "./message.js";
+import { type Address, Capability, type Payload, publicAddress } from "./message.js";
+import { candidateFields, capabilityHeaders, recipientName, selectionOf } from "./routing.js";
 import type { Run } from "./run.js";
 import { newHead, newId } from "./sealing.js";
 import { type Child, Subtask } from "./subtask.js";
 import { submitted, type Task } from "./task.js";
 import { TYPE } from "./values.js";
 import { pause } from "./waits.js";
-import { type Encoded, encodeMessage, type SendOptions, sendHeaders, sendItem } from "./wire.js";
+import { type Encoded, encodeMessage, errorIn, type SendOptions, sendHeaders, sendItem } from "./wire.js";
 
 const FIRST_CHECK_MS = 50; // most parents have ended before they would ask whether their children are blocked
 const CHECK_MS_MAX = 1000;
@@ -65,11 +68,12 @@ export class Subtasks {
   }
 
   /** Start a child, or find it. */
-  async submit(to: string, payload: Payload, options: SubtaskOptions): Promise<Task> {
+  async submit(to: Address | Capability, payload: Payload, options: SubtaskOptions): Promise<Task> {
     const { run } = this;
     const { name, msgId, sealFor } = options;
     if (!run.link.current.task) throw new TaskFailed("there can be no subtask, because the message was not sent with `submit`");
     if (name !== undefined) checkName(name, "submit");
+    capabilityHeaders(to, options); // wrong options must not cost a row
     if (name && msgId) throw invalidRequest("a subtask has either a `name` or a `msgId`");
     if (sealFor && !msgId && !name) {
       throw invalidRequest(
@@ -83,10 +87,11 @@ export class Subtasks {
     return run.waits.work(() => this.#submit(to, parcel, options, named));
   }
 
-  async #reserve(name: string, to: string, payload: Payload): Promise<Call> {
+  async #reserve(name: string, to: Address | Capability, payload: Payload): Promise<Call> {
     const { run } = this;
     run.becomeDurable();
-    const call = run.history.callWithPlace("subtask", name, `${inputJson(publicAddress(to))},${inputJson(payload, "payload")}`);
+    const recipient = inputJson(recipientName(to) + selectionOf(to));
+    const call = run.history.callWithPlace("subtask", name, `${recipient},${inputJson(payload, "payload")}`);
     let row = await run.find("subtask", call);
     if (row) {
       await run.value(row); // checks the seal
@@ -98,37 +103,59 @@ export class Subtasks {
     return { name: call.name, key: String(row.ref), place: 0 };
   }
 
-  async #submit(to: string, parcel: Parcel, options: SubtaskOptions, named?: Call): Promise<Task> {
+  async #submit(to: Address | Capability, parcel: Parcel, options: SubtaskOptions, named?: Call): Promise<Task> {
     const { link, isCollecting } = this.run;
     const { client } = link;
-    const stored = await client.storeFiles(to, parcel, options, link);
+    const isRouted = to instanceof Capability;
+    const stored = await client.storeFiles(isRouted ? link.address : to, parcel, options, link);
     const [raw, headers] = encodeMessage(stored.value, { ...sendHeaders({ ...options, msgId: undefined }), ...stored.headers });
+    Object.assign(headers, capabilityHeaders(to, options));
     const content = stored.identity ?? raw;
     const digests = { digest: hash(content).slice(0, 32), rowDigest: hash(`${headers[TYPE] ?? ""}\n`, content).slice(0, 32) };
-    // No request would tell a collecting run that the text is a name.
-    if (isCollecting && client.names.isUnknown(to)) await link.repeat(() => client.names.lookUp(to, {}));
-    return client.names.use(to, options, (address) =>
+    const start = (target: string | Capability) =>
       client.withSession(headers, options, () =>
-        this.#findOrStart(address, { message: [raw, { ...headers }], ...digests, named, options }),
-      ),
-    );
+        this.#findOrStart(target, { message: [raw, { ...headers }], ...digests, named, options }),
+      );
+    if (isRouted) return start(to);
+    const text = String(to);
+    // No request would tell a collecting run that the text is a name.
+    if (isCollecting && client.names.isUnknown(text)) await link.repeat(() => client.names.lookUp(text, {}));
+    return client.names.use(text, options, start);
   }
 
-  async #findOrStart(address: string, submission: Submission): Promise<Task> {
+  async #findOrStart(to: string | Capability, submission: Submission): Promise<Task> {
     const { run } = this;
     const { digest, rowDigest, named, options } = submission;
     const { msgId, name } = options;
+    const address = to instanceof Capability ? recipientName(to) : to;
+    const selection = selectionOf(to);
     const used = run.step?.subtasks ?? this.#keys;
-    const key = named ? `${named.name}.${named.key}` : msgId || this.#nextKey(address, name ?? digest, used);
-    const call = named ?? (run.step ? undefined : run.history.call("result", publicAddress(address), msgId || rowDigest));
+    const key = named ? `${named.name}.${named.key}` : msgId || this.#nextKey(address, (name ?? digest) + selection, used);
+    const call =
+      named ?? (run.step ? undefined : run.history.call("result", recipientName(to), (msgId || rowDigest) + selection));
     used.add(`${address} ${key}`);
     try {
-      const child = (call && (await this.#stored(call))) ?? (await this.#start(address, key, submission));
+      const child =
+        (call && (await this.#stored(call))) ??
+        (await this.#start(to, key, submission).catch((failure) => this.#recordRefusal(failure, call)));
+      if (!child.id) {
+        const refusal = errorIn({ ...child.outcome, code: "NO_AGENT", error: child.outcome?.reason });
+        run.link.makeFinal(refusal);
+        throw refusal;
+      }
       return new Subtask(run, { ...child, call });
     } catch (failure) {
       used.delete(`${address} ${key}`); // the same call must have the same key
       throw failure;
     }
+  }
+
+  /** Throws all errors but NO_AGENT outside a step. */
+  async #recordRefusal(failure: unknown, call?: Call): Promise<Child> {
+    if (!call || !isError(failure, "NO_AGENT")) throw failure;
+    const outcome = { id: "", state: "failed", reason: failure.text, ...candidateFields(failure.candidates) };
+    await this.run.record(newRow("result", call, { value: outcome, error: failure.code }));
+    return { id: "", outcome };
   }
 
   /** A step that is skipped must not change the counts of other calls. Neither must a snapshot. */
@@ -160,11 +187,13 @@ export class Subtasks {
     return history.rows.find((row) => row.kind === "subtask" && key === `${row.name}.${row.ref}`)?.round ?? store.round;
   }
 
-  async #start(address: string, given: string, { message, options }: Submission): Promise<Child> {
+  async #start(to: string | Capability, given: string, { message, options }: Submission): Promise<Child> {
     const { link, isCollecting } = this.run;
     const { client } = link;
     const { msgId, sealFor, timeoutMs, signal } = options;
-    if (isCollecting) return { id: `${publicAddress(address)}/unknown` }; // the function may need nothing but the object
+    const address = to instanceof Capability ? "" : to;
+    // The function may need nothing but the object.
+    if (isCollecting) return { id: `${publicAddress(address) || link.address}/unknown` };
     const round = this.#roundOf(given);
     let key = round ? `${given}.r${round}` : given;
     if (key !== msgId && new TextEncoder().encode(key).length > KEY_BYTES_MAX) key = hash(key);
@@ -173,7 +202,7 @@ export class Subtasks {
     const head = newHead("message", address, newId(`${link.current.task}/${key}`));
     const sends = [sendItem(address, sealFor ? await client.sealer.sealMessage(sealFor, head, message) : message)];
     const reply = await link.command("TASK.SUBMIT", { key, sends }, { timeoutMs, signal });
-    if (isOwn) this.place.giveUp();
+    if (isOwn || reply.mail_address === link.address) this.place.giveUp();
     else if (!this.place.isLimited && !this.#isWatching) this.#giveUpPlaceWhenBlocked().catch(() => {}); // then the run ends too
     const { id } = submitted(client, address, { ...reply, sealed_id: head.id }, sealFor);
     return { id, node: reply.node, isKnown: reply.duplicate };
@@ -196,12 +225,16 @@ export class Subtasks {
    * Wait for the result of a child with `read`. Its state must not become that of the parent: `rejected` would move the parent
    * to another agent.
    */
-  async result(to: string, read: (signal: AbortSignal) => Promise<unknown>, signal?: AbortSignal): Promise<unknown> {
+  async result(
+    to: Address | Capability,
+    read: (signal: AbortSignal) => Promise<unknown>,
+    signal?: AbortSignal,
+  ): Promise<unknown> {
     try {
       return await this.#untilEnd((ended) => read(signal ? AbortSignal.any([signal, ended]) : ended));
     } catch (failure) {
       if (!(failure instanceof TaskFailed)) throw failure;
-      throw new TaskFailed(`subtask of ${publicAddress(to)} is ${failure.state}: ${failure.reason}`);
+      throw new TaskFailed(`subtask of ${recipientName(to)} is ${failure.state}: ${failure.reason}`);
     }
   }
 

@@ -9,7 +9,7 @@
 
 import type { CommandClient } from "./commands.js";
 import { invalidRequest, Mq9Error, RequestTimeout, TaskEnded, TaskFailed } from "./errors.js";
-import { type Payload, publicAddress } from "./message.js";
+import { type Address, Capability, type Payload, publicAddress } from "./message.js";
 import { shortReason } from "./reason.js";
 import type { CallOptions } from "./retry.js";
 import { checkSealOptions, newHead, newId } from "./sealing.js";
@@ -155,15 +155,17 @@ interface Item {
 /** Create a group, or find it, and send its tasks. After an error that needs no broker, nothing is sent. */
 export async function submitGroup(
   client: CommandClient,
-  address: string,
+  to: Address | Capability,
   payloads: Iterable<Payload>,
   options: SendOptions,
 ): Promise<TaskGroup> {
-  if (address.includes("@")) throw invalidRequest("`submitMany` needs a mailbox of this cluster: use `submit` for each task");
+  if (String(to).includes("@"))
+    throw invalidRequest("`submitMany` needs a mailbox of this cluster: use `submit` for each task");
   if (options.key) throw invalidRequest("`submitMany` has no `key`: each task would replace the one before it");
   checkSealOptions(options, "sealFor");
   const { msgId, sealFor, timeoutMs, signal } = options;
   const items = await encodeAll(payloads, sendHeaders(options));
+  let address = await client.mailboxOf(to, options);
   const sealedId = newId(msgId);
   const headOf = (index: number) => newHead("message", address, firstId(sealedId, index));
   const isSealed = sealFor !== undefined && sealFor !== null;
@@ -182,7 +184,7 @@ export async function submitGroup(
   const send = async ({ index, message: [raw, headers] }: Item, signal?: AbortSignal) => {
     const extra = { ...headers, "mq9-msg-id": client.nextId(), "mq9-task": "new", "mq9-task-group": `${reply.group}.${index}` };
     await client.post(
-      address,
+      to instanceof Capability ? to : address,
       raw,
       { sealFor, session: options.session, timeoutMs, signal },
       extra,

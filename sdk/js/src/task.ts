@@ -20,6 +20,7 @@ import { fileIn, type Reference, referenceIn } from "./objects.js";
 import { type Question, questionFrom } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
+import { type Routing, routingFrom } from "./routing.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
 import { type DueOptions, dueFields, wholeMs } from "./times.js";
 import { type Usage, usageIn } from "./usage.js";
@@ -71,6 +72,8 @@ export interface TaskStatus {
   /** Why the task waits: a sentence, and a code such as `no_worker`. Both are empty if it runs or has ended. */
   waiting: string;
   waitingCode: string;
+  /** Present if the task was sent to a Capability: why this agent has it. */
+  routing?: Routing;
   /** Present if the task or its subtasks have called language models. */
   usage?: Usage;
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
@@ -689,6 +692,7 @@ export function taskStatus(id: string, fields: Fields): TaskStatus {
     waitingCode: fields.waiting?.code ?? "",
     result: fields.result ?? null,
     ...usageIn(fields),
+    ...(fields.routing ? { routing: routingFrom(fields.routing) } : {}),
     ...(fields.result_object ? { resultObject: true } : {}),
   };
 }

@@ -1,9 +1,10 @@
 /** Encodes requests and decodes replies. No IO. */
 
 import type { FetchOptions } from "./commands.js";
-import { errorFromReply, invalidRequest, RequestError } from "./errors.js";
+import { errorFromReply, invalidRequest, type Mq9Error, RequestError } from "./errors.js";
 import { type Address, Capability, type ContextMessage, Message, type Payload, type Priority } from "./message.js";
 import type { CallOptions } from "./retry.js";
+import type { RoutingCandidate } from "./routing.js";
 import { wholeMs } from "./times.js";
 import { encodeJson, encodePayload, parseJson, TYPE } from "./values.js";
 
@@ -97,10 +98,10 @@ export function subject(command: string, ...tokens: string[]): string {
   return text;
 }
 
-/** The address as text. Throws INVALID_REQUEST for a Capability, which only `send` and `submit` accept. */
+/** The address as text. Throws INVALID_REQUEST for a Capability. */
 export function checkMailbox(mailAddress: Address, call: string): string {
   if (mailAddress instanceof Capability) {
-    throw invalidRequest(`\`${call}\` needs an address, not a Capability: find one with \`agentDiscover\``);
+    throw invalidRequest(`\`${call}\` needs an address, not a Capability: find one with \`agentRoute\``);
   }
   return String(mailAddress);
 }
@@ -288,8 +289,19 @@ export function replyFields(data: Uint8Array, parse: (text: string) => Fields = 
   if (typeof fields !== "object" || fields === null || Array.isArray(fields)) {
     throw invalidRequest("the reply is not a JSON object; is this an mq9 broker?");
   }
-  if (fields.error) throw errorFromReply(fields.error_code || fields.code, String(fields.error));
+  if (fields.error) throw errorIn(fields);
   return fields;
+}
+
+/** The error of an error reply. */
+export function errorIn(fields: Fields): Mq9Error {
+  const failure = errorFromReply(fields.error_code || fields.code, String(fields.error));
+  if (failure.code === "NO_AGENT") failure.candidates = candidatesIn(fields);
+  return failure;
+}
+
+export function candidatesIn({ candidates }: Fields): RoutingCandidate[] {
+  return (candidates ?? []).map(({ mail_address, ...others }: Fields) => ({ ...others, mailAddress: mail_address }));
 }
 
 // --- Messages ---------------------------------------------------------------------------------------------------

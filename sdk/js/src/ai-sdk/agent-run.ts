@@ -9,6 +9,7 @@ import { Mq9Error } from "../errors.js";
 import { hasCode } from "../failures.js";
 import { hash } from "../history.js";
 import { KeyedSteps } from "../keyed-steps.js";
+import type { Capability } from "../message.js";
 import type { RunningTask } from "../running-task.js";
 import { newId } from "../sealing.js";
 import type { Tokens, Usage } from "../usage.js";
@@ -179,7 +180,7 @@ export class AgentRun {
   }
 
   /** The result of a subtask, which gets the rest of the budget. Throws TaskFailed. */
-  async callAgent(agent: string, text: string, call: ToolCall): Promise<unknown> {
+  async callAgent(agent: string | Capability, text: string, call: ToolCall): Promise<unknown> {
     const headers = Object.keys(this.#budget).length ? restHeaders(this.#budget, await this.#usage()) : {};
     return this.task.call(agent, text, { name: `${call.toolName.slice(0, NAME_CHARS_MAX)} ${this.#keyOf(call)}`, headers });
   }

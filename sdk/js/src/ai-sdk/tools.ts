@@ -1,7 +1,8 @@
 /** Makes each call of a tool a step, and another agent of mq9 a tool. */
 
 import { jsonSchema, type Tool, type ToolSet } from "ai";
-import { invalidRequest, TaskFailed } from "../errors.js";
+import { invalidRequest, isError, TaskFailed } from "../errors.js";
+import type { Capability } from "../message.js";
 import { type AgentRun, isForWorker, type ToolCall } from "./agent-run.js";
 import { fromStored, toStored } from "./stored-values.js";
 
@@ -10,12 +11,12 @@ export const REFUSAL = "The user has refused this call.";
 const SUBTASK = Symbol("subtask");
 
 interface Subtask {
-  agent: string;
+  agent: string | Capability;
   handOff?: boolean;
 }
 
-/** A tool that gives a subtask to the agent of mq9 with this name or address. With `handOff`, its result ends the agent. */
-export function agentTool(agent: string, description: string, { handOff }: { handOff?: boolean } = {}): Tool {
+/** A tool that gives a subtask to an agent of mq9, by name, address or Capability. With `handOff`, its result ends the agent. */
+export function agentTool(agent: string | Capability, description: string, { handOff }: { handOff?: boolean } = {}): Tool {
   const tool = {
     description,
     inputSchema: jsonSchema({
@@ -87,7 +88,8 @@ async function askAgent({ agent, handOff }: Subtask, call: ToolCall, run: AgentR
     const answer = typeof result === "string" ? result : JSON.stringify(result);
     if (handOff) run.handOff ??= answer;
     return answer;
-  } catch (failure) {
+  } catch (cause) {
+    const failure = isError(cause, "NO_AGENT") ? new TaskFailed(cause.text) : cause;
     if (handOff || !(failure instanceof TaskFailed)) throw failure;
     return `The agent has no result: ${failure.reason}`;
   }
