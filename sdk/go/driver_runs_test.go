@@ -142,7 +142,7 @@ func failureOf(text string, options map[string]any) error {
 func callTask(ctx context.Context, each request, task *RunningTask) (result any, err error) {
 	name, isNamed := each.Options["name"].(string)
 	delete(each.Options, "name")
-	first, _ := append(each.Args, nil)[0].(string)
+	first, _ := revived(append(each.Args, nil)[0]).(string)
 	switch call := each.Call; {
 	case call == "ask":
 		if preset, isSet := each.Options["default"]; isSet && preset == nil {

@@ -386,6 +386,11 @@ func revived(value any) any {
 			number, _ := strconv.ParseFloat(name, 64)
 			return number
 		}
+		if description, isCapability := value["$capability"].(string); isCapability {
+			filter := maps.Clone(value)
+			delete(filter, "$capability")
+			return CapabilityWithOptions(description, optionsOf[CapabilityOptions](request{Options: filter}))
+		}
 		if stored, isStored := value["$stored"].(map[string]any); isStored {
 			file, _ := files.Load(stored["handle"])
 			return file
@@ -416,12 +421,6 @@ func toArgument(value any, kind reflect.Type) reflect.Value {
 		return reflect.ValueOf(toWhen(value))
 	}
 	value = revived(value)
-	if item, isObject := value.(map[string]any); isObject && item["$capability"] != nil {
-		description := item["$capability"].(string)
-		filter := maps.Clone(item)
-		delete(filter, "$capability")
-		value = CapabilityWithOptions(description, optionsOf[CapabilityOptions](request{Options: filter}))
-	}
 	if kind == reflect.TypeFor[any]() {
 		return reflect.ValueOf(&value).Elem()
 	}
