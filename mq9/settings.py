@@ -431,6 +431,9 @@ def check_access(settings: Settings) -> None:
         f"--kafka-host {settings.kafka_host} needs --kafka-advertise: clients cannot connect to it": (
             settings.kafka_port < 0 or not is_kafka_address_unknown
         ),
+        "--tls-first needs --tls-cert. If a load balancer has the certificate, use --tls-terminated": (
+            bool(settings.tls_cert) or not settings.tls_first
+        ),
         "--tls-first-fallback-s needs --tls-first": settings.tls_first or not settings.tls_first_fallback_s,
         "--ws-advertise must be host:port": _is_empty_or_address(settings.ws_advertise),
         "--oauth-issuer, --oauth-audience and --oauth-keys go together": all(oauth) or not any(oauth),

@@ -19,9 +19,6 @@ def server_certificates(settings: Settings) -> Renewed[ssl.SSLContext] | None:
     if not settings.tls_cert:
         if settings.tls_key or settings.tls_ca or settings.tls_verify:
             raise error("INVALID_REQUEST", reason="--tls-key, --tls-ca and --tls-verify need --tls-cert")
-        if settings.tls_first:
-            reason = "--tls-first needs --tls-cert. If a load balancer has the certificate, use --tls-terminated"
-            raise error("INVALID_REQUEST", reason=reason)
         return None
     if settings.tls_verify and not settings.tls_ca:
         # Without authorities, OpenSSL would accept no client; with those of the system, it would accept

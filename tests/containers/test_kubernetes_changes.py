@@ -7,16 +7,18 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 import mq9
 from mq9.features import FEATURE_LEVEL
+from tests.containers.clients import python_in
 from tests.containers.host import ROOT, Host, output_of, until
 from tests.containers.images import EARLIER, Image
 from tests.containers.release import BROKERS, PROTOCOLS, SMALL, Release
-from tests.containers.results import PLANNED_S
+from tests.containers.results import KILLED_S, PLANNED_S
 from tests.support.certificates import SECRET_NAMES, Authority
 
 NewRelease = Callable[[str], Release]
@@ -36,6 +38,17 @@ def test_secret_with_a_line_break_admits_clients(new_release: NewRelease) -> Non
     release.apply({"mode": "single", "auth": {"existingSecret": "own"}})
     with release.clients(token="secret").load("Kubernetes: Secret with a line break"):
         output_of(release.helm("test", "mq9"))
+
+
+def test_clients_outside_survive_killed_pods(new_release: NewRelease, image: Image) -> None:
+    release = new_release("outside")
+    release.apply({"service": {"type": "NodePort", "nodePort": 30422, "externalTrafficPolicy": "Local"}})
+    node = release.pods()[BROKERS[0]]["status"]["hostIP"]
+    outside = replace(release.clients(), python=python_in("host", image.name), url=f"nats://{node}:30422")
+    with outside.load("Kubernetes: killed brokers, NodePort", KILLED_S):
+        for pod in BROKERS:
+            release.kill(pod)
+            release.settle()
 
 
 def test_upgrade_from_an_earlier_image_and_chart(new_release: NewRelease, kubernetes: Host, earlier: Image) -> None:

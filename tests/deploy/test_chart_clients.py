@@ -65,6 +65,21 @@ def test_brokers_advertise_the_address_of_the_values(broker: Manifest, address: 
     assert _settings(manifests, "StatefulSet").kafka_advertise == "pod.example.com:9092"
 
 
+@pytest.mark.parametrize(
+    ("kind", "broker", "host"),
+    [
+        ("ClusterIP", {}, "pod"),
+        ("NodePort", {}, "none"),
+        ("LoadBalancer", {}, "none"),
+        ("LoadBalancer", {"advertise": "pods"}, "pod"),
+        ("LoadBalancer", {"extraEnv": [{"name": "MQ9_CLIENT_ADVERTISE", "value": "own.example.com:1"}]}, "own"),
+    ],
+)
+def test_clients_outside_get_no_addresses_of_pods(kind: str, broker: Manifest, host: str) -> None:
+    manifests = rendered({"service": {"type": kind}, "broker": broker})
+    assert _settings(manifests, "StatefulSet").client_advertise.startswith(f"{host}.")
+
+
 @pytest.mark.parametrize("tag", [20261228, 1.5, "1.10"])
 def test_pod_of_the_test_runs_where_the_brokers_run(tag: Any) -> None:
     secrets, tolerations = [{"name": "registry"}], [{"operator": "Exists"}]

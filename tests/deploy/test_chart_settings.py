@@ -31,6 +31,7 @@ TEXTS = {
     "archive": ["s3://bucket/prefix", "s3:///prefix"],
     "ws_advertise": ["[::1]:443", "host:70000"],
     "webhook_networks": ["10.0.0.0/8, LocalHost,fd00::/8 ::1 192.168.0.0/255.255.0.0", "10.0.0.256", "10.0.0.0/33", "a:b"],
+    "proxy_networks": ["10.0.0.0/8, fd00::1", "balancer"],
     "zone": ["é" * 129],
 }
 NUMBERS = {"workers": [2], "metrics_port": [4222, 8222, 9324]}

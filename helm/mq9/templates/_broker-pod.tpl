@@ -77,7 +77,7 @@ spec:
           containerPort: {{ .port }}
         {{- end }}
       # The startup and liveness probes only check that the broker replies, not that it is healthy: a
-      # restart does not help a broker that has lost the meta service or its disk. The readiness probe
+      # restart does not help a broker that has lost the meta service, and where it helps, the broker exits. The readiness probe
       # checks that it serves clients and has its data, so that Kubernetes may stop another broker.
       startupProbe:
         httpGet: { path: /varz, port: monitor }
@@ -192,7 +192,10 @@ spec:
 {{- with .root }}
 {{- $podName := printf "$(POD_NAME).%s" (include "mq9.brokerDomain" .) }}
 {{- $host := ternary "$(POD_IP)" $podName $isStateless }}
-{{- $advertise := default "pods" .Values.broker.advertise }}
+{{- $advertise := default "auto" .Values.broker.advertise }}
+{{- if eq $advertise "auto" }}
+{{- $advertise = ternary "pods" "none" (eq .Values.service.type "ClusterIP") }}
+{{- end }}
 {{- $kafkaAdvertise := default "pods" .Values.broker.kafka.advertise }}
 - name: POD_NAME
   valueFrom:

@@ -130,10 +130,19 @@ is empty. Argument: (dict "prefix" "MQ9_" "settings" {...} "env" extraEnv).
 {{- $groups := printf "(%s(:%s){0,6})?" $group $group }}
 {{- $six := printf "((%s:){7}%s|%s::%s|[0-9a-f:]+:%s)(%%[^/]+)?" $group $group $groups $groups $four }}
 {{- $network := printf "(?i)^(localhost|%s(/(0*([12]?[0-9]|3[0-2])|%s))?|%s(/0*([0-9]?[0-9]|1[01][0-9]|12[0-8]))?)$" $four $four $six }}
-{{- range regexFindAll "[^,\\s]+" (default "" $known.webhook_networks) -1 }}
+{{- range $name := list "webhook_networks" "proxy_networks" }}
+{{- range regexFindAll "[^,\\s]+" (get $known $name) -1 }}
 {{- if not (regexMatch $network .) }}
-{{- fail (printf "%s.settings.webhook_networks must contain IP addresses or networks such as 10.0.0.0/8, not %q" $.key .) }}
+{{- fail (printf "%s.settings.%s must contain IP addresses or networks such as 10.0.0.0/8, not %q" $.key $name .) }}
 {{- end }}
+{{- end }}
+{{- end }}
+{{- $isTlsFirst := has (lower (get $known "tls_first")) (list "1" "true" "yes" "on") }}
+{{- if and $isTlsFirst (not (or .root.Values.tls.client.existingSecret .given.tls_cert)) }}
+{{- fail (printf "%s.settings.tls_first needs tls.client.existingSecret. If a load balancer has the certificate, set tls_terminated" .key) }}
+{{- end }}
+{{- if and (float64 (get $known "tls_first_fallback_s")) (not $isTlsFirst) (ne (get .given "tls_first") "?") }}
+{{- fail (printf "%s.settings.tls_first_fallback_s needs tls_first" .key) }}
 {{- end }}
 {{- end }}
 
