@@ -1,7 +1,11 @@
-# docker compose up                          three meta nodes and three brokers: nats://127.0.0.1:4222, :4223, :4224
+# docker compose up                          three meta nodes, three brokers, and a load balancer
 # docker compose down                        remove the containers, and keep the data
 #
+# Clients use the load balancer: nats://127.0.0.1:4220 on this host, and nats://balancer:4222 in a container.
+# The brokers themselves are at nats://127.0.0.1:4222, :4223 and :4224.
+#
 # For other services, first change the profile in the file .env:
+# COMPOSE_PROFILES=agent                     the cluster, and an example agent
 # COMPOSE_PROFILES=prometheus                the cluster, and Prometheus on http://127.0.0.1:9090
 # COMPOSE_PROFILES=single                    one broker without a cluster: nats://127.0.0.1:4222
 #
@@ -33,7 +37,7 @@ x-node: &node
 
 x-member: &member
   <<: *node
-  profiles: [cluster, prometheus]
+  profiles: &cluster-profiles [cluster, agent, prometheus]
 
 x-meta-environment: &meta-environment
   MQ9_META_MEMBERS: meta1=meta1,meta2=meta2,meta3=meta3
@@ -88,7 +92,7 @@ x-broker: &broker
 services:
   keys:
     <<: *image
-    profiles: [cluster, prometheus]
+    profiles: *cluster-profiles
     network_mode: none
     read_only: true
     cap_drop: [ALL]
@@ -120,8 +124,8 @@ services:
     environment: { <<: *meta-environment, MQ9_META_NODE: meta3, MQ9_META_MONITOR_ALLOWED_HOSTS: meta3 }
     volumes: ["keys:/run/mq9:ro", "meta3:/var/lib/mq9"]
 
-  # Brokers send the CLIENT_ADVERTISE addresses to their clients, so these must be valid on this host. Prometheus
-  # uses the names in MONITOR_ALLOWED_HOSTS.
+  # Brokers announce the CLIENT_ADVERTISE addresses, which are valid on this host. With MQ9_CLIENT_ADVERTISE=none, other NATS
+  # libraries stay on the load balancer too. Prometheus uses the names in MONITOR_ALLOWED_HOSTS.
   broker1:
     <<: *broker
     environment:
@@ -129,7 +133,7 @@ services:
       MQ9_NODE_ID: broker1
       MQ9_MONITOR_ALLOWED_HOSTS: broker1
       MQ9_PEER_ADVERTISE: broker1:9324
-      MQ9_CLIENT_ADVERTISE: 127.0.0.1:4222
+      MQ9_CLIENT_ADVERTISE: ${MQ9_CLIENT_ADVERTISE:-127.0.0.1:4222}
       MQ9_SERVER_DIR: /var/lib/mq9-single/broker  # a new cluster gets the data of the profile `single`
     volumes: ["keys:/run/mq9:ro", "broker1:/var/lib/mq9", "single:/var/lib/mq9-single"]
     ports: ["127.0.0.1:4222:4222", "127.0.0.1:8222:8222"]
@@ -140,7 +144,7 @@ services:
       MQ9_NODE_ID: broker2
       MQ9_MONITOR_ALLOWED_HOSTS: broker2
       MQ9_PEER_ADVERTISE: broker2:9324
-      MQ9_CLIENT_ADVERTISE: 127.0.0.1:4223
+      MQ9_CLIENT_ADVERTISE: ${MQ9_CLIENT_ADVERTISE:-127.0.0.1:4223}
     volumes: ["keys:/run/mq9:ro", "broker2:/var/lib/mq9"]
     ports: ["127.0.0.1:4223:4222", "127.0.0.1:8223:8222"]
   broker3:
@@ -150,9 +154,45 @@ services:
       MQ9_NODE_ID: broker3
       MQ9_MONITOR_ALLOWED_HOSTS: broker3
       MQ9_PEER_ADVERTISE: broker3:9324
-      MQ9_CLIENT_ADVERTISE: 127.0.0.1:4224
+      MQ9_CLIENT_ADVERTISE: ${MQ9_CLIENT_ADVERTISE:-127.0.0.1:4224}
     volumes: ["keys:/run/mq9:ro", "broker3:/var/lib/mq9"]
     ports: ["127.0.0.1:4224:4222", "127.0.0.1:8224:8222"]
+
+  balancer:
+    image: haproxy:3.0
+    profiles: *cluster-profiles
+    restart: unless-stopped
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    networks: [cluster]
+    entrypoint: [haproxy, -W, -db, -f, /usr/local/etc/haproxy/haproxy.cfg]
+    stop_signal: SIGTERM  # a soft stop would wait for the clients, which never leave
+    healthcheck:
+      <<: *health
+      test: [CMD, bash, -c, "read -t 4 </dev/tcp/127.0.0.1/4222"]  # a broker greets
+    volumes: ["./deploy/haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro"]
+    ports: ["127.0.0.1:4220:4222"]
+
+  # The model for your own services. Try it: docker compose exec agent mq9 task submit shout hello --wait
+  agent:
+    <<: *node
+    profiles: [agent]
+    command: [work, "example_agent:shout"]
+    working_dir: /app
+    environment:
+      MQ9_URL: nats://balancer:4222
+      MQ9_USER: ${MQ9_USER:-}
+      MQ9_PASSWORD: ${MQ9_PASSWORD:-}
+      MQ9_TOKEN: ${MQ9_TOKEN:-}
+      HOME: /var/lib/mq9  # keeps the agent key, without which a new container could not read the mailbox
+    depends_on:
+      balancer: { condition: service_healthy }
+      broker1: { condition: service_healthy }
+    healthcheck:
+      <<: *health
+      test: [CMD, mq9, check, connection]
+    volumes: ["./deploy/example_agent.py:/app/example_agent.py:ro", "agent:/var/lib/mq9"]
 
   single:
     <<: *node
@@ -196,4 +236,5 @@ volumes:
   broker2: {}
   broker3: {}
   single: {}
+  agent: {}
   prometheus: {}

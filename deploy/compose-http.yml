@@ -5,7 +5,7 @@
 x-environment: &environment
   MQ9_HTTP_HOST: 0.0.0.0
   MQ9_HTTP_PORT: "8080"
-  MQ9_HTTP_ALLOWED_HOSTS: broker1,broker2,broker3,single
+  MQ9_HTTP_ALLOWED_HOSTS: balancer,broker1,broker2,broker3,single
 
 services:
   broker1: { environment: *environment, ports: ["127.0.0.1:8080:8080"] }

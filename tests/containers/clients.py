@@ -108,5 +108,9 @@ class Clients:
 
 def on_host(host: Host, results: Results, image: str, token: str = "") -> Clients:
     """Clients that use the published port 4222."""
-    python = ["docker", "run", "--rm", "--interactive", "--no-healthcheck", "--network", "host", "--entrypoint", "python", image]
-    return Clients(host, results, python, "nats://127.0.0.1:4222", token)
+    return Clients(host, results, python_in("host", image), "nats://127.0.0.1:4222", token)
+
+
+def python_in(network: str, image: str) -> list[str]:
+    """The command for Python in a new container."""
+    return ["docker", "run", "--rm", "--interactive", "--no-healthcheck", "--network", network, "--entrypoint", "python", image]

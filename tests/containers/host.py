@@ -76,6 +76,10 @@ class Host(ABC):
         """Kubernetes runs in this block."""
 
     @abstractmethod
+    def provide_haproxy(self, image: str) -> None:
+        """Give Docker an image of HAProxy with this name."""
+
+    @abstractmethod
     def share(self, image: str) -> None:
         """Give Kubernetes an image of Docker."""
 
@@ -114,6 +118,9 @@ class Kind(Host):
             yield
         finally:
             self.run("kind", "delete", "cluster", "--name", self.NAME)
+
+    def provide_haproxy(self, image: str) -> None:
+        self.run("docker", "pull", image, timeout_s=BUILD_S)
 
     def share(self, image: str) -> None:
         self.run("kind", "load", "docker-image", "--name", self.NAME, image, timeout_s=BUILD_S)
@@ -170,6 +177,9 @@ class Machine(Host):
     def kubernetes(self) -> Iterator[None]:
         self.run("/recipe/kube.sh", timeout_s=BUILD_S)
         yield
+
+    def provide_haproxy(self, image: str) -> None:
+        self.build(image, shutil.copytree(SCRIPTS / "haproxy", self.work / "haproxy", dirs_exist_ok=True))
 
     def share(self, image: str) -> None:
         self.run("sh", "-c", f"docker save {image} | {' '.join(self.containerd)} images import -", timeout_s=BUILD_S)

@@ -6,14 +6,16 @@ import json
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from tests.containers.clients import on_host
+from tests.containers.clients import on_host, python_in
 from tests.containers.host import Host, until
 from tests.containers.images import Image
 from tests.containers.results import IDLE_GOAL_PERCENT, IDLE_S, KILLED_S, PLANNED_S, Results, verdict
+from tests.deploy.composition import services
 
 PROJECT = "mq9-containers"
 BROKERS = ("broker1", "broker2", "broker3")
@@ -53,6 +55,7 @@ class Project:
 
 @pytest.fixture(scope="module")
 def shared(host: Host, results: Results, image: Image) -> Iterator[Project]:
+    host.provide_haproxy(services({})["balancer"]["image"])
     project = Project(host, results, image)
     project.remove()
     yield project
@@ -86,8 +89,8 @@ def test_idle_cluster_stays_healthy(shared: Project, host: Host, results: Result
     _percent(host, IDLE_S / 3)  # the start has ended
     percent = _percent(host, IDLE_S) - without
     goal = verdict(f"{IDLE_GOAL_PERCENT} %", is_met=percent < IDLE_GOAL_PERCENT)
-    results.remark("Compose: six idle containers", f"{percent:.1f} % of a processor, with health checks and engine", goal)
-    assert len(shared.left("container", "--filter", "health=healthy")) == 6
+    results.remark("Compose: seven idle containers", f"{percent:.1f} % of a processor, with health checks and engine", goal)
+    assert len(shared.left("container", "--filter", "health=healthy")) == 7
 
 
 def test_restart_of_each_broker_loses_nothing(running: Project) -> None:
@@ -103,13 +106,38 @@ def test_killed_broker_loses_nothing(running: Project) -> None:
         running.up()
 
 
+def test_application_container_survives_each_broker(running: Project) -> None:
+    """Each broker stays away until the agent has finished a task, so all clients must fail over."""
+    outside = replace(running.clients, url="nats://127.0.0.1:4220")
+    inside = replace(outside, url="nats://balancer:4222", python=python_in(f"{PROJECT}_cluster", running.image.name))
+
+    def shout(text: str) -> str:
+        return running.compose("exec", "-T", "agent", "mq9", "task", "submit", "shout", text, "--wait", profile="agent").strip()
+
+    running.compose("up", "--detach", "--wait", profile="agent")
+    until("the agent has registered", lambda: "shout" in running.compose("exec", "-T", "broker1", "mq9", "agent", "ls"))
+    with (
+        inside.load("Compose: killed brokers, balancer from a container", KILLED_S),
+        outside.load("Compose: killed brokers, balancer from the host", KILLED_S),
+    ):
+        for broker in BROKERS:
+            running.compose("kill", broker)
+            assert shout(broker) == broker.upper()
+            running.up()
+    agent = running.compose("ps", "--quiet", "agent", profile="agent").strip()
+    assert running.host.run("docker", "inspect", "--format", "{{.RestartCount}}", agent).strip() == "0"
+    running.compose("up", "--detach", "--wait", "--no-deps", "--force-recreate", "balancer", "agent", profile="agent")
+    assert shout("new containers") == "NEW CONTAINERS"
+    running.compose("down", "--volumes", "--timeout", "0", profile="agent")
+
+
 def test_down_keeps_only_the_data(running: Project, host: Host) -> None:
     """Prometheus has the image of mq9 here, because the test machine reaches no registry."""
     override = host.work / "prometheus.json"
     service = {"image": running.image.name, "entrypoint": ["sleep", "infinity"], "init": True, "healthcheck": {"disable": True}}
     override.write_text(json.dumps({"services": {"prometheus": service}}))
     running.compose("--file", str(override), "up", "--detach", profile="prometheus")
-    assert len(running.left("container")) == 7
+    assert len(running.left("container")) == 8
     with running.clients.load("Compose: down, and up"):
         running.compose("down", profile="prometheus")
         assert running.left("container", "--all") == running.left("network") == []

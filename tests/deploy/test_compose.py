@@ -38,7 +38,7 @@ if "protocols.mqtt" in FOLDERS:
     from broker_node.protocols.mqtt.wire.packets import V3, Connect
     from tests.protocols.mqtt.raw import written
 
-CLUSTER = {"keys", *METAS, *BROKERS}
+CLUSTER = {"keys", "balancer", *METAS, *BROKERS}
 
 
 @pytest.fixture(scope="module")
@@ -53,8 +53,8 @@ def plain() -> dict[str, dict[str, Any]]:
 @builds_tools
 @pytest.mark.parametrize(
     ("profiles", "expected"),
-    [((), CLUSTER), (("prometheus",), CLUSTER | {"prometheus"}), (("single",), {"single"})],
-    ids=["up", "prometheus", "single"],
+    [((), CLUSTER), (("agent",), CLUSTER | {"agent"}), (("prometheus",), CLUSTER | {"prometheus"}), (("single",), {"single"})],
+    ids=["up", "agent", "prometheus", "single"],
 )
 def test_compose_starts_the_services_of_a_profile(profiles: tuple[str, ...], expected: set[str]) -> None:
     project = json.loads(run(CHECK, "compose", str(COMPOSE), *profiles))
@@ -89,7 +89,7 @@ def test_compose_rejects_an_invalid_file(tmp_path: Path) -> None:
 def test_every_variable_is_a_setting(plain: dict[str, dict[str, Any]]) -> None:
     settings = {f"MQ9_{name.upper()}" for name in FIELDS} | {f"MQ9_META_{name.upper()}" for name in META_FIELDS}
     named = {name for service in plain.values() for name in service.get("environment", {})} | image_environment().keys()
-    assert not {name for name in named if name.removesuffix("_FILE") not in settings}
+    assert not {name for name in named if name.removesuffix("_FILE") not in settings} - {"MQ9_URL", "HOME"}  # of the agent
 
 
 def test_file_contains_no_secret(plain: dict[str, dict[str, Any]]) -> None:
