@@ -82,7 +82,8 @@ async def connected(servers: list[str]) -> AsyncIterator[Nats]:
 async def wait_for_port(broker: ServerProcess, *, is_open: bool) -> None:
     async def reached() -> bool:
         try:
-            broker.raw(connect=False).close()
+            with broker.dial(read_info=False) as client:
+                client.read_info()
         except ConnectionRefusedError:
             return not is_open
         except (ConnectionError, Closed):  # the port has closed at this moment

@@ -6,9 +6,11 @@ The clients know only the address of the load balancer. scripts/system-packages 
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,12 +20,12 @@ from broker_node.installed import FOLDERS
 from mq9.client.client import Client
 from tests.cluster.processes import Cluster
 from tests.conftest import MakeServer
-from tests.deploy.balancers import BALANCERS, balancing, program
+from tests.deploy.balancers import BALANCERS, balancing, name_server, program
 from tests.deploy.composition import BROKERS, Composition
 from tests.meta.cluster import until
 from tests.support.ports import free_ports
 from tests.support.process import Process
-from tests.support.raw import RawClient
+from tests.support.raw import Closed, RawClient
 from tests.support.server import ServerProcess
 
 if "protocols.mqtt" in FOLDERS:
@@ -135,6 +137,48 @@ def test_draining_broker_keeps_its_clients_but_gets_no_new_ones(balancer: Balanc
     client.flush()
     client.close()
     assert broker.process.wait() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+def test_frozen_broker_loses_clients_and_draining_one_not(balancer: Balancer) -> None:
+    draining, frozen = balancer.brokers[0].restart(lame_duck_grace_s=CLUSTER_S), balancer.brokers[1]
+    clients: dict[str, RawClient] = {}
+    while len(clients) < 3:
+        client, name = balancer.connect()
+        if clients.setdefault(name, client) is not client:
+            balancer.clients.pop().close()
+    draining.process.signal(signal.SIGTERM)
+    frozen.process.signal(signal.SIGSTOP)
+    try:
+        clients["broker2"].expect_closed()
+        assert balancer.connect()[1] == "broker3"
+    finally:
+        frozen.process.signal(signal.SIGCONT)
+    clients["broker1"].flush()
+    clients["broker1"].close()
+    assert draining.process.wait() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+@pytest.mark.parametrize("kind", BALANCERS)
+async def test_balancer_follows_a_name_to_its_new_address(kind: str, start_server: MakeServer, tmp_path: Path) -> None:
+    """No name exists at its start."""
+
+    async def reaches(port: int, host: str) -> bool:
+        with suppress(Closed, ConnectionError), RawClient("127.0.0.1", port, read_info=False) as client:
+            return bool(client.read_info()["host"] == host)
+        return False
+
+    client_port, monitor_port = free_ports(2)
+    addresses = [(name, client_port, monitor_port) for name in BROKERS]
+    with name_server() as dns, balancing(kind, addresses, tmp_path, edit=dns.configure) as (port, _):
+        for host in ("127.0.1.1", "127.0.1.2"):
+            dns.names["broker1"] = host
+            broker = start_server(host=host, port=client_port, monitor_host=host, monitor_port=monitor_port, embedding="none")
+            await until(f"{kind} to find {host}", partial(reaches, port, host), DEADLINE_S)
+            assert broker.stop() == 0
 
 
 @pytest.mark.slow
