@@ -75,7 +75,7 @@ def test_grants_and_audit_see_the_client(kind: str, lines: str, tmp_path: Path) 
             writer(ports[name]).write("box", LETTER)
         assert len(client.fetch("box", deliver="earliest")) == len(writers)
         log = Cli(f"nats://{HOST}:{hosted.port}").ok("audit", "--json", *flags)
-    events = map(json.loads, log.splitlines())
+    events = map(json.loads, log.out.splitlines())
     assert [each["address"] for each in events if each["command"] == "MSG.SEND"] == [HOST] * len(writers)
 
 
