@@ -13,6 +13,7 @@ Chromium cancels its requests when the addresses of the machine change, and othe
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import shutil
 import subprocess
@@ -107,5 +108,31 @@ class Network:
     def speed_up(self, sender: str) -> None:
         self._tc(sender, "qdisc del dev eth0 root")
 
-    def _tc(self, name: str, command: str) -> None:
-        subprocess.run(["tc", "-n", self._spaces[name], *command.split()], check=True, capture_output=True)
+    def renumber(self, name: str) -> str:
+        """Give a host a new address, and return it. The former one answers no more."""
+        former = self.hosts[name]
+        self.hosts[name] = f"{self._prefix}.{int(former.rpartition('.')[2]) + 100}"
+        ip("-n", self._spaces[name], "addr", "del", f"{former}/24", "dev", "eth0")
+        ip("-n", self._spaces[name], "addr", "add", f"{self.hosts[name]}/24", "dev", "eth0")
+        return self.hosts[name]
+
+    def add_own_address(self) -> str:
+        """A second address of the test, for programs that bind to it."""
+        address = f"{self._prefix}.254"
+        ip("route", "add", "local", address, "dev", self._bridge)
+        return address
+
+    def count_packets(self, sender: str, port: int) -> None:
+        """Begin to count the packets from this port to `own_address`. It excludes `slow_down`."""
+        matches = f"match ip dst {self.own_address}/32 match ip sport {port} 0xffff"
+        self._tc(sender, "qdisc add dev eth0 root handle 1: htb")
+        self._tc(sender, "class add dev eth0 parent 1: classid 1:1 htb rate 1gbit")
+        self._tc(sender, f"filter add dev eth0 parent 1: protocol ip u32 {matches} flowid 1:1")
+
+    def counted_packets(self, sender: str) -> int:
+        return int(re.findall(r"(\d+) pkt", self._tc(sender, "-s class show dev eth0"))[0])
+
+    def _tc(self, name: str, command: str) -> str:
+        return subprocess.run(
+            ["tc", "-n", self._spaces[name], *command.split()], check=True, capture_output=True, text=True
+        ).stdout

@@ -1,0 +1,1 @@
+"""Clients on each path to a cluster, during each fault."""
