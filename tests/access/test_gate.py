@@ -143,6 +143,7 @@ PLACES: Final = {
     "broker_node/partitions/tenant_state.py": "the same",
     "broker_node/commands/handlers/wait_end.py": "only to see whether a commit is in progress",
     "broker_node/protocols/mqtt/sessions/session_store.py": "creates the queue of a session, whose address contains the user",
+    "broker_node/mailbox/routing/load.py": "only the load, of mailboxes to which the client may send",
     "broker_node/mailbox/reports/stuck.py": "only counts and codes, for the monitoring",
     "broker_node/mailbox/reports/fullness.py": "only sizes, for the monitoring",
     "broker_node/commands/rejections.py": "the request before it has passed the gate, or this one is rejected by it too",

@@ -17,7 +17,7 @@ from tests.support.browser import Browser
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
 
-DOCUMENT = USERS  # rita may only send to letters.>
+DOCUMENT = USERS + "\nboss may manage, receive $agents.>"  # rita may only send to letters.>
 BOX = "letters.in"
 MARKUP = "<img src=x><b>bold</b>"
 
@@ -115,6 +115,13 @@ def test_page_explains_a_failure_and_runs_the_task_again(
     _see(tab, "Why it waits")
     _update(boss, _take(boss), "completed", result={"sent": True})
     _see(tab, '"sent": true', "Attempt 2")
+
+
+def test_page_says_why_an_agent_has_the_task(tab: Browser, boss: RawClient) -> None:
+    _command(boss, "AGENT.REGISTER", {"name": "sorter", "mailbox": BOX, "description": "sorts letters"})
+    task = _command(boss, "AGENT.SEND", b"x", mq9_task="new", mq9_capability="sorts letters")["task"]
+    tab.run(f"location.hash = '#/task/{BOX}/{task}'")
+    _see(tab, "Why this agent", "best fit", "sorter", "chosen")
 
 
 def test_caller_answers_a_subtask_without_a_grant(tab: Browser, boss: RawClient, server: ServerProcess) -> None:

@@ -116,7 +116,7 @@ def test_routing_has_options_and_reasons(site: ServerProcess, http: Http) -> Non
     assert http.post(f"{task}/subtasks", child)["mail_address"] == address
     assert http.post(f"{path}&tags=eu", b"leak")["code"] == "NO_AGENT"
     assert http.post(path, b"leak", {"mq9-agent-filter": "{}"})["code"] == "INVALID_HEADER"
-    nearest = http.get("/v1/route?capability=paints+fences+walls+doors+roofs")["candidates"][0]
+    nearest = http.get("/v1/route?capability=paints+fences+walls+doors+roofs&min_confidence=0.99")["candidates"][0]
     assert (nearest["agent"], nearest["verdict"]) == ("roofer", "below_threshold")
 
 
