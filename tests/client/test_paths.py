@@ -54,11 +54,12 @@ async def test_stopping_broker_redirects_a_direct_client(new_server: NewServer) 
 
 
 @pytest.mark.slow
-async def test_dead_ip_address_of_a_name_is_passed(new_server: NewServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_name_with_hung_and_dead_ip_addresses(new_server: NewServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """A port with a full backlog answers no packet."""
-    server = await new_server()
+    hung, server = await new_server(), await new_server()
+    hung.is_silent = True
     with socket.create_server(("127.0.0.1", 0), backlog=0) as dead, socket.create_connection(dead.getsockname()):
-        addresses = [dead.getsockname(), ("127.0.0.1", server.port)]
+        addresses = [("127.0.0.1", hung.port), dead.getsockname(), ("127.0.0.1", server.port)]
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [(socket.AF_INET, 0, 0, "", each) for each in addresses])
         async with mq9.connect("balancer.invalid"):
             assert len(server.logins) == 1

@@ -7,6 +7,7 @@ import logging
 import math
 import ssl
 import sys
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -56,6 +57,7 @@ class Dialer:
         self._pause_s = options.get("reconnect_delay_s", 0.25)
         self._certificates: Renewed[ssl.SSLContext] | None = None
         self._was_connected = False
+        self._dials: Counter[Server] = Counter()
 
     def read_certificates(self) -> None:
         """Raises INVALID_REQUEST if a file of the options cannot be used."""
@@ -137,7 +139,8 @@ class Dialer:
         return await self._dial(server, tls, tls_after_s=None)
 
     async def _dial(self, server: Server, tls: ssl.SSLContext | None, tls_after_s: float | None) -> Link:
-        link = Link(server, self._events)
+        link = Link(server, self._events, turn=self._dials[server])
+        self._dials[server] += 1
         try:
             await link.greet(tls, self._tls_name(server), tls_after_s)
         except asyncio.CancelledError:  # the time is over

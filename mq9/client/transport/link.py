@@ -80,7 +80,8 @@ class LinkEvents(Protocol):
 class Link(asyncio.BufferedProtocol):
     """See the module."""
 
-    def __init__(self, server: Server, events: LinkEvents) -> None:
+    def __init__(self, server: Server, events: LinkEvents, turn: int = 0) -> None:
+        """`turn` counts the earlier links to this server."""
         self.server = server
         self.info: dict[str, Any] = {}
         self.received = 0  # how often data has arrived
@@ -93,6 +94,7 @@ class Link(asyncio.BufferedProtocol):
         self.remote = ("", 0)  # IP address and port
         self._loop = asyncio.get_running_loop()
         self._events = events
+        self._turn = turn
         self._rejection = Rejected  # the kind of the last -ERR
         self._parser = ReplyParser()
         self._websocket: WebSocket | None = None
@@ -129,7 +131,7 @@ class Link(asyncio.BufferedProtocol):
             raise
 
     async def _open_socket(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
-        opened = await open_socket(self.server.host, self.server.port)
+        opened = await open_socket(self.server.host, self.server.port, self._turn)
         await self._loop.create_connection(lambda: self, sock=opened, ssl=tls, server_hostname=tls_name if tls else None)
 
     async def _open_websocket(self, tls: ssl.SSLContext | None, tls_name: str) -> None:

@@ -7,21 +7,26 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections import deque
 from ipaddress import ip_address
 from typing import Any, Final
 
 HEAD_START_S: Final = 0.25  # of each address before the next one
 
 
-async def open_socket(host: str, port: int) -> socket.socket:
-    """The first socket that connects. Raises OSError: ConnectionRefusedError if an address has refused."""
-    waiting = await _resolve(host, port)
+async def open_socket(host: str, port: int, turn: int) -> socket.socket:
+    """The first socket that connects. Raises OSError: ConnectionRefusedError if an address has refused.
+
+    Each `turn` begins with the next address, because that of a hung broker still accepts connections.
+    """
+    waiting = deque(await _resolve(host, port))
+    waiting.rotate(-turn)
     running: set[asyncio.Task[socket.socket]] = set()
     failures: list[OSError] = []
     try:
         while waiting or running:
             if waiting:
-                running.add(asyncio.create_task(_connect(*waiting.pop(0))))
+                running.add(asyncio.create_task(_connect(*waiting.popleft())))
             done, _ = await asyncio.wait(running, timeout=HEAD_START_S if waiting else None, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 running.remove(task)
