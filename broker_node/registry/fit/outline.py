@@ -7,11 +7,12 @@ from typing import Final
 import msgspec
 
 from broker_node.registry.analysis import widen_name
-from broker_node.registry.fit.words import phrase, terms
+from broker_node.registry.fit.words import pairs, phrase, terms
 from broker_node.registry.flatten import CardText, first_sentence
 from broker_node.registry.ranking import meaning_texts, skill_text
 
 SKILL_NAME_CHARS_MAX: Final = 128
+DESCRIPTION_CHARS_MAX: Final = 2000
 
 
 class Ability(msgspec.Struct, array_like=True, frozen=True):
@@ -20,6 +21,7 @@ class Ability(msgspec.Struct, array_like=True, frozen=True):
     skill: str
     rows: list[int]  # of the vectors of the agent
     terms: set[str]
+    pairs: set[int]
     phrases: list[int]  # of its name and its examples
     wording: int  # equal for cards that describe it in the same words, whatever their names are
 
@@ -28,13 +30,13 @@ _decoder: Final = msgspec.msgpack.Decoder(list[Ability])
 
 
 def pack_outline(card: CardText) -> bytes:
-    """The abilities of a card, its description first; about 150 bytes for each."""
+    """The abilities of a card, its description first; about 200 bytes for each."""
     sources = meaning_texts(card)
     row_of = {text: row for row, text in enumerate(sources)}
     name = widen_name(card.title or card.name)
-    about = next(iter(sources.values())).sentence
+    whole = f"{name}\n{next(iter(sources.values())).sentence[:DESCRIPTION_CHARS_MAX]}"
     purpose = card.description or name
-    abilities = [Ability("", [0], terms(f"{name}\n{about}"), [], phrase(purpose))]
+    abilities = [Ability(skill="", rows=[0], terms=terms(whole), pairs=pairs(whole), phrases=[], wording=phrase(purpose))]
     for skill in card.skills:
         rows = [row_of[text] for text in (skill_text(card, skill), *skill.examples) if text in row_of]
         title = skill.name or skill.description
@@ -44,6 +46,7 @@ def pack_outline(card: CardText) -> bytes:
                 skill=title[:SKILL_NAME_CHARS_MAX],
                 rows=rows,
                 terms=terms(f"{name}\n{text}"),
+                pairs=pairs(text),
                 phrases=list(filter(None, map(phrase, (title, *skill.examples)))),
                 wording=phrase(f"{purpose}\n{text}"),
             )

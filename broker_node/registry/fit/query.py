@@ -65,7 +65,7 @@ class Evidence(msgspec.Struct, frozen=True):
     words: frozenset[str]  # that both have
     wording: int  # see Ability
     space: str = ""
-    vector: bytes = b""  # of the ability, in half precision
+    vector: bytes = b""  # of the ability without its examples, in half precision
 
 
 class Match(NamedTuple):

@@ -1,6 +1,6 @@
 """How well one card fits a request. The score depends on no other card, so brokers can compare theirs.
 
-    meaning(q, s) = max(cosine(q, mean of the vectors of s), cosine(q, nearest vector of s) - 0.1)      s: an ability
+    meaning(q, s) = max(cosine(q, mean of the vectors of s), cosine(q, nearest outlier of s) - 0.1)     s: an ability
     words(q, s)   = 0.4 w / (w + 2.5)                                                     w: the weight of the common words
     score(q, a)   = max over the abilities s of a of (meaning(q, s) + words(q, s)) - handicap for examples
 
@@ -19,12 +19,13 @@ from broker_node.registry.fit.calibration import Calibration
 from broker_node.registry.fit.outline import Ability
 from broker_node.registry.fit.query import Evidence
 from broker_node.registry.fit.verdicts import score_of_coverage
-from broker_node.registry.fit.words import coverage, phrase, stems, terms, weight
+from broker_node.registry.fit.words import PAIR_WEIGHT, coverage, pairs, phrase, stems, terms, weight
 
-SINGLE_TEXT_HANDICAP: Final = 0.1  # the mean is more accurate, but would drown an example that is unlike the others
+OUTLIER_COSINE: Final = 0.55  # the mean would drown an example that is less similar to it, so this one also counts alone
+OUTLIER_HANDICAP: Final = 0.1
 WORDS_BONUS_MAX: Final = 0.4
 WORDS_HALF_WEIGHT: Final = 2.5
-EXAMPLES_HANDICAP: Final = 0.08  # examples are requests, so they are nearer to any request than a description is
+EXAMPLES_HANDICAP: Final = 0.095  # examples are requests, so they are nearer to any request than a description is
 EXAMPLES_FOR_HANDICAP: Final = 5  # a card with fewer gets a part of it
 NAMED_BONUS: Final = 0.5  # the request is the name of a skill, or one of its examples
 
@@ -33,13 +34,14 @@ class Wanted(NamedTuple):
     """The words of a request."""
 
     terms: set[str]
+    pairs: set[int]
     phrase: int
 
     @classmethod
     def of(cls, text: str, tenant_prefix: str) -> Wanted:
         """The name of the tenant is in the names of all its agents, so it tells nothing."""
         words = terms(text)
-        return cls(words - stems(tenant_prefix) or words, phrase(text))
+        return cls(words - stems(tenant_prefix) or words, pairs(text), phrase(text))
 
 
 def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: Vectors, calibration: Calibration) -> Evidence:
@@ -48,8 +50,9 @@ def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: 
     starts = np.cumsum(sizes) - sizes
     grouped = calibration.centred(rows)[[row for each in abilities for row in each.rows]]
     means = unit(np.add.reduceat(grouped, starts))
-    nearest = np.maximum.reduceat(grouped @ vector, starts)
-    meanings = calibration.scale * np.maximum(means @ vector, nearest - SINGLE_TEXT_HANDICAP)
+    is_outlier = (grouped * np.repeat(means, sizes, axis=0)).sum(axis=1) < OUTLIER_COSINE
+    nearest = np.maximum.reduceat(np.where(is_outlier, grouped @ vector, -1), starts)
+    meanings = calibration.scale * np.maximum(means @ vector, nearest - OUTLIER_HANDICAP)
     scores = meanings + [_bonus(wanted, each) for each in abilities]
     best = int(np.argmax(scores))
     examples = sum(sizes) - len(sizes)
@@ -60,7 +63,7 @@ def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: 
         words=_common(wanted, abilities[best], abilities[0]),
         wording=abilities[best].wording,
         space=calibration.space,
-        vector=(means[best] * math.sqrt(calibration.scale)).astype("<f2").tobytes(),
+        vector=(grouped[starts[best]] * math.sqrt(calibration.scale)).astype("<f2").tobytes(),
     )
 
 
@@ -81,5 +84,5 @@ def _common(wanted: Wanted, ability: Ability, description: Ability) -> frozenset
 
 
 def _bonus(wanted: Wanted, ability: Ability) -> float:
-    common = weight(wanted.terms & ability.terms)
+    common = weight(wanted.terms & ability.terms) + PAIR_WEIGHT * len(wanted.pairs & ability.pairs)
     return WORDS_BONUS_MAX * common / (common + WORDS_HALF_WEIGHT) + NAMED_BONUS * (wanted.phrase in ability.phrases)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from broker_node.registry.fit.query import FITS, FITTING_MAX, LESS_FIT, NEAREST_MAX, Candidate, Evidence, Fit, FitQuery, Match
 
-EVEN_SCORE: Final = 0.33  # has the confidence 0.5
+EVEN_SCORE: Final = 0.345  # has the confidence 0.5
 SCORE_PER_LOGIT: Final = 0.1
 EVEN_COVERAGE: Final = 0.7  # without a model: two of three words are too few, since the third can be the verb
 SAME_WORDING_MARGIN: Final = 0.35  # the name of an agent is in its vectors, and changes the score by up to this much

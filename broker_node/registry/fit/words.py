@@ -11,6 +11,7 @@ import re
 import threading
 from collections.abc import Iterable
 from functools import lru_cache
+from itertools import pairwise
 from typing import Final
 from zlib import crc32
 
@@ -19,10 +20,16 @@ from broker_node.registry.tokenizer import VOCABULARY_PATH
 
 COMMON_RANK: Final = 30  # more frequent words have no weight
 RARE_RANK: Final = 30_000  # of a word that the vocabulary lacks; it has the weight 1
-DIRECTION_WEIGHT: Final = 0.25
+PAIR_WEIGHT: Final = 0.25  # of two words in the same order, and of a direction
 _FIRST_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
 _DIRECTION: Final = re.compile(r"\b(?:in)?(to|from) (\w+)", re.IGNORECASE)
 _WORD: Final = re.compile(r"[^\W_]+")
+# Frequent in requests and cards, but not in the books from which the vocabulary is.
+_REQUEST_WORDS: Final = """
+    agent assistant check detail find get give help information know let like look make need please plugin provide recommend
+    request show specific suggest tell tool use user want
+"""
+_POLITE_WORDS: Final = "please need want like help"
 
 _analyzer: Final = make_analyzer(WORD_FILTERS)
 _lock: Final = threading.Lock()
@@ -41,16 +48,23 @@ def terms(text: str) -> set[str]:
     return stems(text) | directions
 
 
+def pairs(text: str) -> set[int]:
+    """Hashes of the neighbouring words in each line. Stop words count, as in "how much"."""
+    lines = map(_WORD.findall, text.casefold().splitlines())
+    return {crc32(" ".join(pair).encode()) for words in lines for pair in pairwise(words)}
+
+
 def weight(words: Iterable[str]) -> float:
     """The sum of the weights of some terms."""
-    return math.fsum(DIRECTION_WEIGHT if ">" in word else _weights().get(word, 1.0) for word in words)
+    return math.fsum(PAIR_WEIGHT if ">" in word else _weights().get(word, 1.0) for word in words)
 
 
 def coverage(wanted: Iterable[str], common: Iterable[str]) -> float:
     """The share of the words of a request that a card has. Frequent words count too: they can be the verb."""
+    polite = stems(_POLITE_WORDS).difference(common)
 
     def total(words: Iterable[str]) -> float:
-        return math.fsum(1 + weight([word]) for word in words if ">" not in word)
+        return math.fsum(1 + weight([word]) for word in words if ">" not in word and word not in polite)
 
     return total(common) / (total(wanted) or 1)
 
@@ -62,7 +76,7 @@ def phrase(text: str) -> int:
 
 @lru_cache(maxsize=1)
 def _weights() -> dict[str, float]:
-    weights: dict[str, float] = {}
+    weights = dict.fromkeys(stems(_REQUEST_WORDS), 0.0)
     for rank, piece in enumerate(VOCABULARY_PATH.read_text(encoding="utf-8").splitlines()[_FIRST_WORD:], 1):
         for stem in stems(piece) if piece.isalpha() else ():
             weights.setdefault(stem, max(0.0, math.log(rank / COMMON_RANK, RARE_RANK / COMMON_RANK)))
