@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from broker_node.registry.embedder import Embedder
+from broker_node.registry.fit.query import Fit, FitQuery
 from broker_node.registry.registry import Registry, RegistryHost
 from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.commit import GroupCommit
@@ -78,6 +79,17 @@ class LocalRegistry:
             self.run_next()
         reply: dict[str, Any] = msgspec.json.decode(replies[0])
         return reply
+
+    def fit(self, query: FitQuery) -> Fit:
+        """Find the agents that fit a description."""
+        results: list[tuple[Mq9Error | None, Fit]] = []
+        self.registry.fit(query, lambda failure, fit: results.append((failure, fit)))
+        while not results:
+            self.run_next()
+        failure, fit = results[0]
+        if failure is not None:
+            raise failure
+        return fit
 
     def wait_until_idle(self) -> float:
         """Wait until all background work is done. Returns the duration in seconds."""

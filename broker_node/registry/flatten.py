@@ -96,7 +96,7 @@ class _Budget:
         return text
 
 
-def flatten(name: str, body: dict[str, Any]) -> CardText:
+def flatten(name: str, body: dict[str, Any], tenant_prefix: str = "") -> CardText:
     """The searchable texts of the agent `name` with the registered `body`.
 
     Never raises: unknown fields are plain text.
@@ -104,6 +104,7 @@ def flatten(name: str, body: dict[str, Any]) -> CardText:
     budget = _Budget()
     cards = cards_of(body)
     title = next((value.strip()[:LEAF_CHARS_MAX] for card in cards if isinstance(value := card.get("name"), str)), "")
+    title = (title or name).removeprefix(tenant_prefix)  # the tenant tells nothing of what the agent does
     title = title if title != name else ""
     budget.seen |= {name, title}
     sources = [*cards, body]

@@ -97,7 +97,7 @@ class Indexer:
             self._keys.pop(doc, None)
             self._unloaded.pop(doc, None)
             self._unfinished.pop(doc, None)
-        cards = [(job.doc, flatten(job.name, msgspec.json.decode(job.body))) for job in jobs]
+        cards = [(job.doc, flatten(job.name, msgspec.json.decode(job.body), job.tenant_prefix)) for job in jobs]
         records = self._embed_jobs(jobs, cards)
         if cards or removed:
             self.engine.change(cards, removed)

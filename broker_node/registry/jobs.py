@@ -31,6 +31,7 @@ class IndexJob:
     body: bytes
     upsert: bool
     done: Callable[[VectorRecord | None], None]
+    tenant_prefix: str = ""
 
 
 @dataclass(slots=True)
@@ -151,7 +152,6 @@ class FitSearch:
     """Score about `depth` documents that are nearest to a description. See SearchQuery for `only` and `vectors`."""
 
     text: str
-    tenant_prefix: str
     depth: int
     mode: str  # semantic or keyword
     only: list[int] | None = None

@@ -29,11 +29,11 @@ class Judge:
         self.outlines: dict[int, bytes] = {}  # by document
         self._engine = engine
         self._calibration: Calibration | None = None
-        self._kept: dict[tuple[str, str, str, int], Evidence] = {}
+        self._kept: dict[tuple[str, str, int], Evidence] = {}
 
     def judge(self, search: FitSearch) -> FitResult:
         """Words replace a model that is missing or has failed, but not one that will be ready soon."""
-        wanted = Wanted.of(search.text, search.tenant_prefix)
+        wanted = Wanted.of(search.text)
         if self._engine.embedder is not None and search.mode != KEYWORD:
             try:
                 return self._by_meaning(search, wanted)
@@ -107,7 +107,7 @@ class Judge:
             self._kept.clear()
         found = {}
         for doc in docs:
-            key = (space, search.text, search.tenant_prefix, doc)
+            key = (space, search.text, doc)
             evidence = self._kept.get(key)
             if evidence is None and (outline := self.outlines.get(doc)):
                 evidence = score(doc, unpack_outline(outline))

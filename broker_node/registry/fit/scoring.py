@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import math
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -19,7 +20,9 @@ from broker_node.registry.fit.calibration import Calibration
 from broker_node.registry.fit.outline import Ability
 from broker_node.registry.fit.query import Evidence
 from broker_node.registry.fit.verdicts import score_of_coverage
-from broker_node.registry.fit.words import PAIR_WEIGHT, coverage, pairs, phrase, stems, terms, weight
+from broker_node.registry.fit.words import PAIR_WEIGHT, coverage, pairs, phrase, terms, weight
+from broker_node.registry.language import is_english
+from broker_node.registry.tokenizer import WordPiece
 
 OUTLIER_COSINE: Final = 0.55  # the mean would drown an example that is less similar to it, so this one also counts alone
 OUTLIER_HANDICAP: Final = 0.1
@@ -36,12 +39,16 @@ class Wanted(NamedTuple):
     terms: set[str]
     pairs: set[int]
     phrase: int
+    is_english: bool
 
     @classmethod
-    def of(cls, text: str, tenant_prefix: str) -> Wanted:
-        """The name of the tenant is in the names of all its agents, so it tells nothing."""
-        words = terms(text)
-        return cls(words - stems(tenant_prefix) or words, pairs(text), phrase(text))
+    def of(cls, text: str) -> Wanted:
+        return cls(terms=terms(text), pairs=pairs(text), phrase=phrase(text), is_english=is_english(text, _vocabulary()))
+
+
+@lru_cache(maxsize=1)
+def _vocabulary() -> WordPiece:
+    return WordPiece.load()
 
 
 def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: Vectors, calibration: Calibration) -> Evidence:
@@ -84,5 +91,9 @@ def _common(wanted: Wanted, ability: Ability, description: Ability) -> frozenset
 
 
 def _bonus(wanted: Wanted, ability: Ability) -> float:
-    common = weight(wanted.terms & ability.terms) + PAIR_WEIGHT * len(wanted.pairs & ability.pairs)
+    common = weight(wanted.terms & ability.terms)
+    if wanted.is_english:
+        common += PAIR_WEIGHT * len(wanted.pairs & ability.pairs)
+    elif common:  # all words of other languages seem rare, so they count only if they are most of the request
+        common *= (common / weight(wanted.terms)) ** 2
     return WORDS_BONUS_MAX * common / (common + WORDS_HALF_WEIGHT) + NAMED_BONUS * (wanted.phrase in ability.phrases)

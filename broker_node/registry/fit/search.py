@@ -44,7 +44,7 @@ class ShareSearch:
         self._query = query
         self._done = done
         self._filters = filters_of(query)
-        self._search = FitSearch(" ".join(query.text.split()), query.tenant_prefix, depth=DEPTH, mode=mode, vectors=vectors)
+        self._search = FitSearch(" ".join(query.text.split()), depth=DEPTH, mode=mode, vectors=vectors)
         self._repeats = 0
         self._missed: set[int] = set()  # documents for which the search was repeated
 

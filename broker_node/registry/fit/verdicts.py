@@ -18,8 +18,8 @@ EVEN_SCORE: Final = 0.345  # has the confidence 0.5
 SCORE_PER_LOGIT: Final = 0.1
 EVEN_COVERAGE: Final = 0.7  # without a model: two of three words are too few, since the third can be the verb
 SAME_WORDING_MARGIN: Final = 0.35  # the name of an agent is in its vectors, and changes the score by up to this much
-MARGIN: Final = 0.1
-LIKENESS_MIN: Final = 0.75  # the cosine of two abilities that say the same in other words
+MARGIN_SHARE: Final = 0.2  # of the best score
+LIKENESS_MIN: Final = 0.8  # the cosine of two abilities that say the same in other words
 
 
 def confidence(score: float) -> float:
@@ -39,7 +39,7 @@ def is_equal(best: Evidence, other: Evidence) -> bool:
         return False
     if best.wording == other.wording:
         return gap <= SAME_WORDING_MARGIN
-    if gap > MARGIN or best.space != other.space:
+    if gap > MARGIN_SHARE * best.score or best.space != other.space:
         return False
     return _likeness(best.vector, other.vector) >= LIKENESS_MIN if best.space else len(best.words) > 1
 
