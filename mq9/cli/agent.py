@@ -10,6 +10,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.arguments import duration
+from mq9.cli.capability import Choice, MinConfidence, Owner, Verified, WaitForOffline, share
 from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Forbidden, error
@@ -31,8 +32,6 @@ OwnerOption = Annotated[
 Ttl = Annotated[float, option(type=duration, help="Remove the agent if it does not report for this time; 0: never.")]
 Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")]
 Status = Annotated[str | None, option(help="Only agents with this status.")]
-Owner = Annotated[str | None, option(metavar="USER", help="Only agents that this user has registered.")]
-Verified = Annotated[bool, option(help="Only agents whose card has a trusted signature.")]
 Limit = Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of agents.")]
 AllowPrivate = Annotated[bool, option(help="Also allow addresses of private networks.")]
 Page = Annotated[int, option(type=click.IntRange(1), help="Number of the page; --limit is the page size.")]
@@ -147,6 +146,38 @@ async def discover(
             owner=owner, verified=verified,
         )  # fmt: skip
     _print(session, agents)
+
+
+@command(app, "route")
+async def route(
+    session: Session,
+    text: Annotated[str | None, argument("The task, in words; or a file as for --file.")] = None,
+    file: Annotated[
+        str | None, option("--file", "-f", metavar="FILE", help="Requests and expected agents; '-' is standard input.")
+    ] = None,
+    tag: Tags = (),
+    owner: Owner = None,
+    verified: Verified = False,
+    min_confidence: MinConfidence = None,
+    wait_for_offline: WaitForOffline = False,
+    min_accuracy: Annotated[
+        float | None, option(type=share, metavar="0..1", help="Fail if a smaller share of the file is routed as expected.")
+    ] = None,
+) -> None:
+    """Show which agent would get a task, and why. This sends nothing.
+    For a CSV or JSON Lines file with the columns `request` and `agent`, print the accuracy and the agents that get confused.
+    An empty `agent` expects a refusal."""
+    from mq9.cli import agent_route, labelled_requests  # noqa: PLC0415  # --help needs neither
+
+    if (text is None) == (file is None):
+        raise click.UsageError("give either TEXT or --file")
+    choice = Choice(tags=tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline)
+    if text is None or labelled_requests.is_file(text):
+        await agent_route.evaluate(session, labelled_requests.read(file or text or ""), choice, min_accuracy or 0)
+    elif min_accuracy is not None:
+        raise click.UsageError("--min-accuracy needs a file")
+    else:
+        await agent_route.show(session, choice.capability(text))
 
 
 @command(app, "ls")

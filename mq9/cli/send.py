@@ -8,6 +8,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.arguments import Type, duration, header, read_payload, typed
+from mq9.cli.capability import AgentTags, Choice, IsCapability, MinConfidence, Owner, Verified, WaitForOffline
 from mq9.cli.command import Session, command
 from mq9.cli.files import File, file_errors, file_payload
 from mq9.cli.parameters import argument, option
@@ -15,6 +16,7 @@ from mq9.cli.pipeline import WINDOW, pipelined
 from mq9.cli.standard_input import stdin_lines
 
 if TYPE_CHECKING:
+    from mq9.client.data.message import Receipt
     from mq9.client.data.wire import SendOptions
 
 app = click.Group()
@@ -72,11 +74,21 @@ async def send(
     lines: Annotated[bool, option(help="Send each line of standard input as a message.")] = False,
     type_: Type = None,
     file: File = None,
+    capability: IsCapability = False,
+    agent_tag: AgentTags = (),
+    owner: Owner = None,
+    verified: Verified = False,
+    min_confidence: MinConfidence = None,
+    wait_for_offline: WaitForOffline = False,
 ) -> None:
     """Send a message and print its id once it is durable.
     A delayed message has -1, followed by the id for `mq9 delayed`. A message in quarantine has -1 too."""
     if lines and (payload is not None or msg_id is not None):
         raise click.UsageError("--lines reads standard input and excludes a payload and --msg-id")
+    choice = Choice(
+        tags=agent_tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline
+    )
+    address = choice.recipient(address, is_capability=capability)
     options: SendOptions = {
         "priority": priority, "key": key, "delay_s": delay, "ttl_s": ttl, "tags": tag, "headers": dict(header_), "msg_id": msg_id,
         "storage": storage, "session": session_, "context": context_bytes, "seal_for": seal_for,
@@ -89,18 +101,24 @@ async def send(
         async def send_one(content: bytes) -> None:
             with file_errors():
                 receipt = await client.send(address, source or typed(content, type_), **options)
-            text = f"{int(receipt)} duplicate" if receipt.duplicate else f"{int(receipt)}"
-            fields: dict[str, object] = {"msg_id": receipt, "duplicate": receipt.duplicate}
-            if receipt.delay_id:
-                fields["delay_id"] = receipt.delay_id
-                if not session.json:  # scripts read the standard output
-                    output.note(f"to cancel or move it with `mq9 delayed`, use the id {receipt.delay_id}")
-            if receipt.quarantined:
-                fields["quarantined"], text = True, f"{text} quarantined"
-                output.note("the content policy holds the message back: the recipient gets it only after a review")
-            output.result(fields, text, as_json=session.json)
+            _print_receipt(session, receipt, is_routed=capability)
 
         if lines:
             await pipelined(stdin_lines(), send_one, WINDOW)
         else:
             await send_one(body)
+
+
+def _print_receipt(session: Session, receipt: Receipt, *, is_routed: bool) -> None:
+    text = f"{int(receipt)} duplicate" if receipt.duplicate else f"{int(receipt)}"
+    fields: dict[str, object] = {"msg_id": receipt, "duplicate": receipt.duplicate}
+    if receipt.delay_id:
+        fields["delay_id"] = receipt.delay_id
+        if not session.json:  # scripts read the standard output
+            output.note(f"to cancel or move it with `mq9 delayed`, use the id {receipt.delay_id}")
+    if receipt.quarantined:
+        fields["quarantined"], text = True, f"{text} quarantined"
+        output.note("the content policy holds the message back: the recipient gets it only after a review")
+    if is_routed:
+        fields["mail_address"], text = receipt.mail_address, f"{text} {receipt.mail_address}"
+    output.result(fields, text, as_json=session.json)

@@ -14,6 +14,7 @@ import click
 from mq9.cli import arguments, output, task_show, task_stream, task_watch
 from mq9.cli.arguments import Type, duration, read_payload, typed
 from mq9.cli.bulk import Bulk
+from mq9.cli.capability import AgentTags, Choice, IsCapability, MinConfidence, Owner, Verified, WaitForOffline
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.delayed import NewDelay, NewTime, new_time, print_due
 from mq9.cli.files import File, file_errors, file_payload
@@ -87,8 +88,18 @@ async def submit(
     file: File = None,
     wait: Wait = False,
     save: Save = None,
+    capability: IsCapability = False,
+    agent_tag: AgentTags = (),
+    owner: Owner = None,
+    verified: Verified = False,
+    min_confidence: MinConfidence = None,
+    wait_for_offline: WaitForOffline = False,
 ) -> None:
     """Submit a task, and print its id or its result."""
+    choice = Choice(
+        tags=agent_tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline
+    )
+    address = choice.recipient(address, is_capability=capability)
     value = typed(read_payload(payload), type_) if file is None else file_payload(file, payload, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     options |= {"priority": priority, "delay_s": delay, "ttl_s": ttl, "msg_id": msg_id, "seal_for": seal_for}
@@ -117,8 +128,18 @@ async def submit_many(
     attempt_timeout: AttemptTimeout = 0,
     max_deliver: MaxDeliver = None,
     retry_delay: RetryDelay = (),
+    capability: IsCapability = False,
+    agent_tag: AgentTags = (),
+    owner: Owner = None,
+    verified: Verified = False,
+    min_confidence: MinConfidence = None,
+    wait_for_offline: WaitForOffline = False,
 ) -> None:
     """Submit one task for each line, and print the id of their group."""
+    choice = Choice(
+        tags=agent_tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline
+    )
+    address = choice.recipient(address, is_capability=capability)
     values = _read_lines(file, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     options |= {"priority": priority, "delay_s": delay, "ttl_s": ttl, "msg_id": msg_id, "seal_for": seal_for}
