@@ -66,6 +66,7 @@ class Registration(msgspec.Struct, array_like=True, frozen=True):
     signing_keys: tuple[str, ...] = ()  # thumbprints of the keys whose signatures cover the registration
     restricted: bytes = b""  # the JSON of `restricted_fields`, which are not in `body`
     name_order: int = 0  # `mailbox_order` of the first registration of this owner; 0: this one is the first
+    tenant_prefix: str = ""  # that the broker has added to the name
 
     @property
     def size_bytes(self) -> int:

@@ -684,8 +684,9 @@ class Registry:
             pending.is_indexed = True
             self._complete(pending)
 
-        body = pending.registration.body
-        self.background.submit(IndexJob(pending.doc, pending.agent.key, pending.agent.name, body, upsert, on_indexed))
+        agent, card = pending.agent, pending.registration
+        job = IndexJob(pending.doc, agent.key, agent.name, card.body, upsert, on_indexed, tenant_prefix=card.tenant_prefix)
+        self.background.submit(job)
 
     def _on_stored(self, failure: Mq9Error | None, pending: _Pending) -> None:
         if pending.is_cancelled:

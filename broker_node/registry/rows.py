@@ -199,6 +199,7 @@ def make_registration(
         signing_keys=client.signing_keys,
         restricted=body.restricted,
         name_order=claim.name_order,
+        tenant_prefix=body.names.prefix,
     )
 
 

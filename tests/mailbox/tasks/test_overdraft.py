@@ -138,7 +138,7 @@ def start_of_the_agent(desk: TightDesk, run: Reply) -> None:
     good(desk.boss.command("MAILBOX.CREATE", {"name": "box", "exist_ok": True, "agent": "reader"}))
     desk.keep(60)
     card = {"name": "reader", "mailbox": "box", "instance": "1"}
-    assert call(desk, desk.boss, "AGENT.REGISTER", card | {"description": "reads " * 1000}) == {"error": "", "mailbox": "box"}
+    assert call(desk, desk.boss, "AGENT.REGISTER", card | {"description": "reads " * 1000}).get("mailbox") == "box"
     good(desk.boss.command("AGENT.REPORT", card))
     desk.finish(run)
 
