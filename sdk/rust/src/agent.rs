@@ -1,6 +1,7 @@
 //! Runs an agent: its mailbox, its registration, and its heartbeats.
 
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
@@ -21,13 +22,11 @@ use crate::wire::{list, random_hex};
 const HEARTBEAT: Duration = Duration::from_secs(10); // after three missing heartbeats, DISCOVER does not return the agent
 const TTL_S: u64 = 86_400; // an agent that stays away for a day is removed
 const CHECK: Duration = Duration::from_secs(1); // the agent registers again this long after a reconnect
-const OTHERS_CHECK: Duration = Duration::from_secs(60);
-const OTHERS_KEPT: Duration = Duration::from_secs(180);
 
 /// A registered agent: [`Client::agent`].
 ///
-/// Several programs can run the same agent, and share its messages. Each of them has an *instance* id in its reports. So each
-/// program can see that there are others, and that the agent must stay registered when this program ends.
+/// Several programs can run the same agent, and share its messages. The broker tracks these *instances*: the agent is online
+/// while any of them is, and has the card of the newest one.
 #[must_use = "dropping the agent unregisters it"]
 pub struct Agent {
     /// Its name.
@@ -39,22 +38,17 @@ pub struct Agent {
 
 pub(crate) struct AgentState {
     pub client: Client,
-    card: Map<String, Value>, // with the name
+    card: Map<String, Value>, // as in the first REGISTER: reported fields would invalidate its signature
     mailbox: AgentMailbox,
     settings: MailboxSettings,
     address: Mutex<String>, // with its owner token
     instance: String,
     report: Mutex<Map<String, Value>>,
-    others: Mutex<Others>,
+    is_tracked: AtomicBool, // the broker knows instances
+    warning: Once,
+    registering: tokio::sync::Mutex<()>,
     closing: Event,
     ended: Event,
-}
-
-/// The other programs that run the same agent.
-struct Others {
-    until: Option<Instant>, // those that were seen probably still run
-    checked: Instant,
-    has_warned: bool,
 }
 
 impl Agent {
@@ -72,7 +66,10 @@ impl Agent {
             card.insert("description".into(), description.into());
         }
         let instance = random_hex();
-        let report = Map::from_iter([("instance".into(), instance.clone().into()), ("program".into(), program_name().into())]);
+        let report: Map<String, Value> =
+            Map::from_iter([("instance".into(), instance.clone().into()), ("program".into(), program_name().into())]);
+        card.entry("program").or_insert_with(|| report["program"].clone());
+        card.insert("instance".into(), instance.clone().into());
         let state = Arc::new(AgentState {
             client,
             card,
@@ -92,11 +89,12 @@ impl Agent {
             address: Mutex::default(),
             instance,
             report: Mutex::new(report),
-            others: Mutex::new(Others { until: None, checked: Instant::now(), has_warned: false }),
+            is_tracked: AtomicBool::new(false),
+            warning: Once::new(),
+            registering: tokio::sync::Mutex::default(),
             closing: Event::new(),
             ended: Event::new(),
         });
-        state.look_for_others().await?;
         state.register().await?;
         // So the agent stays online while a function blocks the runtime of the program.
         state.client.core.connection.runtime().spawn(state.clone().stay_registered());
@@ -148,46 +146,48 @@ impl AgentState {
         if self.settings != MailboxSettings::default() {
             self.client.update_mailbox(&address, self.settings.clone()).await?;
         }
-        let mut card = self.report.lock().unwrap().clone();
-        card.extend(self.card.clone());
+        let mut card = self.card.clone();
         card.insert("mailbox".into(), address.into());
-        self.client.agent_register(&card).await
+        let reply = self.client.call_model("AGENT.REGISTER", &card.into()).await?;
+        self.is_tracked.store(reply.get("instances").is_some(), Ordering::Relaxed);
+        if let Some(program) = reply["other_programs"][0].as_str() {
+            self.warning.call_once(|| self.warn_of(program));
+        }
+        Ok(())
     }
 
     async fn send_report(&self) -> Result<(), Error> {
         let mut report = self.report.lock().unwrap().clone();
         report.extend([("name".into(), self.name().into()), ("mailbox".into(), self.address().into())]);
-        self.client.agent_report(&report).await
+        report.insert("instance".into(), self.instance.clone().into());
+        match self.client.agent_report(&report).await {
+            Err(Error::NotFound(_)) if self.register_again().await? => {
+                report.insert("mailbox".into(), self.address().into());
+                self.client.agent_report(&report).await
+            }
+            result => result,
+        }
     }
 
-    /// See whether the latest report of this agent came from another program.
-    async fn look_for_others(&self) -> Result<(), Error> {
+    /// Returns false if the agent is closing: no REGISTER may follow its UNREGISTER.
+    async fn register_again(&self) -> Result<bool, Error> {
+        let _registering = self.registering.lock().await;
+        if self.closing.happened() { Ok(false) } else { self.register().await.map(|()| true) }
+    }
+
+    /// For a broker that does not track instances: whether no other one has registered.
+    async fn is_only_instance(&self) -> Result<bool, Error> {
         let any_text = if self.name().ends_with('*') { "*" } else { "" }; // a star at the end stands for any text
-        let fields = json!({"name": format!("{}{any_text}", self.name())});
-        let reply = self.client.call("AGENT.DISCOVER", &[], fields).await?;
-        let mut others = self.others.lock().unwrap();
-        others.checked = Instant::now();
-        for agent in list(&reply["agents"]) {
-            let latest = |name: &str| [&agent["report"][name], &agent[name]].into_iter().find(|value| !value.is_null());
-            if agent["name"] == self.name().trim() && latest("instance").is_none_or(|instance| *instance != self.instance) {
-                others.until = Some(Instant::now() + OTHERS_KEPT);
-                others.has_warned = others.has_warned || self.warn_of(latest("program").and_then(Value::as_str));
-            }
-        }
-        Ok(())
+        let reply = self.client.call("AGENT.DISCOVER", &[], json!({"name": format!("{}{any_text}", self.name())})).await?;
+        Ok(list(&reply["agents"]).iter().any(|agent| agent["revision"] == 1 && agent["instance"] == self.instance))
     }
 
     /// Copies of one program share an agent on purpose. Two different ones probably have the same name by accident.
-    fn warn_of(&self, program: Option<&str>) -> bool {
-        let own = self.report.lock().unwrap()["program"].clone();
-        let Some(program) = program.filter(|program| !program.is_empty() && own != "" && own != *program) else {
-            return false;
-        };
+    fn warn_of(&self, program: &str) {
         report(&format!(
             "the program {program} also runs the agent {:?}, and gets a part of its messages: different agents need different names",
             self.name()
         ));
-        true
     }
 
     /// Send heartbeats, also at once after a reconnect. Register again if the broker does not know the agent. At the end,
@@ -210,27 +210,19 @@ impl AgentState {
                 continue;
             }
             (generation, sent) = (connection.generation(), Instant::now());
-            if let Err(failure) = self.send_heartbeat().await {
+            if let Err(failure) = self.send_report().await {
                 warn!("cannot send a heartbeat of agent {}: {failure}; retrying", self.card["name"]);
             }
         }
     }
 
-    async fn send_heartbeat(&self) -> Result<(), Error> {
-        match self.send_report().await {
-            Err(Error::NotFound(_)) => self.register().await?,
-            result => result?,
-        }
-        let checked = self.others.lock().unwrap().checked;
-        if checked.elapsed() >= OTHERS_CHECK { self.look_for_others().await } else { Ok(()) }
-    }
-
     async fn unregister(&self) -> Result<(), Error> {
-        self.look_for_others().await?;
-        if self.others.lock().unwrap().until.is_some_and(|until| Instant::now() < until) {
+        let _registering = self.registering.lock().await;
+        if !self.is_tracked.load(Ordering::Relaxed) && !self.is_only_instance().await? {
             return Ok(());
         }
-        self.client.call("AGENT.UNREGISTER", &[], json!({"mailbox": self.address(), "name": self.name()})).await.map(drop)
+        let fields = json!({"mailbox": self.address(), "name": self.name(), "instance": self.instance});
+        self.client.call("AGENT.UNREGISTER", &[], fields).await.map(drop)
     }
 }
 

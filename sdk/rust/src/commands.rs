@@ -179,7 +179,7 @@ impl Client {
         self.exchange(&request, |_| body(fields), reply_fields).await.0
     }
 
-    async fn call_model(&self, command: &str, fields: &Value) -> Result<Value, Error> {
+    pub(crate) async fn call_model(&self, command: &str, fields: &Value) -> Result<Value, Error> {
         let wait = self.timeout.saturating_mul(MODEL_WAITS);
         self.send_command(Request { wait, ..Request::new(subject(command, &[])?) }, fields).await
     }

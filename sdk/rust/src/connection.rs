@@ -1,33 +1,33 @@
 //! One NATS connection: requests, their replies, and what happens to them when the connection breaks.
 //!
 //! All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the connection
-//! breaks, every waiting request fails at once, and async-nats reconnects.
+//! breaks, every waiting request fails at once, and dialer.rs opens the next link.
 //!
 //! A broker of a cluster can suggest another one, which has the mailboxes of this connection. If a login there succeeds, new
-//! requests wait, the broker closes the connection after its last reply, and async-nats reconnects to the suggested one.
+//! requests wait, the broker closes the connection after its last reply, and the client continues on the new link.
 
 use std::collections::HashMap;
 use std::fmt::Write;
+use std::future::pending;
+use std::mem::take;
 use std::ops::Deref;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use async_nats::client::PublishErrorKind;
-use async_nats::{
-    ClientError, ConnectErrorKind, HeaderMap, HeaderName, HeaderValue, ReconnectToServer, ServerAddr, ServerError, StatusCode,
-    Subject,
-};
-use percent_encoding::percent_decode_str;
+use async_nats::{HeaderMap, HeaderName, HeaderValue, ServerAddr, StatusCode, Subject, Subscriber};
 use tokio::runtime::{self, Handle};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
-use crate::credentials::Credentials;
+use crate::dialer::{Dialer, Link};
 use crate::environment::{add_credentials, variable};
 use crate::errors::Error;
 use crate::options::{ConnectOptions, Headers};
+use crate::paths::Paths;
 use crate::retry::either;
 use crate::stream::next;
 use crate::wire::random_hex;
@@ -35,7 +35,8 @@ use crate::wire::random_hex;
 const FETCH: &str = "$mq9.AI.MSG.FETCH.";
 // An address and an id follow.
 const TASK_WAITS: [&str; 4] = ["$mq9.AI.TASK.GET.", "$mq9.AI.TASK.STREAM.", "$mq9.AI.TASK.SIGNALS.", "$mq9.AI.TASKGROUP.GET."];
-const SUGGESTION: &str = "move"; // the token of the subject that gets the address of a better broker; it also ends the inbox
+const SUGGESTION: &str = "move"; // the token of the subject that gets the address of a better broker
+const INBOX_END: &str = "-p-move"; // asks for suggestions, and promises that the client stays on its path
 const LEAVE: &str = "$mq9.AI.CONNECTION.MOVE";
 const MOVE_PAUSE: Duration = Duration::from_secs(60); // between two suggestions that the client follows
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2); // a broker closes the connection one second after LEAVE at the latest
@@ -53,6 +54,13 @@ struct Pending {
     reply: oneshot::Sender<Result<async_nats::Message, Error>>,
 }
 
+/// An `OpenRequest` that waits for the next link.
+struct Unsent {
+    subject: String,
+    token: Token,
+    payload: Vec<u8>,
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Status {
     Connected,
@@ -67,22 +75,17 @@ struct Shared {
     status: watch::Sender<(Status, u64)>, // with the number of connections so far
     pending: Mutex<HashMap<Token, Pending>>,
     open: Mutex<HashMap<Token, mpsc::UnboundedSender<Option<async_nats::Message>>>>, // see `OpenRequest`
-    target: Mutex<Option<ServerAddr>>,                                               // for the next attempt to reconnect
+    nats: Mutex<Option<Arc<async_nats::Client>>>,                                    // of the latest link
+    unsent: Mutex<Option<Vec<Unsent>>>,                                              // none while a link is in use
 }
 
 /// Returns the reply for the subject, the headers and the payload of a request.
 pub(crate) type InMemory = Box<dyn Fn(&str, &Headers, &[u8]) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync>;
 
-enum Server {
-    Nats(async_nats::Client),
-    /// For the unit tests of programs: see testing.rs.
-    InMemory(InMemory),
-}
-
 pub(crate) struct Connection {
     pub tenant: Option<String>,
-    server: Server,
-    runtime: Handle, // of the thread
+    in_memory: Option<InMemory>, // for the unit tests of programs: see testing.rs
+    runtime: Handle,             // of the thread
     shared: Arc<Shared>,
     stop: Mutex<Option<oneshot::Sender<()>>>, // dropping it ends the connection
 }
@@ -90,20 +93,13 @@ pub(crate) struct Connection {
 impl Connection {
     /// The largest message that the server accepts.
     pub fn payload_max(&self) -> usize {
-        self.nats().map_or(USUAL_PAYLOAD_MAX, async_nats::Client::max_payload)
-    }
-
-    fn nats(&self) -> Option<&async_nats::Client> {
-        match &self.server {
-            Server::Nats(nats) => Some(nats),
-            Server::InMemory(_) => None,
-        }
+        self.shared.nats().map_or(USUAL_PAYLOAD_MAX, |nats| nats.max_payload())
     }
 
     /// A connection without a socket and a thread. It has only requests with one reply.
     pub fn in_memory(server: InMemory) -> Self {
         let shared = Shared::new(String::new(), "a simulation".into(), Status::Connected);
-        Self { tenant: None, server: Server::InMemory(server), runtime: Handle::current(), shared, stop: Mutex::default() }
+        Self { tenant: None, in_memory: Some(server), runtime: Handle::current(), shared, stop: Mutex::default() }
     }
 
     /// Connect, in a thread of its own.
@@ -121,7 +117,10 @@ impl Connection {
             }
             options.inbox_prefix = Some(format!("_INBOX_TENANT.{name}"));
         }
-        let inbox = format!("{}.{}-{SUGGESTION}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
+        let inbox = format!("{}.{}{INBOX_END}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
+        if inbox.contains(char::is_whitespace) || inbox.starts_with('.') || inbox.contains("..") {
+            return Err(Error::invalid_request("`inbox_prefix` is not a subject"));
+        }
         let shared = Shared::new(inbox, names, Status::Disconnected);
         let (stop, stopped) = oneshot::channel();
         let (opened, opening) = oneshot::channel();
@@ -135,9 +134,9 @@ impl Connection {
         };
         let cannot_start = |failure| Error::unavailable(format_args!("cannot start a thread: {failure}"));
         thread::Builder::new().name("mq9".into()).spawn(run).map_err(cannot_start)?;
-        let (nats, runtime) = opening.await.unwrap_or_else(|_| Err(shared.closed()))?;
+        let runtime = opening.await.unwrap_or_else(|_| Err(shared.closed()))?;
         let _ = shared.status.subscribe().wait_for(|(status, _)| *status != Status::Disconnected).await;
-        Ok(Self { tenant, server: Server::Nats(nats), runtime, shared, stop: Mutex::new(Some(stop)) })
+        Ok(Self { tenant, in_memory: None, runtime, shared, stop: Mutex::new(Some(stop)) })
     }
 
     /// The runtime of the connection. Its tasks also run while the program blocks all threads of its own runtime. They end with
@@ -159,7 +158,7 @@ impl Connection {
 
     /// Whether the server checks who its clients are.
     pub fn needs_credentials(&self) -> bool {
-        self.nats().is_some_and(|nats| nats.server_info().auth_required)
+        self.shared.nats().is_some_and(|nats| nats.server_info().auth_required)
     }
 
     /// The number of connections so far.
@@ -183,7 +182,7 @@ impl Connection {
     /// Close now. Waiting requests fail. Further calls have no effect.
     pub async fn close(&self) {
         drop(self.stop.lock().unwrap().take());
-        if self.nats().is_none() {
+        if self.in_memory.is_some() {
             self.shared.on_closed();
         }
         self.ended().await;
@@ -221,13 +220,10 @@ impl Connection {
         &self, subject: &str, headers: &Headers, payload: Vec<u8>, token: Token,
     ) -> Result<impl Deref<Target = [u8]> + use<>, Error> {
         self.check_sizes(subject, headers, payload.len())?;
-        let nats = match &self.server {
-            Server::Nats(nats) => nats,
-            Server::InMemory(server) => {
-                let reply = Box::pin(either(server(subject, headers, &payload), self.ended())).await;
-                return reply.map(Into::into).ok_or_else(|| self.shared.closed());
-            }
-        };
+        if let Some(server) = &self.in_memory {
+            let reply = Box::pin(either(server(subject, headers, &payload), self.ended())).await;
+            return reply.map(Into::into).ok_or_else(|| self.shared.closed());
+        }
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             let invalid = |_| Error::new("INVALID_HEADER", format!("invalid header {name:?}"));
@@ -238,10 +234,10 @@ impl Connection {
         let subject = Subject::from(subject);
         self.shared.pending().insert(token, Pending { subject: subject.clone(), reply });
         let _forget = Forget { connection: self, token };
-        if !self.is_connected() {
+        let Some(nats) = self.is_connected().then(|| self.shared.nats()).flatten() else {
             // The connection broke before this request was pending, so its end has not failed the request.
             return Err(Error::unavailable(format_args!("not connected to {}", self.shared.servers)));
-        }
+        };
         let inbox = self.shared.reply_subject(token);
         if let Err(failure) = nats.publish_with_reply_and_headers(subject, inbox, map, payload.into()).await {
             return Err(match failure.kind() {
@@ -249,7 +245,7 @@ impl Connection {
                     Error::new("PAYLOAD_TOO_LARGE", format!("payload too large: {failure}"))
                 }
                 PublishErrorKind::InvalidSubject => Error::invalid_request(failure),
-                PublishErrorKind::Send => self.shared.closed(),
+                PublishErrorKind::Send => Error::response_lost(),
             });
         }
         response.await.unwrap_or_else(|_| Err(self.shared.closed())).map(|reply| reply.payload)
@@ -266,7 +262,7 @@ impl Connection {
     fn end_wait(&self, token: Token, subject: &str) {
         let of_task = || Some(TASK_WAITS.iter().find_map(|prefix| subject.strip_prefix(prefix))?.rsplit_once('.')?.0);
         if let Some(address) = subject.strip_prefix(FETCH).or_else(of_task).filter(|_| self.is_connected())
-            && let Some(nats) = self.nats().cloned()
+            && let Some(nats) = self.shared.nats()
         {
             let (subject, reply) = (format!("$mq9.AI.WAIT.END.{address}"), self.shared.reply_subject(token));
             self.runtime().spawn(async move { nats.publish(subject, reply.into()).await });
@@ -275,7 +271,7 @@ impl Connection {
 
     /// Publish an empty message that gets no reply. It can be lost with the connection.
     pub async fn notify(&self, subject: Subject) {
-        if let Some(nats) = self.nats() {
+        if let Some(nats) = self.shared.nats() {
             let _ = nats.publish(subject, Default::default()).await;
         }
     }
@@ -283,13 +279,12 @@ impl Connection {
     pub fn open_request(&self, subject: String) -> OpenRequest {
         let (token, (sender, receiver)) = (rand::random(), mpsc::unbounded_channel());
         self.shared.open.lock().unwrap().insert(token, sender);
-        OpenRequest { nats: self.nats().cloned(), shared: self.shared.clone(), subject, token, receiver }
+        OpenRequest { shared: self.shared.clone(), subject, token, receiver }
     }
 }
 
 /// A request that gets any number of replies, until it is dropped.
 pub(crate) struct OpenRequest {
-    nats: Option<async_nats::Client>,
     shared: Arc<Shared>,
     subject: String,
     token: Token,
@@ -297,12 +292,14 @@ pub(crate) struct OpenRequest {
 }
 
 impl OpenRequest {
-    /// Send the request, or replace it. Without a connection, async-nats sends it on the next one.
+    /// Send the request, or replace it. Without a link, the next one sends it.
     pub async fn send(&self, payload: Vec<u8>) {
-        let inbox = self.shared.reply_subject(self.token);
-        if let Some(nats) = &self.nats {
-            let _ = nats.publish_with_reply(self.subject.clone(), inbox, payload.into()).await;
+        let request = Unsent { subject: self.subject.clone(), token: self.token, payload };
+        if let Some(unsent) = &mut *self.shared.unsent.lock().unwrap() {
+            unsent.push(request);
+            return;
         }
+        self.shared.send(request).await;
     }
 
     /// Wait for the next replies. `None` stands where a connection was lost.
@@ -316,6 +313,9 @@ impl OpenRequest {
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         self.shared.open.lock().unwrap().remove(&self.token);
+        if let Some(unsent) = &mut *self.shared.unsent.lock().unwrap() {
+            unsent.retain(|request| request.token != self.token);
+        }
     }
 }
 
@@ -337,7 +337,19 @@ impl Drop for Forget<'_> {
 impl Shared {
     fn new(inbox: String, servers: String, status: Status) -> Arc<Self> {
         let status = watch::Sender::new((status, 0));
-        Arc::new(Self { inbox, servers, status, pending: Mutex::default(), open: Mutex::default(), target: Mutex::default() })
+        Arc::new(Self {
+            inbox,
+            servers,
+            status,
+            pending: Mutex::default(),
+            open: Mutex::default(),
+            nats: Mutex::default(),
+            unsent: Mutex::default(),
+        })
+    }
+
+    fn nats(&self) -> Option<Arc<async_nats::Client>> {
+        self.nats.lock().unwrap().clone()
     }
 
     fn pending(&self) -> MutexGuard<'_, HashMap<Token, Pending>> {
@@ -356,90 +368,64 @@ impl Shared {
 
     /// Connect, and deliver the replies until the client stops reconnecting.
     async fn run(
-        self: &Arc<Self>, servers: Vec<ServerAddr>, options: ConnectOptions,
-        opened: oneshot::Sender<Result<(async_nats::Client, Handle), Error>>,
+        self: &Arc<Self>, servers: Vec<ServerAddr>, options: ConnectOptions, opened: oneshot::Sender<Result<Handle, Error>>,
     ) {
         let connecting = async {
-            let settings = self.with_callbacks(nats_options(&servers, options.clone())?);
-            let client = settings.connect(&servers[..]).await;
-            let client = client.map_err(|failure| match failure.kind() {
-                ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
-                    Error::new("FORBIDDEN", "not allowed: the server rejected these credentials")
-                }
-                ConnectErrorKind::Configuration => Error::invalid_request(failure),
-                _ => Error::unavailable(format_args!("cannot connect to {}: {failure}", self.servers)),
-            })?;
-            let subscribing = client.subscribe(format!("{}*", self.inbox)).await;
-            Ok((client, subscribing.map_err(Error::unavailable)?))
+            let (paths, shared) = (Paths::new(servers.clone(), options.announced_servers)?, self.clone());
+            let dialer =
+                Dialer::new(&servers, options, Box::new(move |reason| shared.on_server_error(&reason.to_lowercase())))?;
+            let link = dialer.connect(paths.addresses(), &self.servers).await?;
+            Ok((Links { shared: self.clone(), dialer, paths, next_move: Instant::now() }, link))
         };
         match connecting.await {
             Err(failure) => drop(opened.send(Err(failure))),
-            Ok((client, mut replies)) => {
-                if opened.send(Ok((client.clone(), Handle::current()))).is_err() {
-                    return; // the program has canceled `connect`
-                }
-                let mut next_move = Instant::now();
-                while let Some(message) = next(&mut replies).await {
-                    if message.subject.strip_prefix(&self.inbox) != Some(SUGGESTION) {
-                        self.on_reply(message);
-                    } else if Instant::now() >= next_move
-                        && let Ok(settings) = nats_options(&servers, options.clone())
-                    {
-                        next_move = Instant::now() + MOVE_PAUSE;
-                        let address = String::from_utf8_lossy(&message.payload).into_owned();
-                        tokio::spawn(self.clone().move_to(address, client.clone(), settings));
-                    }
+            Ok((links, first)) => {
+                if opened.send(Ok(Handle::current())).is_ok() {
+                    links.run(first).await;
                 }
             }
         }
     }
 
-    fn with_callbacks(self: &Arc<Self>, settings: async_nats::ConnectOptions) -> async_nats::ConnectOptions {
-        let (for_events, for_reconnects) = (self.clone(), self.clone());
-        settings
-            .event_callback(move |event| {
-                for_events.on_event(event);
-                async {}
-            })
-            .reconnect_to_server_callback(move |_, _| {
-                let target = for_reconnects.target.lock().unwrap().take();
-                async move { target.map(|addr| ReconnectToServer { addr, delay: Some(Duration::ZERO) }) }
-            })
+    async fn send(&self, request: Unsent) {
+        if let Some(nats) = self.nats() {
+            let _ = nats.publish_with_reply(request.subject, self.reply_subject(request.token), request.payload.into()).await;
+        }
     }
 
-    /// Follow a suggestion. `None`: the connection stays.
-    async fn move_to(
-        self: Arc<Self>, address: String, client: async_nats::Client, settings: async_nats::ConnectOptions,
-    ) -> Option<()> {
-        let before = *self.status.borrow();
-        let wanted: ServerAddr = address.parse().ok()?;
-        let mut known = client.server_pool().await.ok()?.into_iter().map(|server| server.addr);
-        // Other clients can publish to the inbox too.
-        let server = known.find(|each| (each.host(), each.port()) == (wanted.host(), wanted.port()))?;
-        let cluster = settings.ignore_discovered_servers().connect(server.clone()).await.ok()?.server_info().cluster;
-        if cluster != client.server_info().cluster || *self.status.borrow() != (Status::Connected, before.1) {
-            return None;
+    /// Send what has waited for this link, and then admit new requests.
+    async fn on_connected(&self, nats: async_nats::Client) {
+        *self.nats.lock().unwrap() = Some(Arc::new(nats));
+        while let Some(requests) = self.take_unsent() {
+            for request in requests {
+                self.send(request).await;
+            }
         }
-        *self.target.lock().unwrap() = Some(server);
+        self.status.send_modify(|status| *status = (Status::Connected, status.1 + 1));
+    }
+
+    /// The queue ends only when it is empty, so that no later request overtakes it.
+    fn take_unsent(&self) -> Option<Vec<Unsent>> {
+        let mut unsent = self.unsent.lock().unwrap();
+        unsent.take_if(|requests| requests.is_empty());
+        unsent.as_mut().map(take)
+    }
+
+    fn on_disconnected(&self) {
+        self.unsent.lock().unwrap().get_or_insert_default();
         self.status.send_modify(|status| status.0 = Status::Disconnected);
-        client.publish(LEAVE, Default::default()).await.ok()?;
-        tokio::time::sleep(LEAVE_TIMEOUT).await;
-        let is_late = self.target.lock().unwrap().is_some();
-        if is_late { client.force_reconnect().await.ok() } else { Some(()) }
+        self.fail(Error::response_lost, |_| true);
+        self.open.lock().unwrap().values().for_each(|replies| drop(replies.send(None)));
     }
 
-    fn on_event(&self, event: async_nats::Event) {
-        use async_nats::Event::{ClientError as ClientFailed, Connected, Disconnected, ServerError as ServerFailed};
-        match event {
-            Connected => self.status.send_modify(|status| *status = (Status::Connected, status.1 + 1)),
-            Disconnected => {
-                self.status.send_modify(|status| status.0 = Status::Disconnected);
-                self.fail(Error::response_lost, |_| true);
-                self.open.lock().unwrap().values().for_each(|replies| drop(replies.send(None)));
+    /// Deliver what arrives in the inbox, until the link breaks.
+    async fn deliver(&self, mut inbox: Subscriber, suggestions: mpsc::Sender<String>) {
+        while let Some(message) = next(&mut inbox).await {
+            if message.subject.strip_prefix(&self.inbox) == Some(SUGGESTION) {
+                let _ = suggestions.try_send(String::from_utf8_lossy(&message.payload).into_owned());
+            } else {
+                self.on_reply(message);
             }
-            ClientFailed(ClientError::MaxReconnects) => self.on_closed(),
-            ServerFailed(ServerError::Other(reason)) => self.on_server_error(&reason.to_lowercase()),
-            _ => {}
         }
     }
 
@@ -483,37 +469,62 @@ impl Shared {
     }
 }
 
-fn nats_options(servers: &[ServerAddr], options: ConnectOptions) -> Result<async_nats::ConnectOptions, Error> {
-    let delay = options.reconnect_delay.unwrap_or(Duration::from_millis(250));
-    // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
-    let delay = delay.mul_f64(0.9 + 0.2 * rand::random::<f64>());
-    // async-nats sends a PING after each interval without data, and replaces the connection after the third one.
-    let silence = options.silence.unwrap_or(Duration::from_secs(2));
-    let mut settings = async_nats::ConnectOptions::new()
-        .name(options.name.as_deref().unwrap_or("mq9-rust"))
-        .connection_timeout(options.connect_timeout.unwrap_or(Duration::from_secs(5)))
-        .max_reconnects(options.reconnect_attempts.map(|attempts| attempts * servers.len()))
-        .reconnect_delay_callback(move |attempts| if attempts > 1 { delay } else { Duration::ZERO })
-        .ping_interval(silence * 2 / 3)
-        .require_tls(options.tls.unwrap_or_default());
-    let from_url = servers.iter().find_map(|server| Some((decoded(server.username()?), server.password().map(decoded))));
-    let (user, password) = from_url.unwrap_or_default();
-    if let Some(user) = options.user.or(Some(user).filter(|user| !user.is_empty())) {
-        settings = settings.user_and_password(user, options.password.or(password).unwrap_or_default());
+/// Gives a connection one link after the other.
+struct Links {
+    shared: Arc<Shared>,
+    dialer: Arc<Dialer>,
+    paths: Paths,
+    next_move: Instant,
+}
+
+impl Links {
+    /// Returns when the client stops reconnecting.
+    async fn run(mut self, first: Link) {
+        let mut next_link = Some(first);
+        while let Some(link) = next_link {
+            self.dialer.enter(&link, &mut self.paths).await;
+            next_link = self.serve(&link).await;
+            self.shared.on_disconnected();
+            if next_link.is_none() {
+                self.paths.on_info(&link.nats.server_info());
+                self.paths.avoid(&link.endpoint.address.url);
+                next_link = self.dialer.reconnect(self.paths.addresses()).await;
+            }
+        }
     }
-    if let Some(token) = options.token {
-        settings = settings.token(token);
+
+    /// Use a link until it ends. After a move, the result is the next one.
+    async fn serve(&mut self, link: &Link) -> Option<Link> {
+        let shared = self.shared.clone();
+        let inbox = link.nats.subscribe(format!("{}*", shared.inbox)).await.ok()?;
+        shared.on_connected(link.nats.clone()).await;
+        let (sender, suggestions) = mpsc::channel(1);
+        let mut delivering = pin!(shared.deliver(inbox, sender));
+        let better = either(self.better_link(link, suggestions), &mut delivering).await?;
+        shared.status.send_modify(|status| status.0 = Status::Disconnected);
+        let leaving = async {
+            let _ = link.nats.publish(LEAVE, Default::default()).await;
+            delivering.await;
+        };
+        let _ = timeout(LEAVE_TIMEOUT, leaving).await;
+        Some(better)
     }
-    if let Some(path) = options.tls_ca {
-        settings = settings.add_root_certificates(path.into());
+
+    /// Wait for a suggested broker at which a login succeeds.
+    async fn better_link(&mut self, current: &Link, mut suggestions: mpsc::Receiver<String>) -> Link {
+        while let Some(text) = suggestions.recv().await {
+            let info = current.nats.server_info();
+            self.paths.on_info(&info);
+            let Some(address) = self.paths.suggested(&text).filter(|_| Instant::now() >= self.next_move) else { continue };
+            self.next_move = Instant::now() + MOVE_PAUSE;
+            if let Ok(link) = self.dialer.try_each(vec![address], &text).await
+                && link.nats.server_info().cluster == info.cluster
+            {
+                return link;
+            }
+        }
+        pending().await
     }
-    if let (Some(cert), Some(key)) = (options.tls_cert, options.tls_key) {
-        settings = settings.add_client_certificate(cert.into(), key.into());
-    }
-    if let Some(path) = options.credentials {
-        settings = Credentials::read(&path)?.add_to(settings);
-    }
-    Ok(settings)
 }
 
 /// The URLs in a text, separated by commas, and the same without the credentials.
@@ -531,9 +542,4 @@ pub(crate) fn server_list(servers: &str) -> Result<(Vec<ServerAddr>, String), Er
         return Err(Error::invalid_request("no server URL"));
     }
     Ok((addresses, names.join(", ")))
-}
-
-/// Decode the characters that a URL contains as `%XX`.
-fn decoded(text: &str) -> String {
-    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }

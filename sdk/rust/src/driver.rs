@@ -28,8 +28,8 @@ use crate::values::Decoded;
 use crate::wire::{WireMessage, list, text, time_ms, unix_ms};
 use crate::{
     Agent, Attempt, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox, MailboxInfo, Message, MsgIds, Part,
-    Payload, Priority, Question, Schedule, SendItem, StoredStep, Task, TaskEvent, TaskGroup, TaskNode, TaskStatus, Webhook,
-    When, Worker,
+    Payload, Priority, Question, Routing, RoutingCandidate, Schedule, SendItem, StoredStep, Task, TaskEvent, TaskGroup,
+    TaskNode, TaskStatus, Webhook, When, Worker,
 };
 
 /// What an earlier call has returned.
@@ -106,7 +106,8 @@ fn describe(failure: &Error) -> Value {
         name @ ("Request" | "Capacity" | "Unavailable" | "Storage" | "Internal") => format!("{name}Error"),
         name => name.to_owned(),
     };
-    json!({"kind": kind, "code": failure.code(), "text": failure.text(), "retryable": failure.is_retryable()})
+    json!({"kind": kind, "code": failure.code(), "text": failure.text(), "retryable": failure.is_retryable(),
+        "candidates": candidate_records(&failure.candidates())})
 }
 
 /// A record with fields that have the same name and form in Python, and with others.
@@ -151,7 +152,14 @@ impl Request {
     /// An argument that is text, or a capability.
     fn text(&self, index: usize) -> String {
         let argument = self.args.get(index).unwrap_or(&Value::Null);
-        let filter = crate::AgentFilter::default().owner(text(&argument["owner"])).verified(argument["verified"] == true);
+        let mut filter = crate::AgentFilter::default()
+            .owner(text(&argument["owner"]))
+            .verified(argument["verified"] == true)
+            .tags(list(&argument["tags"]).iter().map(text))
+            .wait_for_offline(argument["wait_for_offline"] == true);
+        if let Some(confidence) = argument["min_confidence"].as_f64() {
+            filter = filter.min_confidence(confidence);
+        }
         argument["$capability"].as_str().map_or_else(|| text(argument), |words| crate::capability_with(words, &filter))
     }
 
@@ -357,6 +365,7 @@ async fn call_for_later(request: &Request, client: &Client, address: &str) -> Re
         }};
     }
     match request.call.as_str() {
+        "agent_route" => with_options!(request, client.agent_route(address)).await.map(routing_record),
         "submit_many" => {
             let group = with_options!(request, client.submit_many(address, list(&request.args[1]).iter().map(payload))).await?;
             Ok(keep_group(request, group))
@@ -576,12 +585,21 @@ fn info_record(info: MailboxInfo) -> Value {
 
 fn status_record(status: TaskStatus) -> Value {
     let mut record = record!(status: id state generation attempt reason session result has_ended waiting waiting_code;
-        "created_ms": unix_ms(status.created), "updated_ms": unix_ms(status.updated),
+        "created_ms": unix_ms(status.created), "updated_ms": unix_ms(status.updated), "routing": status.routing.map(routing_record),
         "deadline_ms": status.deadline.map_or(0, unix_ms), "due_ms": status.due.map_or(0, unix_ms));
     if status.result_object {
         record["$record"]["result_object"] = true.into();
     }
     record
+}
+
+fn routing_record(routing: Routing) -> Value {
+    record!(routing: capability min_confidence agent mail_address confidence reason;
+        "candidates": candidate_records(&routing.candidates))
+}
+
+fn candidate_records(candidates: &[RoutingCandidate]) -> Value {
+    candidates.iter().map(|candidate| json!({"$record": candidate})).collect()
 }
 
 fn schedule_record(schedule: Schedule) -> Value {
@@ -622,6 +640,12 @@ macro_rules! decoded {
 }
 
 decoded!(String, Vec<String>, bool, i64, usize, f64, BTreeMap<String, String>, Json);
+
+impl Given for crate::AnnouncedServers {
+    fn given(value: &Value) -> Result<Self, Error> {
+        text(value).parse()
+    }
+}
 
 impl Given for Duration {
     fn given(value: &Value) -> Result<Self, Error> {

@@ -3,6 +3,11 @@
 use std::time::{Duration, SystemTime};
 use std::{error, fmt};
 
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::routing::RoutingCandidate;
+
 /// Any error of the program.
 pub(crate) type Failure = Box<dyn error::Error + Send + Sync>;
 
@@ -71,6 +76,13 @@ pub struct Details {
     text: String,
     /// The connection ended before the response arrived. The broker may have executed the request.
     is_response_lost: bool,
+    candidates: Option<Box<Value>>, // as JSON, because `f64` is not `Eq`
+}
+
+impl Details {
+    fn new(code: &str, text: impl Into<String>) -> Self {
+        Self { code: code.into(), text: text.into(), is_response_lost: false, candidates: None }
+    }
 }
 
 /// The details in a reference to an error, mutable or not.
@@ -124,6 +136,12 @@ impl Error {
         }
     }
 
+    /// For `NO_AGENT`: the nearest agents that this client may find, and why each was passed over.
+    pub fn candidates(&self) -> Vec<RoutingCandidate> {
+        let candidates = self.details().and_then(|details| details.candidates.as_deref());
+        candidates.and_then(|list| Vec::deserialize(list).ok()).unwrap_or_default()
+    }
+
     /// Whether the same request may succeed later.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Capacity(_)) || self.is_unavailable()
@@ -170,7 +188,7 @@ impl Error {
             "INTERNAL" => Self::Internal,
             _ => Self::Request,
         };
-        kind(Details { code: code.into(), text: text.into(), is_response_lost: false })
+        kind(Details::new(code, text))
     }
 
     pub(crate) fn invalid_request(reason: impl fmt::Display) -> Self {
@@ -178,7 +196,7 @@ impl Error {
     }
 
     pub(crate) fn step_failed(text: impl Into<String>) -> Self {
-        Self::StepFailed(Details { code: "STEP_FAILED".into(), text: text.into(), is_response_lost: false })
+        Self::StepFailed(Details::new("STEP_FAILED", text))
     }
 
     pub(crate) fn no_key(reason: impl fmt::Display) -> Self {
@@ -194,13 +212,21 @@ impl Error {
     }
 
     pub(crate) fn response_lost() -> Self {
-        let text = "unavailable: the connection broke".into();
-        Self::Unavailable(Details { code: "UNAVAILABLE".into(), text, is_response_lost: true })
+        let text = "unavailable: the connection broke";
+        Self::Unavailable(Details { is_response_lost: true, ..Details::new("UNAVAILABLE", text) })
     }
 
     pub(crate) fn canceled(reason: impl fmt::Display) -> Self {
         let text = format!("unavailable: {reason}");
-        Self::Canceled(Details { code: "UNAVAILABLE".into(), text, is_response_lost: false })
+        Self::Canceled(Details::new("UNAVAILABLE", text))
+    }
+
+    /// The same error with the `candidates` of a reply or a row.
+    pub(crate) fn with_candidates(mut self, fields: &Value) -> Self {
+        if let Some(details) = details_of!(&mut self) {
+            details.candidates = fields.get("candidates").cloned().map(Box::new);
+        }
+        self
     }
 
     /// The same error with more information. The reasons of functions stay unchanged.

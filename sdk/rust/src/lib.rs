@@ -36,6 +36,7 @@ mod content;
 mod context;
 mod credentials;
 mod delays;
+mod dialer;
 #[cfg(test)]
 mod driver;
 mod envelope;
@@ -54,11 +55,14 @@ mod names;
 mod objects;
 mod options;
 mod panics;
+mod paths;
 mod pattern;
+mod probe;
 mod questions;
 mod receive;
 mod reference;
 mod retry;
+mod routing;
 mod run;
 mod run_output;
 mod running_task;
@@ -99,16 +103,15 @@ pub use context::ContextMessage;
 pub use errors::{Details, Error, Later};
 pub use file::File;
 pub use live_output::Part;
-pub use message::{
-    AgentFilter, Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, capability,
-    capability_with, json,
-};
+pub use message::{Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, json};
 pub use options::{
     Ack, Connect, Consume, CreateMailbox, Discover, Fetch, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive,
-    Reply, SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox,
-    Watch,
+    Reply, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister,
+    UpdateMailbox, Watch,
 };
+pub use paths::AnnouncedServers;
 pub use questions::{Ask, Question};
+pub use routing::{AgentFilter, Routing, RoutingCandidate, capability, capability_with};
 pub use running_task::{RunningTask, current_task};
 pub use schedules::{Schedule, When};
 pub use steps::Step;

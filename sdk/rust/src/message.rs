@@ -495,43 +495,6 @@ pub struct MailboxInfo {
     pub task_keep: Duration,
 }
 
-pub(crate) const CAPABILITY: &str = "capability: "; // no address can begin with it
-
-/// Describes in plain words what an agent must be able to do. Use the result instead of an address: the broker selects the
-/// best agent.
-pub fn capability(description: &str) -> String {
-    let words: Vec<&str> = description.split_whitespace().collect();
-    format!("{CAPABILITY}{}", words.join(" "))
-}
-
-/// Limits the agents that the broker selects: `AgentFilter::default().verified(true)`.
-#[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
-#[must_use]
-pub struct AgentFilter {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    owner: String,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    verified: bool,
-}
-
-impl AgentFilter {
-    /// Only agents that this user has registered.
-    pub fn owner(self, user: impl Into<String>) -> Self {
-        Self { owner: user.into(), ..self }
-    }
-
-    /// Only agents whose card has a signature that the broker trusts.
-    pub fn verified(self, verified: bool) -> Self {
-        Self { verified, ..self }
-    }
-}
-
-/// A [`capability`] for which the broker selects only among the agents that pass the filter.
-pub fn capability_with(description: &str, filter: &AgentFilter) -> String {
-    let words = capability(description);
-    if *filter == AgentFilter::default() { words } else { format!("{words}\n{}", serde_json::json!(filter)) }
-}
-
 /// The part of an address that permits only SEND.
 pub(crate) fn public_address(address: &str) -> &str {
     address.split('~').next().unwrap_or_default()

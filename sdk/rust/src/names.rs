@@ -9,7 +9,7 @@ use tokio::sync::OnceCell;
 use crate::client::Client;
 use crate::commands::Request;
 use crate::errors::Error;
-use crate::message::CAPABILITY;
+use crate::routing::is_capability;
 use crate::wire::{optional_text, subject};
 
 const NAMES_MAX: usize = 1024;
@@ -18,7 +18,7 @@ const NAMES_MAX: usize = 1024;
 pub(crate) type Names = Mutex<HashMap<String, Arc<OnceCell<Result<String, Error>>>>>;
 
 fn may_be_name(text: &str) -> bool {
-    !(text.is_empty() || text.contains(['~', '@']) || text.starts_with('$') || text.starts_with(CAPABILITY))
+    !(text.is_empty() || text.contains(['~', '@']) || text.starts_with('$') || is_capability(text))
 }
 
 impl Client {

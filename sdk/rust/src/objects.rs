@@ -26,7 +26,7 @@ use crate::reference::{FILES, OBJECT, Reference, hex, too_large};
 use crate::retry::in_order;
 use crate::sealing::new_id;
 use crate::task::Task;
-use crate::wire::{check_mailbox, reply_fields, send_headers, subject};
+use crate::wire::{reply_fields, send_headers, subject};
 
 const OBJECT_BYTES_MAX: u64 = 4 << 30; // the limit of the broker
 const FILES_MAX: usize = 32; // in one value; the limit of the broker
@@ -147,7 +147,7 @@ impl Client {
             *payload = Box::pin(self.file_payload(address, file, options, parent)).await?.into();
             return Ok(());
         }
-        check_mailbox(address, "submit")?;
+        let address = &Box::pin(self.pin_recipient(address, options)).await?;
         let is_sealed = options.seal_for.is_some();
         let upload = |reader| self.upload_to(address, reader, is_sealed, parent);
         let (value, header) = Box::pin(input.store(is_sealed, upload)).await?;
@@ -160,17 +160,16 @@ impl Client {
     async fn file_payload(
         &self, address: &str, file: &File, options: &mut SendOptions, parent: Option<&str>,
     ) -> Result<Vec<u8>, Error> {
-        let headers = options.headers.get_or_insert_default();
-        headers.retain(|name, _| !name.eq_ignore_ascii_case(OBJECT));
+        options.headers.get_or_insert_default().retain(|name, _| !name.eq_ignore_ascii_case(OBJECT));
         let (mut reader, inline_max) = (Reader::open(file).await?, self.core.connection.payload_max() / 2);
         let beginning = reader.read(inline_max + 1).await?;
         if beginning.len() <= inline_max {
             return Ok(beginning);
         }
-        check_mailbox(address, "send_file")?;
+        let address = &self.pin_recipient(address, options).await?;
         reader.stream = Box::pin(Cursor::new(beginning).chain(reader.stream));
         let reference = self.upload_to(address, reader, options.seal_for.is_some(), parent).await?;
-        headers.insert(OBJECT.into(), reference.header());
+        options.headers.get_or_insert_default().insert(OBJECT.into(), reference.header());
         Ok(reference.to_value().to_string().into())
     }
 

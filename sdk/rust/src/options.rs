@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::errors::Error;
 use crate::message::{Json, Priority};
+use crate::paths::AnnouncedServers;
 use crate::wire::SendItem;
 
 /// The result of a call that is under way. Dropping it cancels the call, and loses no message.
@@ -108,12 +109,14 @@ calls! {
         timeout: Duration,
         /// The deadline for the first connection: 5 s.
         connect_timeout: Duration,
-        /// The number of attempts after the connection is lost; unlimited by default.
+        /// The number of attempts for each address after the connection is lost; unlimited by default.
         reconnect_attempts: usize,
         /// The pause between attempts: 250 ms.
         reconnect_delay: Duration,
         /// The client replaces a connection on which the server has not responded for twice this time: 2 s.
         silence: Duration,
+        /// Whether the client also uses the addresses that brokers announce: `MQ9_ANNOUNCED_SERVERS`, or else `Auto`.
+        announced_servers: AnnouncedServers,
         /// The name of the user, if it is not in the URL.
         user: String,
         /// The password of the user.
@@ -124,6 +127,9 @@ calls! {
         credentials: String,
         /// Send nothing to a server without TLS, as with a `tls://` URL.
         tls: bool,
+        /// Require TLS, and begin its handshake at once, as a load balancer that terminates TLS expects. Otherwise, a client
+        /// that requires TLS detects this after 250 ms.
+        tls_first: bool,
         /// The PEM file with the certificates of the authorities to trust, instead of those of the system.
         tls_ca: String,
         /// The PEM file with the certificate of this client.
@@ -400,6 +406,11 @@ calls! {
         owner: String,
         /// Only agents whose card has a signature that the broker trusts.
         verified: bool,
+    }
+    /// Asks which agent would get a message: [`Client::agent_route`](crate::Client::agent_route).
+    Route, RouteOptions {
+        /// The conversation of the message, which stays with its agent.
+        session: String,
     }
     /// Lists tasks: [`Client::task_list`](crate::Client::task_list).
     ListTasks, TaskListOptions {

@@ -17,9 +17,10 @@ use crate::context::CONTEXT;
 use crate::envelope::{Reason, seal, unseal};
 use crate::errors::Error;
 use crate::keys::{Key, hex_digest, known_keys, may_be_key};
-use crate::message::{CAPABILITY, Message, not_json};
+use crate::message::{Message, not_json};
 use crate::options::{Headers, SendOptions};
 use crate::reference::{FILES, OBJECT, Reference};
+use crate::routing::{CAPABILITY, is_capability};
 use crate::suite::IS_AVAILABLE;
 use crate::values::TYPE;
 use crate::wire::{header, random_hex, unix_ms};
@@ -30,7 +31,7 @@ const VERSION: &str = "1";
 const WITHOUT_FEATURE: &str = "encryption needs the feature `sealed` of the crate mq9: enable it in Cargo.toml";
 
 /// With these headers, the broker would need to read the message, or could give it to another agent.
-const EXCLUDED: [&str; 3] = [CONTEXT, "mq9-alternatives", "mq9-capability"];
+const EXCLUDED: [&str; 3] = [CONTEXT, "mq9-alternatives", CAPABILITY];
 /// The broker has copied a message with one of these headers from the mailbox that it names. The first one counts.
 const ORIGINS: [&str; 2] = ["mq9-to", "mq9-dead-letter-from"];
 /// An opened message does not have these headers of the broker.
@@ -183,7 +184,7 @@ impl Sealer {
     /// The payload for the broker. The type of the value moves from the headers into the head.
     pub fn seal_message(&self, mut seal: MessageSeal, payload: &[u8], headers: &mut Headers) -> Result<Vec<u8>, Error> {
         let excluded = EXCLUDED.into_iter().find(|name| header(headers, name).is_some());
-        if let Some(name) = excluded.or(seal.head.to.starts_with(CAPABILITY).then_some("mq9-capability")) {
+        if let Some(name) = excluded.or(is_capability(&seal.head.to).then_some(CAPABILITY)) {
             let option = name.trim_start_matches("mq9-");
             return Err(Error::invalid_request(format_args!("`seal_for` and `{option}` exclude each other")));
         }

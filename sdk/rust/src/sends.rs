@@ -12,17 +12,19 @@ use serde_json::Value;
 
 use crate::errors::Error;
 use crate::history::{Call, Row, SEND};
-use crate::message::{Payload, public_address};
+use crate::message::Payload;
 use crate::options::{Reply, SendMessage, SendOptions};
+use crate::routing::{recipient_name, selection_of};
 use crate::run::{Run, State};
 use crate::running_task::RunningTask;
 use crate::scope::Scope;
 use crate::sealing::MessageSeal;
-use crate::wire::{SendItem, text};
+use crate::wire::SendItem;
 
 /// A message that waits for its commit.
 pub(crate) struct Outgoing {
     pub item: SendItem,
+    recipient: String,  // the name of its row
     input: Vec<u8>,     // for the key of its row
     call: Option<Call>, // since a durable run has counted it
 }
@@ -52,9 +54,10 @@ async fn add_send(scope: &Scope, to: &str, payload: &Payload, mut options: SendO
     let address = link.client().look_up(to).await?; // the error for a name would come only with the result
     link.client().resolve_option(&mut options.session).await?;
     let seal = MessageSeal::of(&address, &options);
-    let input = if seal.is_some() { Vec::new() } else { payload.bytes()?.into() }; // a hash would let the broker guess it
+    // A hash would let the broker guess a sealed payload.
+    let input = if seal.is_some() { Vec::new() } else { [selection_of(to).as_bytes(), payload.bytes()?].concat() };
     let item = SendItem::with_options(&address, payload, options, seal, link.sealer())?;
-    let send = Outgoing { item, input, call: None };
+    let send = Outgoing { item, recipient: recipient_name(&address), input, call: None };
     match &scope.step {
         Some(step) => step.sends.lock().unwrap().push(send),
         None => scope.run.state().sends.push(send),
@@ -69,7 +72,7 @@ impl Run {
         let State { sends, history, .. } = &mut *self.state();
         let mut sends = take(sends);
         for send in sends.iter_mut().filter(|send| is_durable && send.call.is_none()) {
-            send.call = Some(history.call_with_place(SEND, public_address(&text(&send.item.0["to"])), &send.input));
+            send.call = Some(history.call_with_place(SEND, &send.recipient, &send.input));
         }
         sends.retain(|send| send.call.as_ref().is_none_or(|call| history.take_equal(SEND, call).is_none()));
         sends.retain(|send| send.call.as_ref().is_none_or(|call| history.take(SEND, call).is_none()));

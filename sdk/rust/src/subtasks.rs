@@ -7,6 +7,8 @@
 //! | `name` | the name, and a number that a row reserves for this call before the child starts |
 //! | `msg_id` | this text |
 //! | neither | a hash of the payload, with a count of equal calls |
+//!
+//! The description of a capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
 
 use std::collections::HashSet;
 use std::mem::{forget, replace};
@@ -26,6 +28,7 @@ use crate::message::{Json, Payload, Priority, public_address};
 use crate::options::{Reply, SendMessage, SendOptions};
 use crate::reference::Reference;
 use crate::retry::either;
+use crate::routing::{NO_AGENT, check_unsealed, is_capability, recipient_name, selection_of};
 use crate::run::{Run, State};
 use crate::run_output::Source;
 use crate::running_task::RunningTask;
@@ -36,7 +39,7 @@ use crate::task::{Task, TaskStatus};
 use crate::task_link::Update;
 use crate::values::{Decoded, TYPE};
 use crate::waits::{Wait, Work};
-use crate::wire::{SendItem, check_mailbox, short_reason, text};
+use crate::wire::{SendItem, short_reason, text};
 
 const FIRST_CHECK: Duration = Duration::from_millis(50); // most parents have ended before they would ask the broker
 const CHECK_MAX: Duration = Duration::from_secs(1);
@@ -80,7 +83,7 @@ impl RunningTask {
 fn failure_of_child(address: &str, failure: Error) -> Error {
     match failure {
         Error::TaskFailed { reason, state } => {
-            Error::task_failed(format!("subtask of {} is {state}: {reason}", public_address(address)))
+            Error::task_failed(format!("subtask of {} is {state}: {reason}", recipient_name(address)))
         }
         failure => failure,
     }
@@ -126,26 +129,41 @@ async fn submit(scope: &Scope, to: &str, mut payload: Payload, mut options: Send
     let _work = run.waits.enter().await?;
     let address = client.look_up(to).await?; // a name can stand for the own mailbox
     client.resolve_option(&mut options.session).await?;
-    client.attach_files(to, &mut payload, &mut options, Some(&run.link.task)).await?;
-    let (mailbox, data) = (public_address(&address), stable_bytes(payload.bytes()?));
+    let own_mailbox = public_address(run.link.consumer.mail_address());
+    let holder = if is_capability(to) { own_mailbox } else { to };
+    client.attach_files(holder, &mut payload, &mut options, Some(&run.link.task)).await?;
+    let (mailbox, data) = (&recipient_name(&address), stable_bytes(payload.bytes()?));
     let own_name = options.msg_id.clone().or(name);
+    let selection = selection_of(to);
     let key = match (&named, &options.msg_id) {
         (Some(named), _) => format!("{}.{}", named.name, named.key),
         (None, Some(msg_id)) => msg_id.clone(),
-        (None, None) => next_key(scope, mailbox, &own_name.clone().unwrap_or_else(|| hex_digest(&data, 32))),
+        (None, None) => next_key(scope, mailbox, &(own_name.clone().unwrap_or_else(|| hex_digest(&data, 32)) + &selection)),
     };
     // The row has the hash of all clients. The key of the child lacks the type, because open tasks have such children.
-    let input = own_name.unwrap_or_else(|| hex_digest(&[payload.kind.as_bytes(), b"\n", &data].concat(), 32));
+    let input = own_name.unwrap_or_else(|| hex_digest(&[payload.kind.as_bytes(), b"\n", &data].concat(), 32)) + &selection;
     let call = named.or_else(|| scope.step.is_none().then(|| run.state().history.call(RESULT, mailbox, input.as_bytes())));
     let reserved = Reserved { scope, mailbox, key: &key };
     let mut child =
         Child { scope: scope.clone(), call, node: String::new(), is_known: false, outcome: None, has_row: false.into() };
     let task = if let Some(outcome) = stored_outcome(run, child.call.as_ref()).await? {
+        if outcome["id"] == "" {
+            let failure = Error::new(NO_AGENT, text(&outcome["reason"])).with_candidates(&outcome);
+            run.link.mark_final(&failure);
+            return Err(failure);
+        }
         client.task(&text(&child.outcome.insert(outcome)["id"]))?
     } else if run.is_collecting {
+        let mailbox = if is_capability(to) { own_mailbox } else { mailbox };
         client.task(&format!("{mailbox}/unknown"))? // the function may need nothing but the handle
     } else {
-        let (task, reply) = client.at_address(to, |address| start(run, address, &key, &payload, options.clone())).await?;
+        let started = client.at_address(to, |address| start(run, address, &key, &payload, options.clone())).await;
+        if let (Err(failure), Some(call)) = (&started, &child.call)
+            && failure.code() == NO_AGENT
+        {
+            record_refusal(run, call, failure).await?;
+        }
+        let (task, reply) = started?;
         (child.node, child.is_known) = (text(&reply["node"]), reply["duplicate"] == true);
         task
     };
@@ -153,11 +171,18 @@ async fn submit(scope: &Scope, to: &str, mut payload: Payload, mut options: Send
     Ok(task.with_child(child))
 }
 
+async fn record_refusal(run: &Arc<Run>, call: &Call, failure: &Error) -> Result<(), Error> {
+    let value = json!({"id": "", "state": "failed", "reason": failure.text(), "candidates": failure.candidates()});
+    run.record(Row { value, error: NO_AGENT.into(), ..call.row(RESULT) }, Extras::default()).await?;
+    run.link.mark_final(failure);
+    Ok(())
+}
+
 fn check(run: &Run, to: &str, options: &SendOptions) -> Result<(), Error> {
     if run.id.is_empty() {
         return Err(Error::task_failed("there can be no subtask, because the message was not sent with `submit`"));
     }
-    check_mailbox(to, "submit")?;
+    check_unsealed(to, options)?;
     match (&options.name, &options.msg_id) {
         (Some(_), Some(_)) => Err(Error::invalid_request("a subtask has either a `name` or a `msg_id`")),
         (Some(name), None) => check_name(name, "submit"),
@@ -179,7 +204,7 @@ fn outline(payload: &Payload) -> Result<Value, Error> {
 
 /// The call for the result of a child with a name. Its key is the number of the child.
 async fn reserve(run: &Arc<Run>, name: &str, to: &str, payload: &Value) -> Result<Call, Error> {
-    let input = [input_json(&public_address(to).into()), input_json(payload)].join(&b',');
+    let input = [input_json(&(recipient_name(to) + &selection_of(to)).into()), input_json(payload)].join(&b',');
     run.waits.become_durable();
     let call = run.state().history.call_with_place(SUBTASK, name, &input);
     let row = match run.find(SUBTASK, &call).await? {
@@ -265,7 +290,7 @@ async fn start(
     let seal = MessageSeal::of(&address, &SendOptions { msg_id, ..options.clone() });
     let item = SendItem::with_options(&address, payload, options, seal.clone(), link.sealer())?;
     let reply = link.send(Update::task("TASK.SUBMIT", json!({"key": key, "sends": [item.0]}))).await?;
-    if is_own {
+    if is_own || reply["mail_address"] == public_address(link.consumer.mail_address()) {
         link.consumer.replace_worker(link);
     } else if link.consumer.options.concurrency.is_none() && !replace(&mut run.state().children.is_watched, true) {
         let run = run.clone();

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tracing::warn;
@@ -17,6 +18,7 @@ use crate::file::File;
 use crate::message::{Json, Payload, public_address};
 use crate::options::{Move, Reply, SendOptions, TaskResult};
 use crate::reference::{BYTES, OBJECT, Reference, damaged};
+use crate::routing::Routing;
 use crate::sealing::{Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content};
 use crate::stream::{Cursor, Items};
 use crate::subtasks::Child;
@@ -84,6 +86,8 @@ pub struct TaskStatus {
     pub waiting: String,
     /// The same for programs, for example "no_worker", "workers_busy", "key_in_use", "rate_limit", "retry" or "answer".
     pub waiting_code: String,
+    /// Why the task has gone to its agent, if it was submitted to a capability.
+    pub routing: Option<Routing>,
     pub(crate) has_files: bool, // in the result
 }
 
@@ -106,6 +110,7 @@ impl TaskStatus {
             result_object: fields["result_object"] == true && !is_sealed_value(&fields["result"]),
             waiting: text(&fields["waiting"]["text"]),
             waiting_code: text(&fields["waiting"]["code"]),
+            routing: fields.get("routing").and_then(|routing| Routing::deserialize(routing).ok()),
             has_files: fields["result_files"] == true,
         }
     }

@@ -21,12 +21,11 @@ use crate::keys::hex_digest;
 use crate::message::{Payload, public_address};
 use crate::options::{Headers, Reply, SendMessage, SendOptions, TaskResult};
 use crate::retry::in_order;
+use crate::routing::is_capability;
 use crate::sealing::{Head, MessageSeal};
 use crate::stream::{Cursor, Items};
 use crate::task::{IdParts, TASK_WAIT, Task, follow};
-use crate::wire::{
-    check_mailbox, encode_message, integer, list, milliseconds, optional_text, send_headers, short_reason, text,
-};
+use crate::wire::{encode_message, integer, list, milliseconds, optional_text, send_headers, short_reason, text};
 
 const TASKS_MAX: usize = 100_000; // the limit of the broker
 const BATCH_REQUESTS_MAX: usize = 100; // requests in flight; they share a commit
@@ -282,8 +281,7 @@ struct GroupSender {
 impl GroupSender {
     /// Find the errors that need no broker, so that nothing is sent then.
     fn check(&self, payloads: &[Payload]) -> Result<(), Error> {
-        check_mailbox(&self.address, "submit_many")?;
-        if self.address.contains('@') {
+        if self.address.contains('@') && !is_capability(&self.address) {
             return Err(Error::invalid_request("`submit_many` needs a mailbox of this cluster: use `submit` for each task"));
         }
         if self.options.key.as_ref().is_some_and(|key| !key.is_empty()) {
@@ -301,12 +299,13 @@ impl GroupSender {
     }
 
     /// Create the group, or find it, and send its tasks.
-    async fn submit(&self, payloads: &[Payload]) -> Result<TaskGroup, Error> {
+    async fn submit(mut self, payloads: &[Payload]) -> Result<TaskGroup, Error> {
+        let mailbox = self.client.pin_recipient(&self.address, &mut self.options).await?;
         let (client, own_id) = (&self.client, self.options.msg_id.clone().filter(|msg_id| !msg_id.is_empty()));
         let headers = Headers::from([("mq9-msg-id".into(), own_id.clone().unwrap_or_else(|| client.core.ids.next()))]);
-        let request = Request { headers, ..Request::new(client.target("TASKGROUP.CREATE", &self.address, &[])?) };
+        let request = Request { headers, ..Request::new(client.target("TASKGROUP.CREATE", &mailbox, &[])?) };
         let reply = client.send_command(request, &json!({"count": payloads.len()})).await?;
-        let mut id = format!("{}/{}", public_address(&self.address), text(&reply["group"]));
+        let mut id = format!("{}/{}", public_address(&mailbox), text(&reply["group"]));
         if let Some(MessageSeal { recipient, head }) = &self.seal {
             id = format!("{id}.{}.{}", client.core.sealer.recipient(recipient)?.id, head.id);
         }

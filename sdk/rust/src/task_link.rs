@@ -189,9 +189,14 @@ impl Link {
         result.inspect_err(|failure| {
             let is_tree_full = failure.code() == "LIMIT_EXCEEDED" && failure.text().contains("subtasks");
             if FINAL_CODES.contains(&failure.code()) || is_tree_full {
-                self.final_errors.lock().unwrap().push(failure.to_string());
+                self.mark_final(failure);
             }
         })
+    }
+
+    /// If the function returns this error, the task fails at once.
+    pub fn mark_final(&self, failure: &Error) {
+        self.final_errors.lock().unwrap().push(failure.to_string());
     }
 
     /// Whether the error of the function contains such an error. Types like `anyhow::Error` show only its text.

@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 
 use crate::context::{CONTEXT, context_header};
 use crate::errors::Error;
-use crate::message::{CAPABILITY, Message, Payload, Priority};
+use crate::message::{Message, Payload, Priority};
 use crate::options::{Headers, SendOptions};
+use crate::routing::{capability_headers, is_capability};
 use crate::sealing::{MessageSeal, Sealer};
 use crate::time_limits::ATTEMPT_TIMEOUT;
 use crate::values::{Decoded, TYPE};
@@ -46,7 +47,7 @@ pub(crate) fn subject(command: &str, tokens: &[&str]) -> Result<String, Error> {
 
 /// INVALID_REQUEST for a capability, in a call that needs the address of one mailbox.
 pub(crate) fn check_mailbox(mail_address: &str, call: &str) -> Result<(), Error> {
-    if mail_address.starts_with(CAPABILITY) {
+    if is_capability(mail_address) {
         let advice = "find one with `agent_discover`";
         return Err(Error::invalid_request(format_args!("`{call}` needs an address, not a capability: {advice}")));
     }
@@ -177,10 +178,10 @@ pub(crate) fn encode_message<'a>(
 
 /// The subject and the headers of a SEND to an address, or to the best agent for a capability.
 pub(crate) fn target(mail_address: &str, headers: &mut Headers) -> Result<String, Error> {
-    let Some(description) = mail_address.strip_prefix(CAPABILITY) else { return subject("MSG.SEND", &[mail_address]) };
-    for (name, line) in ["mq9-capability", "mq9-agent-filter"].into_iter().zip(description.splitn(2, '\n')) {
-        headers.insert(name.into(), line.into());
+    if !is_capability(mail_address) {
+        return subject("MSG.SEND", &[mail_address]);
     }
+    headers.extend(capability_headers(mail_address));
     subject("AGENT.SEND", &[])
 }
 
@@ -199,8 +200,9 @@ impl SendItem {
     ) -> Result<Self, Error> {
         let mut headers = send_headers(options, None)?;
         let data = encode_message(payload, &mut headers, seal, sealer)?;
+        headers.extend(capability_headers(mail_address));
         let mut fields = message_fields(data.into(), &headers);
-        fields["to"] = mail_address.into();
+        fields["to"] = if is_capability(mail_address) { "" } else { mail_address }.into();
         Ok(Self(fields))
     }
 }
@@ -235,7 +237,7 @@ pub(crate) fn reply_fields(data: &[u8]) -> Result<Value, Error> {
         Some(507) => "STORAGE_FULL",
         _ => "UNKNOWN",
     };
-    Err(Error::new(reply["error_code"].as_str().or(reply["code"].as_str()).unwrap_or(by_number), text))
+    Err(Error::new(reply["error_code"].as_str().or(reply["code"].as_str()).unwrap_or(by_number), text).with_candidates(&reply))
 }
 
 pub(crate) fn text(value: &Value) -> String {

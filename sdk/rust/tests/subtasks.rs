@@ -47,3 +47,22 @@ async fn type_of_the_answer_is_a_rule_and_the_result_is_a_file() {
     assert_eq!(file.bytes().await.unwrap(), [7]);
     assert!(task.status().await.unwrap().result.decode::<File>().is_err(), "a plain value has no files");
 }
+
+/// A description can have characters that have a meaning in an address.
+#[tokio::test]
+async fn simulation_has_subtasks_for_capabilities() {
+    const NEED: &str = "refund ~5 EUR @ the shop/desk";
+    let function = async |task: RunningTask| {
+        let filter = mq9::AgentFilter::default().tags(["eu"]);
+        task.call::<u8>(&mq9::capability_with(NEED, &filter), "order").name("refund").await
+    };
+    let outcome = mq9::testing::Simulation::new(function, "go").subtask(&mq9::capability(NEED), 5).run().await;
+    assert_eq!((outcome.result::<u8>().unwrap(), outcome.subtasks[0].0.as_str()), (5, NEED));
+}
+
+#[tokio::test]
+async fn threshold_that_is_no_number_is_an_error() {
+    let need = mq9::capability_with("refund an order", &mq9::AgentFilter::default().min_confidence(f64::NAN));
+    let failure = mq9::connect("").await.unwrap().send(&need, "order").await.unwrap_err();
+    assert!(matches!(failure, Error::Request(_)), "{failure}");
+}

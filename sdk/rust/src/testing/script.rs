@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::agent_names::address_of;
 use crate::message::public_address;
+use crate::routing::{CAPABILITY, capability_headers};
 
 #[derive(Default)]
 pub(super) struct Script {
@@ -38,7 +39,10 @@ impl<T: Clone> InOrder<T> {
     }
 }
 
-/// The same text for the name of an agent and for its address.
+/// The same text for the name of an agent and for its address. Of a capability, only the description counts.
 pub(super) fn address_key(text: &str) -> String {
+    if let Some(description) = capability_headers(text).get(CAPABILITY) {
+        return address_key(description);
+    }
     if text.contains(['~', '@']) { public_address(text).into() } else { address_of(text) }
 }

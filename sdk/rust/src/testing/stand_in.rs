@@ -21,6 +21,7 @@ use crate::options::Headers;
 use crate::questions::Rules;
 use crate::reference::OBJECT;
 use crate::retry::Event;
+use crate::routing::CAPABILITY;
 use crate::snapshots::{CONTINUED, name_of_question};
 use crate::task_steps::StoredStep;
 use crate::times::duration_s;
@@ -212,7 +213,7 @@ impl StandIn {
     }
 
     fn submit(&mut self, key: &str, item: &Value) -> Response {
-        let id = (text(&item["to"]), key.to_owned());
+        let id = (recipient_of(item), key.to_owned());
         let known = self.children.iter().position(|(each, _)| *each == id);
         let index = known.unwrap_or(self.children.len());
         if known.is_none() {
@@ -225,12 +226,13 @@ impl StandIn {
             self.children.push((id, reply));
             self.outcome.subtasks.push((address, payload));
         }
-        Response::Reply(json!({"task": index.to_string(), "node": index.to_string(), "duplicate": known.is_some()}))
+        let (task, chosen) = (index.to_string(), (item["to"] == "").then_some("chosen.agent"));
+        Response::Reply(json!({"task": task, "node": task, "mail_address": chosen, "duplicate": known.is_some()}))
     }
 
     /// The address and the value of an element of `sends`.
     fn message_in(&self, item: &Value) -> (String, Json) {
-        let (address, payload) = (text(&item["to"]), text(&item["payload"]));
+        let (address, payload) = (recipient_of(item), text(&item["payload"]));
         let data = if item["encoding"] == "base64" { BASE64.decode(payload).unwrap_or_default() } else { payload.into() };
         let value = Decoded::new(&data, &[(TYPE.into(), text(&item["headers"][TYPE]))].into()).into_json();
         (self.names.get(&address).cloned().unwrap_or(address), Json::plain(value))
@@ -340,4 +342,9 @@ impl StandIn {
 fn split_subject(subject: &str) -> (&str, &str) {
     let rest = subject.trim_start_matches("$mq9.AI.");
     rest.match_indices('.').nth(1).map_or((rest, ""), |(end, _)| (&rest[..end], &rest[end + 1..]))
+}
+
+/// The address of an element of `sends`, or the description of its capability.
+fn recipient_of(item: &Value) -> String {
+    text(if item["to"] == "" { &item["headers"][CAPABILITY] } else { &item["to"] })
 }

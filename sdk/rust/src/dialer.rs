@@ -1,0 +1,300 @@
+//! Opens links to the addresses of paths.rs. Their dials overlap, so that a dead address delays no other one.
+//!
+//! async-nats would reconnect to any announced address, with credentials. So each of its clients serves only one link.
+
+use std::collections::HashMap;
+use std::future::{pending, ready};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_nats::{AuthError, ConnectError, ConnectErrorKind, ReconnectToServer, ServerAddr, ServerError};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use crate::credentials::Credentials;
+use crate::errors::{Error, Failure};
+use crate::options::ConnectOptions;
+use crate::paths::{Address, Paths};
+use crate::probe::Endpoint;
+use crate::retry::{Event, either};
+
+const HEAD_START: Duration = Duration::from_millis(250); // of each address before the next one, as in RFC 8305
+const GREETING_SHARE: f64 = 0.4; // of `connect_timeout`, so that a load balancer can soon select another broker
+const FIRST_ROUNDS: u32 = 3; // so many shares begin within `connect_timeout`
+const NOWHERE: &str = "nats://127.0.0.1:0"; // nothing can listen on port 0
+const SILENT: &str = "the address is unreachable, or the server sent no greeting";
+const STRANGER: &str = "the announced address belongs to another cluster";
+
+/// One socket with a login. When it breaks, the subscriptions of its client end.
+pub(crate) struct Link {
+    pub nats: async_nats::Client,
+    pub endpoint: Endpoint,
+}
+
+/// Gets the text of an `-ERR` after the login.
+type OnError = Box<dyn Fn(&str) + Send + Sync>;
+
+pub(crate) struct Dialer {
+    options: Arc<ConnectOptions>,
+    credentials: Credentials,
+    needs_tls: bool,
+    tls_first: Mutex<HashMap<ServerAddr, bool>>, // what probes of configured addresses have found
+    has_greeting: Event,                         // on any socket for a login
+    on_error: OnError,
+}
+
+impl Dialer {
+    pub fn new(servers: &[ServerAddr], options: ConnectOptions, on_error: OnError) -> Result<Arc<Self>, Error> {
+        let has_tls_url = servers.iter().any(|url| matches!(url.scheme(), "tls" | "wss"));
+        let has_tls_files = options.tls_ca.is_some() || options.tls_cert.is_some();
+        let needs_tls = has_tls_url || has_tls_files || [options.tls, options.tls_first].contains(&Some(true));
+        let credentials = Credentials::new(servers, &options)?;
+        Ok(Arc::new(Self {
+            options: Arc::new(options),
+            credentials,
+            needs_tls,
+            tls_first: Mutex::default(),
+            has_greeting: Event::new(),
+            on_error,
+        }))
+    }
+
+    fn connect_timeout(&self) -> Duration {
+        self.options.connect_timeout.unwrap_or(Duration::from_secs(5))
+    }
+
+    fn greeting_timeout(&self) -> Duration {
+        self.connect_timeout().mul_f64(GREETING_SHARE)
+    }
+
+    /// The first link. While no server greets, further dials start beside the first one: a load balancer may have selected a
+    /// hung broker, or the server is only slow.
+    pub async fn connect(self: &Arc<Self>, addresses: Vec<Address>, names: &str) -> Result<Link, Error> {
+        let mut rounds = JoinSet::new();
+        for round in 0..FIRST_ROUNDS {
+            let (dialer, addresses, names) = (self.clone(), addresses.clone(), names.to_owned());
+            rounds.spawn(async move {
+                if round == 0 {
+                    return Some(dialer.try_each(addresses, &names).await);
+                }
+                either(sleep(dialer.greeting_timeout() * round), dialer.has_greeting.wait()).await?;
+                Some(dialer.try_each(addresses, &names).await)
+                    .filter(|result| !result.as_ref().is_err_and(Error::is_unavailable))
+            });
+        }
+        loop {
+            if let Some(result) = rounds.join_next().await.expect("round 0 has a result").map_err(Error::unavailable)? {
+                return result;
+            }
+        }
+    }
+
+    /// Try each address once. `names` stands for them in the error.
+    pub async fn try_each(self: &Arc<Self>, addresses: Vec<Address>, names: &str) -> Result<Link, Error> {
+        let (mut loops, mut reasons) = (self.start_loops(addresses, 1, self.connect_timeout()), Vec::new());
+        while let Some(result) = loops.join_next().await {
+            let failure = match result.map_err(Error::unavailable)? {
+                Ok(link) => return Ok(link),
+                Err(failure) => failure,
+            };
+            if let Some(error) = final_error(&failure) {
+                return Err(error);
+            }
+            reasons.push(failure.to_string());
+        }
+        reasons.dedup();
+        Err(Error::unavailable(format_args!("cannot connect to {names}: {}", reasons.join("; "))))
+    }
+
+    /// `None` after the last attempt. No error ends the attempts earlier.
+    pub async fn reconnect(self: &Arc<Self>, addresses: Vec<Address>) -> Option<Link> {
+        let attempts = self.options.reconnect_attempts.unwrap_or(usize::MAX);
+        let mut loops = self.start_loops(addresses, attempts, self.greeting_timeout());
+        loop {
+            if let Ok(Ok(link)) = loops.join_next().await? {
+                return Some(link);
+            }
+        }
+    }
+
+    /// The client uses this link now. If it has a configured address, find out whether this is direct.
+    pub async fn enter(&self, link: &Link, paths: &mut Paths) {
+        let (info, endpoint) = (link.nats.server_info(), link.endpoint.clone());
+        if endpoint.address.announced_by.is_some() {
+            return paths.on_info(&info);
+        }
+        paths.on_entered(endpoint.address.url.clone(), endpoint.remote, endpoint.needs_tls || info.tls_required, &info);
+        let Some(entrance) = paths.undecided().filter(|_| info.port == endpoint.remote.port()) else { return };
+        let options = self.options.clone();
+        let probing = tokio::spawn(timeout(self.connect_timeout(), async move {
+            if endpoint.probe(&options).await.is_ok_and(|greeting| greeting.is_unrelayed) {
+                entrance.may_follow.set();
+            }
+        }));
+        let _ = timeout(HEAD_START, probing).await; // a slower probe continues in the background
+    }
+
+    /// One loop for each address. It starts when the previous one has failed once, or has had its head start.
+    fn start_loops(
+        self: &Arc<Self>, addresses: Vec<Address>, attempts: usize, greeting_timeout: Duration,
+    ) -> JoinSet<Result<Link, Failure>> {
+        let (mut loops, mut start) = (JoinSet::new(), Arc::new(Event::new()));
+        start.set();
+        for address in addresses {
+            let (dialer, own_start, next_start) = (self.clone(), start, Arc::new(Event::new()));
+            start = next_start.clone();
+            loops.spawn(async move {
+                own_start.wait().await;
+                let head_start = async {
+                    sleep(HEAD_START).await;
+                    next_start.set();
+                    pending::<()>().await;
+                };
+                let dialing = dialer.dial_repeatedly(&address, attempts, greeting_timeout, &next_start);
+                let result = either(dialing, head_start).await.expect("`head_start` never ends");
+                result.inspect_err(|_| next_start.set())
+            });
+        }
+        loops
+    }
+
+    async fn dial_repeatedly(
+        self: &Arc<Self>, address: &Address, attempts: usize, greeting_timeout: Duration, has_failed: &Event,
+    ) -> Result<Link, Failure> {
+        let pause = self.options.reconnect_delay.unwrap_or(Duration::from_millis(250));
+        let mut last_failure = Failure::from("no attempt is allowed");
+        for attempt in 0..attempts {
+            if attempt > 0 {
+                has_failed.set();
+                // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
+                sleep(pause.mul_f64(0.9 + 0.2 * rand::random::<f64>())).await;
+            }
+            if address.is_allowed() {
+                match self.dial(address, greeting_timeout).await {
+                    Ok(link) => return Ok(link),
+                    Err(failure) => last_failure = failure,
+                }
+                debug!("cannot connect to {}:{}: {last_failure}", address.url.host(), address.url.port());
+            }
+        }
+        Err(last_failure)
+    }
+
+    /// Resolve the name, and try each of its IP addresses.
+    async fn dial(self: &Arc<Self>, address: &Address, greeting_timeout: Duration) -> Result<Link, Failure> {
+        let needs_tls = self.needs_tls || address.announced_by.as_ref().is_some_and(|entrance| entrance.has_tls);
+        let lookup = timeout(self.connect_timeout(), address.url.socket_addrs()).await;
+        let mut reasons = Vec::new();
+        for remote in lookup.map_err(|_| "the name lookup has timed out")?? {
+            match self.dial_endpoint(Endpoint { address: address.clone(), remote, needs_tls }, greeting_timeout).await {
+                Err(failure) if final_error(&failure).is_none() => reasons.push(failure.to_string()),
+                result => return result,
+            }
+        }
+        reasons.dedup();
+        Err(reasons.join("; ").into())
+    }
+
+    async fn dial_endpoint(self: &Arc<Self>, endpoint: Endpoint, greeting_timeout: Duration) -> Result<Link, Failure> {
+        let url = endpoint.address.url.clone();
+        let is_configured = endpoint.address.announced_by.is_none();
+        if is_configured && (!endpoint.needs_tls || url.is_websocket()) {
+            return self.log_in(endpoint, false, greeting_timeout).await;
+        }
+        // With a probe before each login, a round-robin balancer could send all logins to its broken broker.
+        let known = self.tls_first.lock().unwrap().get(&url).copied();
+        if let Some(is_tls_first) = known {
+            let result = self.log_in(endpoint, is_tls_first, greeting_timeout).await;
+            return result.inspect_err(|_| _ = self.tls_first.lock().unwrap().remove(&url));
+        }
+        let greeting = timeout(greeting_timeout, endpoint.probe(&self.options)).await.map_err(|_| SILENT)??;
+        let has_tls = greeting.is_tls_first || greeting.info.tls_required || greeting.info.tls_available;
+        if endpoint.needs_tls && !has_tls {
+            return Err("the server has no TLS".into());
+        }
+        if !endpoint.address.accepts(&greeting.info) {
+            return Err(STRANGER.into());
+        }
+        if is_configured {
+            self.tls_first.lock().unwrap().insert(url, greeting.is_tls_first);
+        }
+        self.log_in(endpoint, greeting.is_tls_first, greeting_timeout).await
+    }
+
+    async fn log_in(
+        self: &Arc<Self>, endpoint: Endpoint, is_tls_first: bool, greeting_timeout: Duration,
+    ) -> Result<Link, Failure> {
+        let greeted = Arc::new(Event::new());
+        let settings = self.settings(greeted.clone()).tls_server_name(endpoint.address.tls_name());
+        let settings = match (endpoint.needs_tls, is_tls_first) {
+            (_, true) => settings.tls_first(),
+            (true, false) => settings.require_tls(true),
+            (false, false) => settings.tls_optional(),
+        };
+        let url = &endpoint.address.url;
+        let url = if url.is_websocket() { url.clone() } else { format!("nats://{}", endpoint.remote).parse()? };
+        let deadline = async {
+            sleep(greeting_timeout).await;
+            if greeted.happened() {
+                sleep(self.connect_timeout().saturating_sub(greeting_timeout)).await;
+            }
+        };
+        let nats = match either(settings.connect(url), deadline).await {
+            Some(result) => result?,
+            None if greeted.happened() => return Err("the server has not answered the login".into()),
+            None if endpoint.needs_tls => return Err(SILENT.into()),
+            None => return Err(format!("{SILENT}: if it expects TLS first, use tls://").into()),
+        };
+        // async-nats makes at least one attempt to reconnect. This one fails at once, and then it closes the broken socket.
+        nats.set_server_pool(NOWHERE).await?;
+        if endpoint.address.accepts(&nats.server_info()) { Ok(Link { nats, endpoint }) } else { Err(STRANGER.into()) }
+    }
+
+    /// For a client of async-nats that logs in once. It sets the event when the server has greeted.
+    fn settings(self: &Arc<Self>, greeted: Arc<Event>) -> async_nats::ConnectOptions {
+        let (options, for_login, for_events) = (&self.options, self.clone(), self.clone());
+        let login = move |nonce: Vec<u8>| {
+            let is_first = !greeted.happened();
+            greeted.set();
+            for_login.has_greeting.set();
+            ready(if is_first { for_login.credentials.login(&nonce) } else { Err(AuthError::new("the link has ended")) })
+        };
+        // async-nats sends a PING after each interval without data, and gives up after the third one.
+        let silence = options.silence.unwrap_or(Duration::from_secs(2));
+        let mut settings = async_nats::ConnectOptions::with_auth_callback(login)
+            .name(options.name.as_deref().unwrap_or("mq9-rust"))
+            .connection_timeout(self.connect_timeout().saturating_mul(2)) // the deadline of `log_in` has a better error
+            .ping_interval(silence * 2 / 3)
+            .ignore_discovered_servers()
+            .max_reconnects(1)
+            // Without this callback, async-nats logs an error after its last attempt.
+            .reconnect_to_server_callback(|mut pool, _| {
+                ready(pool.pop().map(|server| ReconnectToServer { addr: server.addr, delay: Some(Duration::ZERO) }))
+            })
+            .event_callback(move |event| {
+                if let async_nats::Event::ServerError(ServerError::Other(reason)) = event {
+                    (for_events.on_error)(&reason);
+                }
+                ready(())
+            });
+        if let Some(path) = &options.tls_ca {
+            settings = settings.add_root_certificates(path.into());
+        }
+        if let (Some(cert), Some(key)) = (&options.tls_cert, &options.tls_key) {
+            settings = settings.add_client_certificate(cert.into(), key.into());
+        }
+        settings
+    }
+}
+
+/// The error for wrong credentials or options, with which another address would fail too.
+fn final_error(failure: &Failure) -> Option<Error> {
+    match failure.downcast_ref::<ConnectError>()?.kind() {
+        ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
+            Some(Error::new("FORBIDDEN", "not allowed: the server rejected these credentials"))
+        }
+        ConnectErrorKind::Configuration => Some(Error::invalid_request(failure)),
+        _ => None,
+    }
+}
