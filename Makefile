@@ -25,7 +25,7 @@ export PYTHONDONTWRITEBYTECODE :=
 test slow sample check-changed: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test programs slow sample check check-changed lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site dist lock clean
+.PHONY: help run hnsw models test programs slow sample check check-changed lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site dist lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -85,10 +85,12 @@ lint: $(VENV)/.installed-dev ## check formatting and the rules for the source
 	$(BIN)/ruff format --check .
 	$(PYTEST) -q -m tidy tests/tidy
 
-types: $(VENV)/.installed-dev ## run mypy in strict mode, for Linux and macOS
+types: types-native ## run mypy in strict mode, for this system and for macOS
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin mq9 broker_node meta_service
+
+types-native: $(VENV)/.installed-dev ## run mypy only for this system, as CI does
 	$(BIN)/mypy
 	$(BIN)/mypy docs/examples/support-desk/*.py
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin mq9 broker_node meta_service
 
 format: $(VENV)/.installed-dev ## fix lint errors and format the code
 	$(BIN)/ruff check --fix .

@@ -18,7 +18,8 @@ from tests.interop.programs import NATS_CLI, PROGRAMS, Program, prepare
 
 # The tools for the chart are first, because in CI the tests with real clusters need them while the others are built.
 COMMON = (CHECK, *HELMS, *sdks.PROGRAMS.values())
-ALL = (*COMMON, sdks.RUST_PACKAGE, sdks.JAVA_PACKAGE, NATS_CLI, *PROGRAMS)
+# Builds of Cargo wait for each other, so other programs stand between them.
+ALL = (*COMMON, sdks.JAVA_PACKAGE, sdks.RUST_PACKAGE, NATS_CLI, *PROGRAMS)
 
 
 def build(program: Program) -> str:

@@ -124,7 +124,7 @@ LANGUAGES: Final = ("python", *PROGRAMS)
 # Behaviours that a client does not have, with the reason. The table of the suite shows them.
 EXCEPTIONS: Final[dict[str, dict[str, str]]] = {
     "rust": {
-        "P5": "async-nats repeats all requests after an error of the server, also the one that has caused it",
+        "P5": "the client repeats all requests after an error of the server, also the one that has caused it",
     },
     "go": {"S29": "`Snapshot` is a field, so the client cannot see whether the function has read it, and assumes that it has"},
     "js": {

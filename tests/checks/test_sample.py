@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from tests.checks.test_parallel import run
-from tests.support.sample import PAIRWISE_CASES_MAX, Case, sample
+from tests.support.sample import CASES_MAX, PAIRWISE_CASES_MAX, Case, sample
 
 
 def matrix(*sizes: int, function: str = "test") -> list[Case]:
@@ -40,6 +40,27 @@ def test_matrix_with_too_many_pairs_keeps_each_value() -> None:
     rows = PAIRWISE_CASES_MAX // 3 + 1
     selected = sample(matrix(rows, 3))
     assert (len(selected), len(columns(selected, 0)), len(columns(selected, 1))) == (rows, rows, 3)
+
+
+@pytest.mark.parametrize("name", CASES_MAX)
+def test_expensive_test_exists_and_keeps_different_values(name: str) -> None:
+    path, _, function = name.partition("::")
+    assert f"def {function}" in (Path(__file__).parents[2] / path).read_text()
+    selected = sample(Case(f"{path}::{function}[{values}]", values) for values in product(range(8), repeat=2))
+    assert len(selected) == len(columns(selected, 0)) == len(columns(selected, 1)) == CASES_MAX[name]
+
+
+@pytest.mark.slow
+def test_each_test_is_in_one_lane(tmp_path: Path) -> None:
+    tests = "@pytest.mark.real_cluster\ndef test_cluster(): pass\ndef test_plain(): pass\n"
+    (tmp_path / "tests/cli").mkdir(parents=True)
+    (tmp_path / "tests/cli/test_cli.py").write_text("import pytest\n@pytest.mark.real_cluster\ndef test_command(): pass\n")
+
+    def selected(lane: str) -> set[str]:
+        done = run(tmp_path, tests, "-p", "tests.support.levels", "--collect-only", "-q", "--sample", f"--lane={lane}")
+        return {line.partition("::")[2] for line in done.stdout.splitlines() if "::" in line}
+
+    assert (selected("clusters"), selected("rest")) == ({"test_cluster"}, {"test_plain", "test_command"})
 
 
 def test_other_functions_have_no_effect() -> None:

@@ -15,7 +15,8 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -171,13 +172,43 @@ def prepare(program: Program) -> list[str]:
     if reason:
         pytest.skip(f"{program.name}: {reason}")
     build = directory(program)
-    build.mkdir(parents=True, exist_ok=True)
     directories = {"build": str(build), "source": str(build / "source")}
-    with (build / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with _locked(build):
         if not (build / "done").exists():
-            _build(program, build, directories)
+            with _shared_crates(build / "target") if "cargo" in program.tools else nullcontext():
+                _build(program, build, directories)
     return [word.format(**directories) for word in program.command]
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@contextmanager
+def _shared_crates(target: Path) -> Iterator[None]:
+    """A build of Cargo starts with the dependencies that earlier builds have compiled, and adds its own.
+
+    They are copied, because Cargo would confuse two versions of our crate in one target directory.
+    """
+    shared, unfinished = cache() / "crates" / "debug", cache() / "crates" / "unfinished"
+    with _locked(shared.parent):
+        if shared.exists():
+            shutil.copytree(shared, target / "debug", dirs_exist_ok=True)
+        yield
+        if (target / "debug").exists():
+            shutil.rmtree(unfinished, ignore_errors=True)
+            shutil.copytree(target / "debug", unfinished, ignore=_own_artifacts)
+            shutil.rmtree(shared, ignore_errors=True)
+            unfinished.rename(shared)
+
+
+def _own_artifacts(folder: str, names: list[str]) -> list[str]:
+    """Our crates, and their test programs, which are the files without a suffix in `deps`."""
+    return [name for name in names if "mq9" in name or name == "incremental" or (folder.endswith("deps") and "." not in name)]
 
 
 def _build(program: Program, build: Path, directories: dict[str, str]) -> None:

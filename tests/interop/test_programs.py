@@ -55,6 +55,16 @@ def test_unreachable_registry_skips_the_test(tmp_path: Path, output: str) -> Non
         prepare(failing(tmp_path, output))
 
 
+@pytest.mark.skipif(shutil.which("cargo") is None, reason="cargo is not installed")
+def test_cargo_gets_earlier_dependencies_but_not_our_crate(tmp_path: Path) -> None:
+    (tmp_path / "folder").mkdir()
+    script = "mkdir -p ../target/debug/deps; cd ../target/debug/deps; ls >{build}/found; touch libring.rlib libmq9.rlib steps-1"
+    program = Program("a client", "folder", ("cargo",), build=(("sh", "-c", script),), command=("{build}/found",), root=tmp_path)
+    for version, expected in enumerate(("", "libring.rlib\n")):
+        (tmp_path / "folder" / "lib.rs").write_text(str(version))
+        assert Path(prepare(program)[0]).read_text() == expected
+
+
 def test_fetching_is_repeated(tmp_path: Path) -> None:
     """A registry that fails for a moment does not skip the tests."""
     (tmp_path / "folder").mkdir()

@@ -1,26 +1,41 @@
 """Selects tests for the checks that do not run all of them. CONTRIBUTING.md says when to use which.
 
 pytest --sample                 the fixed set that CI runs
+pytest --lane clusters|rest     one of the two parts that CI runs side by side
 pytest --changed-since BASE     the tests that the changes since this commit can affect
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable
+from pathlib import Path
+from typing import Final
 
 import pytest
 
 from tests.support.changes import Change, changed_files
 from tests.support.sample import Case, sample
 
+# All real clusters in a row would take longer than the rest of CI. These folders have no chaos tests.
+CLUSTERS_OF_THE_REST: Final = ("tests/cli/", "tests/integrations/", "sdk/")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample", nargs="?", const="", metavar="IGNORED", help="run the fixed set that CI runs")
+    parser.addoption("--lane", choices=("clusters", "rest"), help="run one of the two parts that CI runs side by side")
     parser.addoption("--changed-since", metavar="BASE", help="run the tests that the changes since this commit can affect")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The lane of the clusters saves the import of all agent frameworks. None lets pytest decide."""
+    if config.getoption("lane") != "clusters":
+        return None
+    return any(collection_path == config.rootpath / folder for folder in CLUSTERS_OF_THE_REST) or None
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has selected tests by their marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    lane = config.getoption("lane")
     tests = {item: _case(item) for item in items}
     if config.getoption("sample") is not None:
         selected = sample(tests.values())
@@ -28,9 +43,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         change = Change(config.rootpath, changed_files(config.rootpath, base))
         selected = {test for test in tests.values() if change.affects(test.path, test.language)}
     else:
-        return
-    config.hook.pytest_deselected(items=[item for item in items if tests[item] not in selected])
-    items[:] = [item for item in items if tests[item] in selected]
+        selected = set(tests.values())
+    kept = {item for item in items if tests[item] in selected and lane in (None, _lane(item))}
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
+
+
+def _lane(item: pytest.Item) -> str:
+    is_cluster = item.get_closest_marker("real_cluster") is not None
+    return "clusters" if is_cluster and not item.nodeid.startswith(CLUSTERS_OF_THE_REST) else "rest"
 
 
 def _case(item: pytest.Item) -> Case:

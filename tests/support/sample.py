@@ -1,4 +1,4 @@
-"""The fixed set of slow tests that CI runs: every test function, with its large parameter matrix reduced pairwise.
+"""The fixed set of slow tests that CI runs: every test function, with fewer cases if it has many, or expensive ones.
 
 The cases of a function depend only on this function. The constants below set the size of the set.
 """
@@ -15,6 +15,49 @@ WHOLE_CASES_MAX: Final = 20  # a function with more cases keeps each pair of par
 PAIRWISE_CASES_MAX: Final = 400  # a function whose pairs need more cases keeps each single value
 LANGUAGES_MAX: Final = 2  # for one conformance test: the reference, and others that the name of the test selects
 REFERENCE_LANGUAGE: Final = "python"
+# Each case of these tests takes seconds. A file or a function, and the number of cases that each of its functions keeps.
+CASES_MAX: Final = {
+    # The same check with other random input.
+    "tests/cluster/test_full_disks.py::test_no_full_disk_loses_changes_or_blocks_deletions": 1,
+    "tests/cluster/test_restores.py::test_no_older_meta_service_loses_acknowledged_changes": 1,
+    "tests/cluster/test_simulation.py::test_no_schedule_loses_acknowledged_changes": 1,
+    "tests/cluster/test_slow_links.py::test_each_copy_ends_under_faults_that_repeat": 1,
+    "tests/cluster/test_storage_faults.py::test_no_storage_fault_loses_acknowledged_changes": 1,
+    "tests/features/schedules/test_year.py": 1,
+    "tests/mailbox/tasks/test_wait_model.py": 3,
+    "tests/mixed/test_programs.py": 1,
+    "tests/protocols/amqp/differential/test_recorded.py": 2,
+    "tests/protocols/mqtt/test_lost_replies.py": 4,
+    # Positive controls, which test the tests.
+    "tests/bench/test_lockstep.py": 1,
+    "tests/cluster/test_simulation.py::test_simulation_detects_a_removed_rule": 1,
+    "tests/storage/test_power_cut.py::test_replay_finds_losses": 1,
+    # The same check with another framework or client. Other functions select other ones.
+    "sdk/conformance/test_scripted_workers.py::test_late_end_of_a_stopped_function": 2,
+    "sdk/conformance/test_sigterm.py": 2,
+    "tests/integrations/frameworks/test_adapters.py": 2,
+    "tests/integrations/frameworks/test_adapters.py::test_agent_in_a_cluster": 1,
+    "tests/integrations/frameworks/test_adapters.py::test_agent_in_a_tenant": 1,
+    "tests/integrations/frameworks/test_adapters.py::test_another_agent_is_a_subtask": 1,
+    "tests/integrations/frameworks/test_approval_channels.py": 5,
+    "tests/integrations/frameworks/test_evicted_history.py": 1,
+    "tests/integrations/frameworks/test_manual.py::test_research_agent": 1,
+    "tests/interop/test_browser.py": 2,
+    "tests/interop/test_clients.py::test_clients_reconnect_with_a_new_token": 1,
+    "tests/protocols/kafka/test_audit.py": 1,
+    "tests/protocols/mqtt/test_clients.py::test_mqtt_js_works_as_a_device": 2,
+    # The same check with other settings.
+    "tests/chaos/test_disk.py": 3,
+    "tests/cli/test_backup.py::test_backup_in_a_store_that_saves_what_it_receives": 1,
+    "tests/cli/test_nats_credentials.py": 2,
+    "tests/cli/test_restore_merge.py::test_cluster_is_restored_into_another_size": 1,
+    "tests/client/test_programs.py": 4,
+    "tests/cluster/test_reshaping.py::test_crash_at_each_step_loses_nothing": 6,
+    "tests/deploy/test_docker_run.py": 1,
+    "tests/examples/test_examples.py::test_example_without_a_broker_fails_with_one_error": 2,
+    "tests/registry/test_multilingual.py::test_agents_are_found_in_other_languages": 1,
+    "tests/storage/test_power_cut.py::test_power_cut_keeps_acknowledged_commits": 2,
+}
 
 
 class Case(NamedTuple):
@@ -53,6 +96,9 @@ def _in_languages(matrix: list[Case], count: int) -> list[Case]:
 
 
 def _reduced(matrix: list[Case]) -> list[Case]:
+    count = CASES_MAX.get(matrix[0].function) or CASES_MAX.get(matrix[0].path)
+    if count and len(matrix) > count:
+        return _cover(matrix, strength=1)[:count]
     if len(matrix) <= WHOLE_CASES_MAX or len(matrix[0].values) < 2:
         return matrix
     pairwise = _cover(matrix, strength=2)
