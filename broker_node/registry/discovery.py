@@ -188,7 +188,7 @@ class Discovery:
         """Add to an agent why it matches, if the client requested this."""
         engine = self._background.engine
         if params.explain and params.query and engine is not None:
-            card = flatten(view.agent.name, msgspec.json.decode(view.registration.body))
+            card = flatten(view.agent.name, msgspec.json.decode(view.registration.body), view.registration.tenant_prefix)
             view.match = engine.explain(params.query, view.agent.doc, card)
 
     def view(self, agent: Agent, score: float, params: DiscoverParams) -> AgentView | None:

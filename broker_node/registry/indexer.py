@@ -308,7 +308,9 @@ class Indexer:
     def _read_card(self, key: bytes) -> CardText | None:
         """The texts of a stored agent, or None if the agent does not exist any more."""
         registration = read_registration(self._store, key)
-        return flatten(registration.name, msgspec.json.decode(registration.body)) if registration is not None else None
+        if registration is None:
+            return None
+        return flatten(registration.name, msgspec.json.decode(registration.body), registration.tenant_prefix)
 
     def _read_vectors(self, key: bytes) -> VectorRecord:
         row = self._store.get(Table.AGENT_VECTOR, key)

@@ -121,7 +121,7 @@ async def _with_registered_names(client: Client, decisions: list[Decision]) -> l
             return spellings[label.casefold()]
         if label.endswith("*") and (group := {name for name in names if name.startswith(label[:-1])}):
             return group
-        if not await client.agent_discover(name=label, status="any", limit=1):
+        if not (await client.command("AGENT.DISCOVER", fields={"name": label, "status": "any", "limit": 1}))["agents"]:
             advice = "".join(f"; did you mean {name!r}?" for name in get_close_matches(label, names, n=1))
             raise error("INVALID_REQUEST", reason=f"line {line} expects the agent {label!r}, which is not registered{advice}")
         names.add(label)

@@ -20,7 +20,7 @@ from broker_node.registry.fit.calibration import Calibration
 from broker_node.registry.fit.outline import Ability
 from broker_node.registry.fit.query import Evidence
 from broker_node.registry.fit.verdicts import score_of_coverage
-from broker_node.registry.fit.words import PAIR_WEIGHT, coverage, pairs, phrase, terms, weight
+from broker_node.registry.fit.words import PAIR_WEIGHT, coverage, pairs, phrase, stems, terms, verb_of, weight
 from broker_node.registry.language import is_english
 from broker_node.registry.tokenizer import WordPiece
 
@@ -30,6 +30,7 @@ WORDS_BONUS_MAX: Final = 0.4
 WORDS_HALF_WEIGHT: Final = 2.5
 EXAMPLES_HANDICAP: Final = 0.095  # examples are requests, so they are nearer to any request than a description is
 EXAMPLES_FOR_HANDICAP: Final = 5  # a card with fewer gets a part of it
+OTHER_VERB_HANDICAP: Final = 0.06  # in place of the bonus for words
 NAMED_BONUS: Final = 0.5  # the request is the name of a skill, or one of its examples
 
 
@@ -40,10 +41,17 @@ class Wanted(NamedTuple):
     pairs: set[int]
     phrase: int
     is_english: bool
+    verb: str
 
     @classmethod
     def of(cls, text: str) -> Wanted:
-        return cls(terms=terms(text), pairs=pairs(text), phrase=phrase(text), is_english=is_english(text, _vocabulary()))
+        return cls(
+            terms=terms(text),
+            pairs=pairs(text),
+            phrase=phrase(text),
+            is_english=is_english(text, _vocabulary()),
+            verb=verb_of(text),
+        )
 
 
 @lru_cache(maxsize=1)
@@ -90,7 +98,19 @@ def _common(wanted: Wanted, ability: Ability, description: Ability) -> frozenset
     return frozenset((wanted.terms & ability.terms) | (wanted.terms & description.terms))
 
 
+def _shares_only_the_object(wanted: Wanted, ability: Ability) -> bool:
+    """One common noun makes short texts similar: "Refunds an order" is near to "ship an order", and to "order a pizza"."""
+    verb = wanted.verb
+    is_partial = not wanted.terms.isdisjoint(ability.terms) and not wanted.terms <= ability.terms
+    if not (verb and is_partial) or len(ability.rows) > 1:
+        return False
+    is_noun_there = not ability.pairs.isdisjoint(pairs(f"a {verb}\nan {verb}"))
+    return is_noun_there or stems(verb).isdisjoint(ability.terms)
+
+
 def _bonus(wanted: Wanted, ability: Ability) -> float:
+    if _shares_only_the_object(wanted, ability):
+        return -OTHER_VERB_HANDICAP
     common = weight(wanted.terms & ability.terms)
     if wanted.is_english:
         common += PAIR_WEIGHT * len(wanted.pairs & ability.pairs)

@@ -45,8 +45,13 @@ def is_equal(best: Evidence, other: Evidence) -> bool:
 
 
 def ranked(matches: Iterable[Match]) -> list[Match]:
-    """Best first."""
-    return sorted(matches, key=lambda each: (-each.evidence.score, -len(each.evidence.words), each.candidate.name))
+    """Best first. Among equal agents, one that has the direction of the request ("into French") is the best."""
+    result = sorted(matches, key=lambda each: (-each.evidence.score, -len(each.evidence.words), each.candidate.name))
+    for place, (_, other) in enumerate(result):
+        best = result[0].evidence
+        if any(">" in word for word in other.words - best.words) and is_equal(best, other):
+            return [result.pop(place), *result]
+    return result
 
 
 def fitting(query: FitQuery, matches: list[Match]) -> list[Match]:

@@ -21,7 +21,8 @@ from broker_node.registry.tokenizer import VOCABULARY_PATH
 COMMON_RANK: Final = 30  # more frequent words have no weight
 RARE_RANK: Final = 30_000  # of a word that the vocabulary lacks; it has the weight 1
 PAIR_WEIGHT: Final = 0.25  # of two words in the same order, and of a direction
-_FIRST_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
+_FIRST_SHORT_ORDER: Final = re.compile(r"(?:please )?(\w+) (?:an?|the|this|these|my|our)(?: \S+){1,3}", re.IGNORECASE)
+_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
 _DIRECTION: Final = re.compile(r"\b(?:in)?(to|from) (\w+)", re.IGNORECASE)
 _WORD: Final = re.compile(r"[^\W_]+")
 # Frequent in requests and cards, but not in the books from which the vocabulary is.
@@ -52,6 +53,12 @@ def pairs(text: str) -> set[int]:
     """Hashes of the neighbouring words in each line. Stop words count, as in "how much"."""
     lines = map(_WORD.findall, text.casefold().splitlines())
     return {crc32(" ".join(pair).encode()) for words in lines for pair in pairwise(words)}
+
+
+def verb_of(text: str) -> str:
+    """The first word of a short order such as "sign a contract"; empty for other texts, and for a verb such as "get"."""
+    order = _SHORT_ORDER.fullmatch(text)
+    return order[1] if order and weight(stems(order[1])) else ""
 
 
 def weight(words: Iterable[str]) -> float:

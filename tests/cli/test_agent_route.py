@@ -1,0 +1,87 @@
+"""`mq9 agent route`, its files, and the commands that send to a capability."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from secrets import token_hex
+
+import pytest
+
+from mq9.cli.labelled_requests import is_file, parse
+from tests.cli.conftest import Cli
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'request,agent\n"pay, now",payments\nfly,\n',
+        "\ufeffsep=;\r\nMy tests\r\n\r\nExpected Agent ;Note; Query\r\n payments;x;pay, now\r\n;;\r\n;;fly",
+        'Requests\tAgent\n# payments\n"pay,\nnow" \tpayments\nRequests\tAgent\nfly\t\n',
+        '{"request": "pay, now", "agent": "payments"}\n\n{"Text": "fly", "expected": null}\n',
+        '[{"request": "pay, now",\n"agents": ["payments"]},\n{"request": "fly", "agent": ""}]',
+    ],
+)
+def test_forms_of_a_file_give_the_same_requests(text: str) -> None:
+    assert [row[1:] for row in parse(text)] == [("pay, now", ("payments",)), ("fly", ())]
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("pay,payments", "no header"),
+        ("request,agent\n", "no requests"),
+        ("request,agent,Agent\na,b,c", "column agent twice"),
+        ("request,agent\npay, now,payments", "line 2 has 3 of 2 columns"),
+        ("request,agent\n\npay;payments", "line 3 has 1 of 2 columns"),
+        ('request,agent\n"pay,payments\nfly,', "line 2 has a wrong quotation mark"),
+        ("request,agent\n,payments", "line 2 needs a request"),
+        ('{"request": "a", "agent": null}\n{"request": "b", "agnet": "c"}', "line 2 needs the fields"),
+        ('{"request": "a", "agent": null}\n{"request', "line 2 is not JSON"),
+        ('{"request": "a", "agent": true}', "agent in line 1"),
+    ],
+)
+def test_wrong_file_names_line_and_cause(text: str, reason: str) -> None:
+    with pytest.raises(ValueError, match=reason):
+        parse(text)
+
+
+def test_missing_file_is_not_taken_for_a_task() -> None:
+    assert [is_file(text) for text in ("missing.CSV", "convert sales.csv", "tests", "x" * 999)] == [True, False, False, False]
+
+
+@pytest.fixture
+def team(cli: Cli) -> Iterator[str]:
+    """The tag of two agents, with which their names begin."""
+    tag = f"t{token_hex(2)}"
+    agents = {f"{tag}.tuner": "Tunes old pianos", f"{tag}.baker": "Bakes rye bread"}
+    for name, description in agents.items():
+        cli.ok("agent", "register", name, "-d", description, "--tag", tag)
+    yield tag
+    for name in agents:
+        cli.ok("agent", "unregister", name)
+
+
+@pytest.mark.slow
+def test_dry_run_and_sending_agree(cli: Cli, team: str) -> None:
+    agent, options = f"{team}.tuner", ("tune a piano", "--capability", "--agent-tag", team)
+    assert cli.ok("agent", "route", "tune a piano", "-t", team).lines[0].split("\t")[::2] == [agent, "chosen"]
+    refused = cli("agent", "route", "book a flight", "-t", team, "--json")
+    assert (refused.code, [each["verdict"] for each in refused.json["candidates"]]) == (5, ["below_threshold"] * 2)
+    assert cli.ok("send", *options, stdin="x").lines == [f"1 {agent}"]
+    for verb in ("submit", "submit-many"):
+        assert cli.ok("task", verb, *options, stdin="x").out.startswith(f"{agent}/")
+    assert cli("send", *options, "--min-confidence", "100%", stdin="x").code == 5
+    assert "need --capability" in cli("send", agent, "x", "--min-confidence", "0").err
+
+
+@pytest.mark.slow
+def test_file_gives_accuracy_and_confusions(cli: Cli, team: str, tmp_path: Path) -> None:
+    file = tmp_path / "requests.csv"
+    file.write_text(f"request,agent\ntune a piano,{team}.Tuner\nbake bread,{team}.tuner\nbook a flight,None\nbake rye,{team}.*")
+    done = cli("agent", "route", str(file), "-t", team, "--json", "--min-accuracy", "0.8")
+    assert (done.code, done.json["accuracy"]) == (1, 0.75)
+    confusion = {"expected": [f"{team}.tuner"], "agent": f"{team}.baker", "count": 1, "requests": ["bake bread"]}
+    assert done.json["confusions"] == [confusion]
+    misspelled = cli("agent", "route", "-", "-t", team, stdin=f"request,agent\nbake bread,{team}.bakr")
+    assert f"line 2 expects the agent '{team}.bakr', which is not registered; did you mean '{team}.baker'?" in misspelled.err

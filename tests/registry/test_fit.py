@@ -1,0 +1,181 @@
+"""Which agents fit a description, with a model for tests and without a model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from broker_node.registry.clients import Registrant
+from broker_node.registry.embedding import NotReady, Vectors, unit
+from broker_node.registry.fit.query import FITTING_MAX, Fit, FitQuery
+from broker_node.registry.flatten import SKILL_TEXTS_MAX, flatten
+from broker_node.registry.records import pack
+from broker_node.registry.vector_records import SpaceVectors, VectorRecord, unpack_vectors
+from broker_node.registry.visibility import PUBLIC, Patterns, Rule
+from broker_node.storage.interface import Batch, Table
+from mq9.access.tenants import Names
+from mq9.errors import Mq9Error
+from tests.registry.broker import RegistryBroker, WordModel
+from tests.registry.conftest import MakeBroker
+
+pytestmark = pytest.mark.slow
+
+REFUND = "refunds damaged orders"
+
+
+class NarrowModel(WordModel):
+    """Unrelated texts have a cosine of 0.9."""
+
+    def embed(self, texts: list[str], *, query: bool = False) -> Vectors:
+        return unit(super().embed(texts) + 3 * np.eye(1, self.dimensions))
+
+
+class LateModel(WordModel):
+    """It is not ready for texts that contain `late`."""
+
+    late: str | None = None
+
+    def embed(self, texts: list[str], *, query: bool = False) -> Vectors:
+        if self.late is not None and any(self.late in text for text in texts):
+            raise NotReady("the service is slow")
+        return super().embed(texts)
+
+
+def fit(broker: RegistryBroker, text: str, **fields: Any) -> Fit:
+    results: list[tuple[Mq9Error | None, Fit]] = []
+    broker.registry.fit(FitQuery(text, **fields), lambda *result: results.append(result))
+    broker.loop.run_until(lambda: bool(results))
+    if results[0][0] is not None:
+        raise results[0][0]
+    return results[0][1]
+
+
+def fitting(broker: RegistryBroker, text: str, **fields: Any) -> set[str]:
+    return {each.name for each in fit(broker, text, **fields).fitting}
+
+
+@pytest.fixture(params=["model", "narrow model", "failed model", "no model"])
+def shop(request: pytest.FixtureRequest, make_broker: MakeBroker) -> RegistryBroker:
+    model = NarrowModel(512) if request.param == "narrow model" else WordModel(512)
+    model.broken = request.param == "failed model"
+    broker = make_broker(None if request.param == "no model" else model)
+    broker.register("anna", description=REFUND)
+    broker.register("shipping", description="ships heavy bulky orders abroad", tags=["eu"])
+    return broker
+
+
+def test_one_common_word_is_not_enough(shop: RegistryBroker) -> None:
+    assert fitting(shop, REFUND) == {"anna"}
+    assert [each.verdict for each in fit(shop, "bake pizza for orders").candidates] == ["below_threshold"] * 2
+    assert fitting(shop, "?") == set()
+
+
+def test_caller_sets_the_threshold(shop: RegistryBroker) -> None:
+    assert fitting(shop, REFUND, min_confidence=1) == set()
+    text = f"{REFUND} heavy bulky"
+    found = [each["name"] for each in shop.discover(semantic=text, min_score=None)["agents"]]
+    assert [each.name for each in fit(shop, text, min_confidence=0).fitting] == found == ["anna", "shipping"]
+
+
+def test_offline_or_forbidden_agent_sets_the_bar(shop: RegistryBroker) -> None:
+    shop.call("report", {"name": "anna", "status": "offline"})
+    recipients = PUBLIC.within(Rule(Patterns.of(["shipping"]), Patterns(), is_for_mailboxes=True))
+    best, other = fit(shop, REFUND, min_confidence=0.001, recipients=recipients).candidates
+    assert (best.name, best.verdict, best.is_available, best.is_permitted) == ("anna", "fits", False, False)
+    assert (other.verdict, other.is_available, other.is_permitted) == ("less_fit", True, True)
+
+
+def test_hidden_filtered_and_revoked_agents_do_not_exist(shop: RegistryBroker) -> None:
+    hidden = fit(shop, REFUND, visibility=PUBLIC.within(Rule(Patterns.of([">"]), Patterns.of(["anna"]))))
+    filtered = fit(shop, REFUND, tags=frozenset(["eu"]))
+    shop.call("report", {"name": "anna", "state": "revoked"})
+    revoked = fit(shop, REFUND)
+    shop.call("unregister", {"name": "anna"})
+    assert hidden == filtered == revoked == fit(shop, REFUND)
+    assert not hidden.fitting
+
+
+def test_usable_agent_survives_among_many_equal_ones(shop: RegistryBroker) -> None:
+    results = [shop.send("register", {"name": f"r{number}", "description": REFUND}) for number in range(100)]
+    shop.loop.run_until(lambda: all(results))
+    recipients = PUBLIC.within(Rule(Patterns.of(["r77"]), Patterns(), is_for_mailboxes=True))
+    answers = [fitting(shop, REFUND, recipients=recipients, preferred="r13", seed=str(seed)) for seed in range(15)]
+    assert {len(names) for names in answers} == {FITTING_MAX}
+    assert set.intersection(*answers) >= {"r77", "r13"}
+    assert len(set.union(*answers)) == 101
+
+
+def test_replaced_card_counts_at_once(shop: RegistryBroker) -> None:
+    assert fitting(shop, REFUND) == {"anna"}
+    shop.register("anna", description="bakes pizza")
+    assert fitting(shop, REFUND) == set()
+
+
+@pytest.mark.parametrize("late", ["", "anna"], ids=["model", "card"])
+def test_no_answer_while_vectors_are_missing(make_broker: MakeBroker, late: str) -> None:
+    model = LateModel(512)
+    broker = make_broker(model)
+    broker.register("shipping", description="ships damaged orders")
+    model.late = late
+    broker.register("anna", description=REFUND)
+    with pytest.raises(Mq9Error) as raised:
+        fit(broker, REFUND)
+    assert raised.value.code == "UNAVAILABLE"
+    model.late = None
+    broker.run_until_indexed()
+    assert fitting(broker, REFUND) == {"anna"}
+
+
+def test_prefix_of_a_tenant_is_not_embedded(make_broker: MakeBroker, model: WordModel) -> None:
+    broker = make_broker(model)
+    results: list[object] = []
+    body = b'{"name": "acme.anna", "description": "refunds"}'
+    broker.registry.register(body, lambda failure, *_: results.append(failure), Registrant(names=Names("acme.")))
+    broker.loop.run_until(lambda: bool(results))
+    broker.run_until_indexed()
+    broker.restart()
+    broker.run_until_indexed()
+    assert (results, model.texts) == ([None], ["anna: refunds"])
+
+
+def many_skills(count: int) -> list[dict[str, Any]]:
+    """They have this many texts. The last one is about a refund."""
+    examples = [*(f"sample {number}" for number in range(20)), REFUND]
+    return [*({"name": f"tool {number}"} for number in range(count - 22)), {"name": "last", "examples": examples}]
+
+
+def test_every_example_counts_up_to_a_loud_limit(make_broker: MakeBroker) -> None:
+    broker = make_broker(WordModel(256))
+    broker.register("office", skills=many_skills(SKILL_TEXTS_MAX))
+    broker.run_until_indexed()
+    assert [each.skill for each in fit(broker, f"{REFUND} now").fitting] == ["last"]
+    assert broker.discover(semantic=REFUND, mode="semantic")["agents"][0]["score"] > 0.99
+    with pytest.raises(Mq9Error, match="more than 1024 skills and examples"):
+        broker.register("office", skills=many_skills(SKILL_TEXTS_MAX + 1))
+
+
+def test_long_descriptions_do_not_hide_later_examples() -> None:
+    skills = [{"name": f"s{number}", "description": f"{number} " * 4000, "examples": f"case {number}"} for number in range(50)]
+    card = flatten("a", {"skills": skills, "examples": ["of the agent"]})
+    assert [each.examples for each in card.skills[-2:]] == [("case 49",), ("of the agent",)]
+
+
+def test_32_stored_vectors_are_completed_once(make_broker: MakeBroker) -> None:
+    """Release 0.6 has stored no more."""
+    model = WordModel(256)
+    broker = make_broker(model)
+    broker.register("office", skills=many_skills(99))
+    broker.run_until_indexed()
+    key, batch = broker.registry.find("office").key, Batch()
+    (stored,) = unpack_vectors(key, broker.store.get(Table.AGENT_VECTOR, key)).spaces
+    first = SpaceVectors.of(stored.space, stored.digests, stored.vectors()[:32])
+    batch.put(Table.AGENT_VECTOR, key, pack(key, VectorRecord((first,))))
+    broker.store.commit(batch)
+    for embedded in (68, 0):
+        model.texts.clear()
+        broker.restart()
+        broker.run_until_indexed()
+        assert len(model.texts) == embedded
+        assert fitting(broker, f"{REFUND} now") == {"office"}

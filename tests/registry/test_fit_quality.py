@@ -1,0 +1,72 @@
+"""Which agents fit with the default model. `python -m bench.routing` measures all labelled requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from bench.local_registry import LocalRegistry
+from bench.routing import fleets, with_mq9
+from broker_node.registry.embedder import Embedder
+from broker_node.registry.fit.query import FitQuery
+from broker_node.registry.multilingual import LocalModel
+from mq9.clock import SystemClock
+from mq9.settings import Settings
+
+pytestmark = pytest.mark.slow
+
+FRENCH = "Translates French contracts into English"
+SMALL_FLEETS = [
+    ({"weather": "Forecasts rain and temperature"}, {"will it snow tomorrow": "weather", "book a flight to Rome": ""}),
+    ({"refunds": "Refunds an order"}, {"order a pizza": "", "reimburse an order": "refunds"}),
+    ({"translator": FRENCH}, {"sign a contract": "", "translate a letter": "translator"}),
+    ({"shipping": "Ships parcels from the warehouse"}, {"refund an order": "", "order a pizza": ""}),
+    (
+        {"translator": FRENCH, "payments": "Pays invoices and transfers money to suppliers"},
+        {"translate a contract": "translator", "settle this bill from our vendor": "payments", "reset my password": ""},
+    ),
+    (
+        {"translator": FRENCH, "anna": FRENCH, "back": "Translates English contracts into French"},
+        {"translate a French contract into English": "anna translator", "translate into French": "back"},
+    ),
+    (
+        {"refunds": "Refunds an order", "returns": "Refunds orders of customers", "cancel": "Cancels an order"},
+        {"refund an order": "refunds returns"},
+    ),
+    (
+        {"weather.berlin": "Forecasts rain", "weather.paris": "Forecasts rain"},
+        {"rain in Paris": "weather.paris", "will it rain": "weather.berlin weather.paris"},
+    ),
+    ({"weather": "An assistant", "payments": "An assistant"}, {"rain forecast": "weather"}),
+]
+
+
+@pytest.fixture(scope="module")
+def embedder() -> Iterator[Embedder]:
+    with closing(Embedder(LocalModel(), None, SystemClock())) as shared:
+        yield shared
+
+
+def routes(embedder: Embedder, cards: dict[str, Any], texts: list[str]) -> dict[str, str]:
+    with closing(LocalRegistry(None, Settings(), lambda *_: embedder)) as local:
+        local.register_all([{"name": name, **card} for name, card in cards.items()], outstanding=8)
+        local.wait_until_idle()
+        return {text: " ".join(sorted(each.name for each in local.fit(FitQuery(text)).fitting)) for text in texts}
+
+
+@pytest.mark.parametrize(("descriptions", "expected"), SMALL_FLEETS)
+def test_small_fleet(embedder: Embedder, descriptions: dict[str, str], expected: dict[str, str]) -> None:
+    assert routes(embedder, {name: {"description": text} for name, text in descriptions.items()}, list(expected)) == expected
+
+
+def test_labelled_requests_and_names_of_skills(embedder: Embedder) -> None:
+    fleet = next(fleets())
+    shares = with_mq9(fleet._replace(requests=fleet.requests[::4]), embedder)
+    assert shares["right"] > 0.87
+    assert shares["wrong"] < 0.07
+    assert shares["unfit_delivered"] < 0.25
+    expected = {skill["name"]: name for name, card in fleet.cards.items() for skill in card["skills"]}
+    assert routes(embedder, fleet.cards, list(expected)) == expected
