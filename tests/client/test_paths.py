@@ -54,15 +54,25 @@ async def test_stopping_broker_redirects_a_direct_client(new_server: NewServer) 
 
 
 @pytest.mark.slow
-async def test_name_with_hung_and_dead_ip_addresses(new_server: NewServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_name_with_hung_and_dead_ip_addresses(new_server: NewServer) -> None:
     """A port with a full backlog answers no packet."""
     hung, server = await new_server(), await new_server()
     hung.is_silent = True
     with socket.create_server(("127.0.0.1", 0), backlog=0) as dead, socket.create_connection(dead.getsockname()):
         addresses = [("127.0.0.1", hung.port), dead.getsockname(), ("127.0.0.1", server.port)]
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [(socket.AF_INET, 0, 0, "", each) for each in addresses])
-        async with mq9.connect("balancer.invalid"):
-            assert len(server.logins) == 1
+
+        class Resolving(asyncio.SelectorEventLoop):
+            async def getaddrinfo(self, *_: Any, **__: Any) -> Any:
+                return [(socket.AF_INET, 0, 0, "", each) for each in addresses]
+
+        def connect() -> None:
+            client = mq9.connect("balancer.invalid")
+            with asyncio.Runner(loop_factory=Resolving) as runner:
+                runner.run(client.connect())
+                runner.run(client.close())
+
+        await asyncio.to_thread(connect)
+    assert len(server.logins) == 1
 
 
 async def reply_on_blocking_socket(client: mq9.Client) -> bytes | None:

@@ -32,8 +32,7 @@ from mq9.access.tenants import inbox_prefix
 from mq9.client.data.wire import NO_RESPONDERS, STATUS
 from mq9.client.runtime.background import process_number, run_on
 from mq9.client.runtime.green import log_in_program
-from mq9.client.transport.connect_options import CONNECT_TIMEOUT_S, ConnectOptions
-from mq9.client.transport.dialer import Dialer
+from mq9.client.transport.dialer import CONNECT_TIMEOUT_S, ConnectOptions, Dialer
 from mq9.client.transport.exchange import Exchange
 from mq9.client.transport.link import Link
 from mq9.client.transport.pubsub import Msg, PubSub

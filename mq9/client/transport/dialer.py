@@ -9,11 +9,11 @@ import ssl
 import sys
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any, Final
+from os import PathLike
+from typing import Any, Final, TypedDict
 from weakref import WeakValueDictionary
 
 from mq9.certificates import Files, Renewed, client_tls
-from mq9.client.transport.connect_options import CONNECT_TIMEOUT_S, ConnectOptions
 from mq9.client.transport.credentials import signed_fields
 from mq9.client.transport.link import Link, LinkEvents, NotTlsFirst, Unauthorized
 from mq9.client.transport.paths import Servers
@@ -24,6 +24,7 @@ from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING
 
 log = logging.getLogger("mq9.client")
 
+CONNECT_TIMEOUT_S: Final = 5.0
 GREETING_SHARE: Final = 0.4  # of `connect_timeout_s`; then a load balancer can select another broker
 AT_ONCE: Final = 32  # their handshakes take a twentieth of a second of processor time; servers wait for 2 s
 
@@ -36,6 +37,45 @@ def connecting(url: str = "") -> asyncio.Semaphore:
     Each `url` has its own turns, so that a dead address delays no other one.
     """
     return _turns.setdefault((asyncio.get_running_loop(), url), asyncio.Semaphore(AT_ONCE))
+
+
+class ConnectOptions(TypedDict, total=False):
+    """How to connect. Times are in seconds.
+
+    `credentials` is a `.creds` file, or a file with the seed of an nkey; it needs the package cryptography.
+    `reconnect_attempts` below 0 (the default) means no limit. `tls_ca`, `tls_cert` and `tls_key` are PEM files; the client reads
+    them again when it reconnects, because certificates are renewed. `tls` is an SSLContext, which replaces them. Without all of
+    these, the client trusts the certificates of the operating system if the server requires TLS. When requests wait and no data
+    arrives for `silence_s`, the client sends a PING. If the PONG takes longer than `silence_s` again, the client reconnects.
+
+    With TLS, the client detects a server that expects the handshake first, such as a load balancer that terminates TLS.
+    `tls_first` saves the quarter of a second that this takes. `announced_servers` (or MQ9_ANNOUNCED_SERVERS) says whether the
+    client uses the addresses that brokers announce: "follow", "ignore", or "auto", only if it has dialed a broker directly.
+
+    `key` is the key file of this program for sealed messages, and `agents` the list of public keys; each is a file or its
+    content. Without them, the client uses the variables MQ9_KEY and MQ9_AGENTS.
+    """
+
+    name: str
+    user: str | None
+    password: str | None
+    token: str | None
+    credentials: str | None
+    tls: ssl.SSLContext | None
+    tls_ca: str | None
+    tls_cert: str | None
+    tls_key: str | None
+    tls_hostname: str | None
+    tls_first: bool
+    announced_servers: str | None
+    connect_timeout_s: float
+    reconnect_attempts: int
+    reconnect_delay_s: float
+    silence_s: float
+    inbox_prefix: str
+    tenant: str | None
+    key: str | PathLike[str] | None
+    agents: str | PathLike[str] | None
 
 
 class CredentialsRejected(Forbidden):

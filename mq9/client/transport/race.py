@@ -61,7 +61,7 @@ class Race:
                     return
                 # Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
                 await asyncio.sleep(self._pause_s * random.uniform(0.9, 1.1))
-        except Exception:
+        except Exception:  # `run` raises it
             self._cancel_others()
             raise
         finally:

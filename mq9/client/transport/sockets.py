@@ -60,7 +60,7 @@ async def _connect(family: int, address: Any) -> socket.socket:
     try:
         opened.setblocking(False)
         await asyncio.get_running_loop().sock_connect(opened, address)
-    except BaseException:
+    except BaseException:  # also after a cancellation, the socket must close
         opened.close()
         raise
     return opened
