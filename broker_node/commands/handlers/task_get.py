@@ -96,9 +96,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     head = _head(request, mailbox, task)
     fields = describe(task, head, request.partition.clock)
     if body.why or body.details:
-        fields |= Reasons(request.partition, mailbox, is_receiver=request.is_receiver(mailbox)).fields(Task(task, head))
-        if head.opening.choice is not None:
-            fields["routing"] = visible_routing(request.access, head.opening.choice.routing)
+        fields |= _why(request, mailbox, Task(task, head))
     if body.details:
         fields |= _details(request, mailbox, Task(task, head))
     if body.queue and request.is_receiver(mailbox):
@@ -132,6 +130,14 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
             fields.setdefault("steps", 1)
     store.get_durable(mailbox, task)  # it can be evicted while this scan waits, and must not seem to have no result
     _respond(request, mailbox, task, fields, is_read=not (body.why or body.details))
+
+
+def _why(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
+    """Why the task waits, and why this agent has it."""
+    fields = Reasons(request.partition, mailbox, is_receiver=request.is_receiver(mailbox)).fields(task)
+    if (choice := task.head.opening.choice) is not None:
+        fields["routing"] = visible_routing(request.access, choice.routing)
+    return fields
 
 
 def _counts(head: TaskHead) -> dict[str, int]:

@@ -67,7 +67,6 @@ def parse_need(header: bytes, names: Names, size_bytes: int) -> Need:
         owner=search.owner,
         verified=bool(wanted.verified),
         tags=search.tags,
-        tenant_prefix=names.prefix,
     )
     waits = bool(wanted.wait_for_offline)
     return Need(query, waits_for_offline=waits, route_id=route_id, names=names, options=options, size_bytes=size_bytes)
