@@ -159,7 +159,7 @@ def test_busy_event_loop_does_not_isolate_a_broker(tmp_path: Path, step_s: float
     clock = ManualClock()
     session = lonely_session(tmp_path, clock)
     detector = IsolationDetector(session, PeerStatuses(session.lease_holds, clock), clock, lambda _: None)
-    for _ in range(3 if step_s > 1 else 60):
+    for _ in range(3 if step_s > 1 else 20):
         clock.advance(step_s)
         detector.update()
     assert detector.is_isolated is is_isolated

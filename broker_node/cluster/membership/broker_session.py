@@ -402,8 +402,9 @@ class BrokerSession:
         """Get the present view. A restored service counts revisions again, so a lease could be valid for an older one."""
         known = self._known()  # before the read: the watch can bring newer changes meanwhile
         view = await self.client.view()
-        is_worth_teaching = has_data(self.slots.values()) and not has_data(view.slots)
-        if known is None or not (self._is_ours(view) or is_worth_teaching):
+        # A rebuild must not learn a cluster that never had data.
+        is_taken = has_data(view.slots) or (view.config.is_rebuilding and not has_data(self.slots.values()))
+        if known is None or (not self._is_ours(view) and is_taken):
             self._apply(view)
             return
         view = await self.view_check.teach(self.client, view, known)

@@ -33,6 +33,7 @@ log = logging.getLogger("mq9.cluster")
 # service is three leases old. By then the session has ended (1.6 leases by default), and the slots have other
 # leaders. An election in the meta service takes less time.
 PATIENCE_LEASES: Final = 2.0
+ALONE_PATIENCE_LEASES: Final = 0.7  # without a lease and without any link, no election explains the silence
 STEP_S_MAX: Final = 0.5  # a busy event loop, for example at the start, has not seen what happened meanwhile
 
 
@@ -65,7 +66,8 @@ class IsolationDetector:
             self._true_s = 0.0  # an isolated broker stays isolated: clients that have moved do not return for this
         else:
             self._true_s += passed_s
-            if self._true_s >= PATIENCE_LEASES * self._session.lease_s:
+            is_alone = not (connected or self._session.lease_lasts())
+            if self._true_s >= (ALONE_PATIENCE_LEASES if is_alone else PATIENCE_LEASES) * self._session.lease_s:
                 self._set_isolated(True)
 
     def _count_others(self) -> tuple[int, int]:

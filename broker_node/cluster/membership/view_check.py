@@ -31,10 +31,11 @@ def has_data(slots: Iterable[meta.Slot]) -> bool:
     return any(slot.replicas for slot in slots)
 
 
-def _leave_unused_cluster(store: Store, config: meta.ClusterConfig) -> None:
+def _leave_unused_cluster(store: Store, view: meta.Delta) -> None:
     """Unbind the directory from another cluster that never had data, such as that of empty meta nodes before a rebuild."""
-    cluster_id = read_id(store, CLUSTER_KEY)
-    if cluster_id in (b"", config.cluster_id) or stored_shards(store):
+    cluster_id, config = read_id(store, CLUSTER_KEY), view.config
+    is_established = config.is_rebuilding or has_data(view.slots)
+    if cluster_id in (b"", config.cluster_id) or not is_established or stored_shards(store):
         return
     known = load_view(store)
     if cluster_id == config.founding_id or (known is not None and not has_data(known.shards)):
@@ -56,7 +57,7 @@ class ViewCheck:
     async def at_start(self, client: MetaClient, view: meta.Delta) -> meta.Delta:
         """`teach` with the view on the disk. Also raises INVALID_REQUEST if the disk belongs to another cluster."""
         if self._store is not None:
-            _leave_unused_cluster(self._store, view.config)
+            _leave_unused_cluster(self._store, view)
         cluster_id = read_id(self._store, CLUSTER_KEY) if self._store is not None else b""
         if self._store is None or not cluster_id:
             return await self.teach(client, view, None)
