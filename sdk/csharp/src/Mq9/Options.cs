@@ -3,6 +3,19 @@ using System.Text.Json;
 
 namespace Mq9;
 
+/// <summary>Whether the client uses the addresses that brokers announce: for failover, and to follow its mailboxes.</summary>
+public enum AnnouncedServers
+{
+    /// <summary>Only if the configured address leads directly to a broker, without a load balancer or a tunnel.</summary>
+    Auto,
+
+    /// <summary>Always.</summary>
+    Follow,
+
+    /// <summary>Never.</summary>
+    Ignore,
+}
+
 /// <summary>How to connect.</summary>
 public sealed record ConnectOptions
 {
@@ -12,11 +25,14 @@ public sealed record ConnectOptions
     /// <summary>The deadline for the first connection: 5 s.</summary>
     public TimeSpan ConnectTimeout { get; init => field = Clock.Bounded(value); } = TimeSpan.FromSeconds(5);
 
-    /// <summary>The number of attempts after the connection is lost; unlimited by default, and if it is negative.</summary>
+    /// <summary>The attempts for each address after the connection is lost; unlimited by default, and if negative.</summary>
     public int? ReconnectAttempts { get; init => field = value < 0 ? null : value; }
 
     /// <summary>The pause between these attempts: 250 ms.</summary>
     public TimeSpan ReconnectDelay { get; init; } = TimeSpan.FromMilliseconds(250);
+
+    /// <summary>By default the variable MQ9_ANNOUNCED_SERVERS, or <see cref="AnnouncedServers.Auto"/>.</summary>
+    public AnnouncedServers? AnnouncedServers { get; init; }
 
     /// <summary>If calls wait and no data arrives for this time, the client checks whether the broker responds: 2 s.</summary>
     public TimeSpan Silence { get; init; } = TimeSpan.FromSeconds(2);
@@ -45,6 +61,9 @@ public sealed record ConnectOptions
 
     /// <summary>The name in the certificate of the server, if it is not the host of the URL.</summary>
     public string? TlsHostname { get; init; }
+
+    /// <summary>Requires TLS, and begins its handshake at once. Otherwise the client first waits 250 ms for a greeting.</summary>
+    public bool TlsFirst { get; init; }
 
     /// <summary>Changes the options of each TLS handshake, for example to use a certificate from a store.</summary>
     public Action<SslClientAuthenticationOptions>? Tls { get; init; }

@@ -1,7 +1,5 @@
 using System.Net.Sockets;
-using System.Security.Authentication;
 using System.Text;
-using System.Text.Json.Nodes;
 
 namespace Mq9.Nats;
 
@@ -31,11 +29,10 @@ internal sealed class Connection : ILinkEvents
     private long _nextMoveMs;
     private Task? _opening;
     private Task _running = Task.CompletedTask;
-    private Exception? _lastFailure;
 
     public Connection(string urls, ConnectOptions options, Log log)
     {
-        (_options, _log, _servers) = (options, log, new(urls));
+        (_options, _log, _servers) = (options, log, new(urls) { Policy = Variables.AnnouncedPolicy(options) });
         (_tls, _exchange) = (new(options, _servers), new(options.ReplyPrefix(), _servers, WaitConnectedAsync));
     }
 
@@ -99,18 +96,12 @@ internal sealed class Connection : ILinkEvents
     {
         if (_exchange.IsSuggestion(message))
         {
-            OnSuggestion(Encoding.UTF8.GetString(message.Payload.Span));
+            _ = OnSuggestionAsync(Encoding.UTF8.GetString(message.Payload.Span));
         }
         _exchange.OnMessage(message);
     }
 
-    void ILinkEvents.OnInfo(Server server, ServerInfo info)
-    {
-        if (_link is not { } link || link.Info.Cluster == info.Cluster) // a suggested address can lead somewhere else from here
-        {
-            _servers.OnInfo(server, info);
-        }
-    }
+    void ILinkEvents.OnInfo(Link link) => _servers.OnInfo(link);
 
     void ILinkEvents.OnServerError(string text) => _exchange.OnServerError(text);
 
@@ -139,15 +130,15 @@ internal sealed class Connection : ILinkEvents
     {
         // A mistake in a file is an error also if this server does not ask for it.
         _ = _options.Credentials is { } path ? new Credentials(path) : null;
-        _ = _tls.For(_servers.Round()[0]);
-        using var deadline = CancellationTokenSource.CreateLinkedTokenSource(cancellation, _closing.Token);
-        deadline.CancelAfter(_options.ConnectTimeout);
+        _ = _tls.For(_servers.Configured()[0]);
+        using var canceled = CancellationTokenSource.CreateLinkedTokenSource(cancellation, _closing.Token);
         // A wrong address fails soon, because there are few attempts.
-        var link = await ConnectAsync(Math.Max(1, _options.ReconnectAttempts ?? 1), deadline.Token).ConfigureAwait(false);
+        var race = new Race(_options, _tls, this, _log) { Attempts = Math.Max(1, _options.ReconnectAttempts ?? 1) };
+        var link = await race.RunAsync(_servers.Configured(), others: null, canceled.Token).ConfigureAwait(false);
         if (link is null)
         {
             cancellation.ThrowIfCancellationRequested();
-            throw IsClosed ? ClosedError() : ConnectError(_lastFailure);
+            throw IsClosed ? ClosedError() : ConnectError(race.Failure);
         }
         OnLink(link);
         _running = RunAsync(link);
@@ -172,7 +163,9 @@ internal sealed class Connection : ILinkEvents
                 (link, _isMoving) = (next, false);
                 continue;
             }
-            link = await ConnectAsync(_options.ReconnectAttempts ?? long.MaxValue, _closing.Token).ConfigureAwait(false);
+            var attempts = _options.ReconnectAttempts ?? long.MaxValue;
+            var race = new Race(_options, _tls, this, _log) { Attempts = attempts, IsReconnect = true };
+            link = await race.RunAsync(_servers.Configured(), _servers.AnnouncedAsync(), _closing.Token).ConfigureAwait(false);
             if (link is not null)
             {
                 OnLink(link);
@@ -196,39 +189,39 @@ internal sealed class Connection : ILinkEvents
         }
     }
 
-    private void OnSuggestion(string address)
+    /// <summary>Other clients can publish to the inbox too, so only an announced address counts.</summary>
+    private async Task OnSuggestionAsync(string address)
     {
-        // Other clients can publish to the inbox too.
-        if (Environment.TickCount64 >= _nextMoveMs && _link is { } link && (link.Info.ConnectUrls ?? []).Contains(address)
-            && link.Server.Other(address) is { } server)
+        var link = _link;
+        var announced = await _servers.AnnouncedAsync().ConfigureAwait(false);
+        var server = Array.Find(announced, each => each.Address.Equals(address, StringComparison.OrdinalIgnoreCase));
+        lock (_gate)
         {
-            _nextMoveMs = Environment.TickCount64 + MovePauseMs;
-            _ = Task.Run(() => MoveAsync(link, server));
+            if (link is not null && server is not null && Environment.TickCount64 >= _nextMoveMs)
+            {
+                _nextMoveMs = Environment.TickCount64 + MovePauseMs;
+                _ = Task.Run(() => MoveAsync(link, server));
+            }
         }
     }
 
     /// <summary>Until the other broker has accepted the login, nothing changes for the program.</summary>
     private async Task MoveAsync(Link link, Server server)
     {
-        var next = new Link(server, this) { Predecessor = link.Lost };
-        try
+        var race = new Race(_options, _tls, this, _log);
+        if (await race.RunAsync([server], others: null, _closing.Token).ConfigureAwait(false) is not { } next)
         {
-            using var deadline = CancellationTokenSource.CreateLinkedTokenSource(_closing.Token);
-            deadline.CancelAfter(_options.ConnectTimeout);
-            await next.OpenAsync(_tls, info => ConnectFields(server, info), deadline.Token).ConfigureAwait(false);
-        }
-        catch (Exception failure) // as in ConnectAsync
-        {
-            _log.Verbose($"cannot move to {server}: {failure.Message}");
             return;
         }
+        next.Predecessor = link.Lost;
         lock (_gate)
         {
-            if (_link != link || next.Info.Cluster != link.Info.Cluster)
+            if (_link != link)
             {
                 next.Abort();
                 return;
             }
+            _servers.OnLogin(next);
             next.Write(_exchange.Subscription);
             _isMoving = true;
             (MaxPayload, _link) = (next.Info.MaxPayload ?? Exchange.PayloadBytesMax, next);
@@ -241,6 +234,7 @@ internal sealed class Connection : ILinkEvents
     private void OnLink(Link link)
     {
         MaxPayload = link.Info.MaxPayload ?? Exchange.PayloadBytesMax;
+        _servers.OnLogin(link);
         link.Write(_exchange.Subscription);
         _generation++;
         _link = link;
@@ -270,79 +264,9 @@ internal sealed class Connection : ILinkEvents
         }
     }
 
-    /// <summary>
-    /// The first link that becomes ready. Null after these rounds through all servers, or after the cancellation.
-    /// </summary>
-    private async Task<Link?> ConnectAsync(long rounds, CancellationToken cancellation)
-    {
-        for (var round = 0L; round < rounds && !cancellation.IsCancellationRequested; round++)
-        {
-            // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
-            var pause = round == 0 ? TimeSpan.Zero : _options.ReconnectDelay * (0.9 + (0.2 * Random.Shared.NextDouble()));
-            await Task.Delay(pause, cancellation).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
-            foreach (var server in _servers.Round().TakeWhile(_ => !cancellation.IsCancellationRequested))
-            {
-                using var deadline = CancellationTokenSource.CreateLinkedTokenSource(cancellation);
-                deadline.CancelAfter(_options.ConnectTimeout / _servers.Count);
-                try
-                {
-                    var link = new Link(server, this);
-                    await link.OpenAsync(_tls, info => ConnectFields(server, info), deadline.Token).ConfigureAwait(false);
-                    return link;
-                }
-                catch (Exception failure) // also that of a file: programs replace the files while the client runs
-                {
-                    _log.Verbose($"cannot connect to {server}: {failure.Message}");
-                    _lastFailure = failure is OperationCanceledException ? _lastFailure : failure;
-                    if (_generation == 0 && (IsAuthError(failure) || failure is AuthenticationException))
-                    {
-                        return null; // a retry cannot help, and servers delay the answer to each wrong password
-                    }
-                }
-            }
-        }
-        return null;
-    }
-
-    /// <summary>The fields of CONNECT. A server without `auth_required` may still give more permissions to known users.</summary>
-    private string ConnectFields(Server server, ServerInfo info)
-    {
-        var fields = new JsonObject
-        {
-            ["verbose"] = false,
-            ["pedantic"] = false,
-            ["headers"] = true,
-            ["no_responders"] = true,
-            ["protocol"] = 1,
-            ["lang"] = "csharp",
-            ["version"] = typeof(Connection).Assembly.GetName().Version?.ToString(3),
-            ["name"] = _options.Name,
-        };
-        if (_options.Credentials is { } path && info.Nonce is { Length: > 0 } nonce) // without a nonce, the server knows no nkeys
-        {
-            var credentials = new Credentials(path);
-            (fields["nkey"], fields["sig"], fields["jwt"]) = (credentials.PublicKey, credentials.Sign(nonce), credentials.Jwt);
-        }
-        var (user, password) = _options is { User: not null, Password: not null }
-            ? (_options.User, _options.Password)
-            : (server.User, server.Password);
-        if (password is null)
-        {
-            fields["auth_token"] = _options.Token ?? user; // as in nats://TOKEN@host
-        }
-        else
-        {
-            (fields["user"], fields["pass"]) = (user, password);
-        }
-        return fields.WithoutNulls().ToJsonString();
-    }
-
-    private static bool IsAuthError(Exception? failure) =>
-        failure is RejectedException && failure.Message.Contains("authorization", StringComparison.OrdinalIgnoreCase);
-
     private Mq9Exception ConnectError(Exception? cause) => cause switch
     {
-        _ when IsAuthError(cause) => Errors.Forbidden("the server rejected these credentials", cause),
+        RejectedException { IsForCredentials: true } => Errors.Forbidden("the server rejected these credentials", cause),
         SocketException { SocketErrorCode: SocketError.ConnectionRefused } =>
             Errors.Unavailable($"no server at {Names}: start one with `mq9 server`", cause: cause),
         _ => Errors.Unavailable(

@@ -33,14 +33,15 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     public const int PayloadBytesMax = 1024 * 1024; // of a server that does not say it
 
     private const string Fetch = "$mq9.AI.MSG.FETCH.";
-    private const string Suggestion = "move"; // the token for the address of a better broker, and the end of the inbox's name
+    private const string Suggestion = "move"; // the token for the address of a better broker
+    private const string InboxSuffix = "-p-move"; // tells the broker that the client can move, and stays on its path
     private const int SubjectBytesMax = 1024; // four times the longest address
     private const int HeadersBytesMax = 16 * 1024; // the broker rejects a command with more
 
     private static readonly TimeSpan Late = TimeSpan.FromSeconds(10); // in a cluster, a message can follow the last reply
     private static readonly TimeSpan EndPause = TimeSpan.FromMilliseconds(250); // a FETCH may not wait yet, or be repeated
 
-    private readonly string _inbox = $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}-{Suggestion}.";
+    private readonly string _inbox = $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}{InboxSuffix}.";
     private readonly Lock _gate = new(); // protects the next field
     private readonly Dictionary<string, Waiting> _waiting = []; // by reply subject
     private readonly ConcurrentDictionary<string, IListener> _listeners = []; // the same

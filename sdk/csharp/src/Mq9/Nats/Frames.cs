@@ -5,8 +5,8 @@ namespace Mq9.Nats;
 
 /// <summary>The fields of INFO that the client uses.</summary>
 internal sealed record ServerInfo(
-    int? MaxPayload, bool TlsRequired, bool TlsAvailable, bool AuthRequired, string? Nonce, string[]? ConnectUrls, bool Ldm,
-    string? Cluster);
+    int? MaxPayload, bool TlsRequired, bool TlsAvailable, bool AuthRequired, string? Nonce, string[]? ConnectUrls,
+    string? Cluster, int? ClientPort, string? ServerIp, int? Port);
 
 /// <summary>A frame of the server. The argument of MSG and HMSG is the subject; that of others is the rest of the line.</summary>
 internal sealed record Frame(string Verb, string Argument, byte[] Content, int HeaderBytes)
@@ -159,7 +159,7 @@ internal sealed class FrameReader(Stream stream)
     private async ValueTask<int> ReceiveAsync(Memory<byte> target, CancellationToken cancellation)
     {
         var count = await stream.ReadAsync(target, cancellation).ConfigureAwait(false);
-        Interlocked.Increment(ref _reads);
+        Interlocked.Add(ref _reads, Math.Sign(count));
         return count > 0 ? count : throw new IOException("the server closed the connection");
     }
 }

@@ -1,4 +1,5 @@
 using System.Buffers;
+using System.Net;
 using System.Net.Security;
 using System.Net.Sockets;
 using System.Net.WebSockets;
@@ -12,22 +13,26 @@ internal interface ILinkEvents
 {
     void OnMessage(Frame message);
 
-    void OnInfo(Server server, ServerInfo info);
+    void OnInfo(Link link);
 
     void OnServerError(string text);
 }
 
 /// <summary>The server has ended the handshake with -ERR.</summary>
-internal sealed class RejectedException(string text) : IOException(text);
+internal sealed class RejectedException(string text) : IOException(text)
+{
+    public bool IsForCredentials => Message.Contains("authorization", StringComparison.OrdinalIgnoreCase);
+}
 
 /// <summary>One connection to one server: the socket, TLS, the handshake, and frames in both directions.</summary>
 /// <remarks>
-/// A link never reconnects: <see cref="Connection"/> opens the next one. The handshake: open the socket, read INFO, start TLS if
-/// one side requires it, send CONNECT and PING, read PONG.
+/// A link never reconnects: a <see cref="Race"/> opens the next one, with <see cref="GreetAsync"/> and <see cref="LogInAsync"/>.
 /// </remarks>
-internal sealed class Link(Server server, ILinkEvents events)
+internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEvents events)
 {
     private const int WriteBytes = 64 * 1024; // a longer write contains only one frame, because servers limit WebSocket messages
+
+    private static readonly TimeSpan TlsFirstWait = TimeSpan.FromMilliseconds(250);
 
     private readonly Socket _socket = new(SocketType.Stream, ProtocolType.Tcp) { NoDelay = true };
     private readonly Channel<byte[]> _outbox = Channel.CreateUnbounded<byte[]>(new() { SingleReader = true });
@@ -37,6 +42,13 @@ internal sealed class Link(Server server, ILinkEvents events)
     private FrameReader _reader = null!; // the handshake creates it
 
     public Server Server => server;
+
+    public IPAddress Ip => ip;
+
+    public bool IsTls { get; private set; }
+
+    /// <summary>Whether the server sees the same ends of the socket as the client.</summary>
+    public bool IsUnrelayed { get; private set; }
 
     /// <summary>Frames wait until this task has ended. Set it before the first one.</summary>
     public Task Predecessor { get; set; } = Task.CompletedTask;
@@ -55,37 +67,37 @@ internal sealed class Link(Server server, ILinkEvents events)
     /// <summary>Whether the last frame of the server was -ERR.</summary>
     public bool IsRejected { get; private set; }
 
-    /// <summary>Connects, and sends CONNECT with the fields for the INFO of the server.</summary>
-    public async Task OpenAsync(TlsSettings tls, Func<ServerInfo, string> connectFields, CancellationToken cancellation)
+    /// <summary>Connects, and reads the first INFO. Sends no NATS frame.</summary>
+    public async Task GreetAsync(TlsStart start, CancellationToken cancellation)
     {
-        try
+        if (server.Scheme == "ws" && tls.IsRequired(server))
         {
-            if (server.Scheme == "ws" && tls.IsRequired)
-            {
-                throw new IOException("the server has no TLS: its URL must begin with wss");
-            }
-            await _socket.ConnectAsync(server.Host, server.Port, cancellation).ConfigureAwait(false);
-            _stream = new NetworkStream(_socket, ownsSocket: true);
-            if (server.IsWebSocket)
-            {
-                await StartWebSocketAsync(tls, cancellation).ConfigureAwait(false);
-            }
-            _reader = new(_stream);
-            await ReadUntilAsync("INFO", cancellation).ConfigureAwait(false);
-            if (!server.IsWebSocket && (tls.IsRequired || Info.TlsRequired))
-            {
-                await StartTlsAsync(tls, cancellation).ConfigureAwait(false);
-            }
-            await _stream.WriteAsync((byte[])[.. Frames.Connect(connectFields(Info)), .. Frames.Ping], cancellation)
-                .ConfigureAwait(false);
-            await ReadUntilAsync("PONG", cancellation).ConfigureAwait(false);
+            throw new IOException("the server has no TLS: its URL must begin with wss");
         }
-        catch
+        await _socket.ConnectAsync(ip, server.Port, cancellation).ConfigureAwait(false);
+        await ReadGreetingAsync(start, cancellation).ConfigureAwait(false);
+        tls.OnGreeting(server, IsTls);
+        var hasSamePorts = (Info.ClientPort, Info.Port) == (((IPEndPoint)_socket.LocalEndPoint!).Port, server.Port);
+        IsUnrelayed = hasSamePorts && IPAddress.TryParse(Info.ServerIp, out var seen) && seen.MapToIPv6().Equals(ip.MapToIPv6());
+        if (server.Origin is { } origin && !origin.IsSameCluster(Info))
         {
-            Abort();
-            _stream.Dispose();
-            throw;
+            throw new IOException("the server belongs to another cluster");
         }
+    }
+
+    /// <summary>Starts TLS if one side requires it, sends CONNECT and PING, and reads PONG.</summary>
+    public async Task LogInAsync(string fields, CancellationToken cancellation)
+    {
+        if (!IsTls && !server.IsWebSocket && (tls.IsRequired(server) || Info.TlsRequired))
+        {
+            if (!Info.TlsRequired && !Info.TlsAvailable)
+            {
+                throw new IOException("the server has no TLS");
+            }
+            await StartTlsAsync(cancellation).ConfigureAwait(false);
+        }
+        await _stream.WriteAsync((byte[])[.. Frames.Connect(fields), .. Frames.Ping], cancellation).ConfigureAwait(false);
+        await ReadUntilAsync("PONG", cancellation).ConfigureAwait(false);
         _ = Task.Run(ReadFramesAsync, CancellationToken.None);
         _ = Task.Run(WriteFramesAsync, CancellationToken.None);
     }
@@ -113,11 +125,47 @@ internal sealed class Link(Server server, ILinkEvents events)
         _socket.Dispose();
     }
 
-    private async Task StartWebSocketAsync(TlsSettings tls, CancellationToken cancellation)
+    /// <summary>Closes a link whose handshake has failed.</summary>
+    public void Discard()
+    {
+        Abort();
+        _stream.Dispose();
+    }
+
+    private async Task ReadGreetingAsync(TlsStart start, CancellationToken cancellation)
+    {
+        var tcp = new SniffingStream(_socket);
+        (_stream, _reader) = (tcp, new(tcp));
+        var isSilent = false;
+        try
+        {
+            if (server.IsWebSocket)
+            {
+                await StartWebSocketAsync(cancellation).ConfigureAwait(false);
+            }
+            else if (start == TlsStart.AfterGreeting)
+            {
+                isSilent = await tcp.StaysSilentAsync(TlsFirstWait, cancellation).ConfigureAwait(false);
+            }
+            else if (start == TlsStart.First || await tcp.StaysSilentAsync(TlsFirstWait, cancellation).ConfigureAwait(false))
+            {
+                tcp.ExpectsTls = true;
+                await StartTlsAsync(cancellation).ConfigureAwait(false);
+            }
+            await ReadUntilAsync("INFO", cancellation).ConfigureAwait(false);
+        }
+        catch (Exception failure) when (failure is OperationCanceledException || (isSilent && Reads == 0))
+        {
+            var hint = server.IsWebSocket || tls.IsRequired(server) ? "" : ": if it expects TLS first, use tls://";
+            throw new IOException($"the server sent no greeting{hint}");
+        }
+    }
+
+    private async Task StartWebSocketAsync(CancellationToken cancellation)
     {
         if (server.Scheme == "wss") // not in the HTTP handler, which accepts only the host of the URL as the name of the server
         {
-            await StartTlsAsync(tls, cancellation).ConfigureAwait(false);
+            await StartTlsAsync(cancellation).ConfigureAwait(false);
         }
         var connected = _stream;
         using var http = new HttpMessageInvoker(new SocketsHttpHandler
@@ -129,17 +177,15 @@ internal sealed class Link(Server server, ILinkEvents events)
         var webSocket = new ClientWebSocket();
         await webSocket.ConnectAsync(new($"{server with { Scheme = "ws" }}"), http, cancellation).ConfigureAwait(false);
         _stream = WebSocketStream.Create(webSocket, WebSocketMessageType.Binary, ownsWebSocket: true);
+        _reader = new(_stream);
     }
 
-    private async Task StartTlsAsync(TlsSettings tls, CancellationToken cancellation)
+    private async Task StartTlsAsync(CancellationToken cancellation)
     {
-        if (!server.IsWebSocket && !Info.TlsRequired && !Info.TlsAvailable)
-        {
-            throw new IOException("the server has no TLS");
-        }
         var secure = new SslStream(_stream);
         (_stream, _reader) = (secure, new(secure)); // a new reader, because data from before the handshake is not protected
         await secure.AuthenticateAsClientAsync(tls.For(server), cancellation).ConfigureAwait(false);
+        IsTls = true;
     }
 
     private async Task ReadUntilAsync(string verb, CancellationToken cancellation)
@@ -198,7 +244,7 @@ internal sealed class Link(Server server, ILinkEvents events)
             case "INFO":
                 Info = JsonSerializer.Deserialize(frame.Argument, WireJson.Default.ServerInfo)
                     ?? throw new IOException("this is no NATS server");
-                events.OnInfo(server, Info);
+                events.OnInfo(this);
                 break;
             case "-ERR":
                 LastError = frame.Argument.Trim('\'');

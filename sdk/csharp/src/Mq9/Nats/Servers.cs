@@ -1,4 +1,5 @@
 using System.Net;
+using System.Net.Sockets;
 
 namespace Mq9.Nats;
 
@@ -8,21 +9,15 @@ internal sealed record Server(string Scheme, string Host, int Port, string Path,
     /// <summary>The name in the certificate of the server.</summary>
     public string TlsName { get; init; } = Host;
 
+    /// <summary>Null for a configured address.</summary>
+    public Origin? Origin { get; init; }
+
+    public string Address => $"{(Host.Contains(':') ? $"[{Host}]" : Host)}:{Port}";
+
     public bool IsWebSocket => Scheme is "ws" or "wss";
 
     /// <summary>The URL without credentials.</summary>
-    public override string ToString() => $"{Scheme}://{(Host.Contains(':') ? $"[{Host}]" : Host)}:{Port}{Path}";
-
-    /// <summary>The server at an address that this one has announced, or null if the address is not valid.</summary>
-    public Server? Other(string address)
-    {
-        if (Parse($"{Scheme}://{address}") is not { } other)
-        {
-            return null;
-        }
-        var isIp = IPAddress.TryParse(other.Host, out _); // a certificate rarely contains an IP address
-        return this with { Host = other.Host, Port = other.Port, TlsName = isIp ? TlsName : other.Host };
-    }
+    public override string ToString() => $"{Scheme}://{Address}{Path}";
 
     /// <summary>The server of a URL with a scheme, or null if it is no server URL.</summary>
     public static Server? Parse(string url)
@@ -39,13 +34,35 @@ internal sealed record Server(string Scheme, string Host, int Port, string Path,
     }
 }
 
-/// <summary>The servers of the program, and those that they announce. The order is random, to spread the clients.</summary>
+/// <summary>What a login at a configured address has shown. An announced address must show the same.</summary>
+internal sealed record Origin(Server Configured, string? Cluster, bool IsTls)
+{
+    /// <summary>The server at an announced address, with the same credentials and transport. Null if it is not valid.</summary>
+    public Server? At(string address)
+    {
+        if (Server.Parse($"{Configured.Scheme}://{address}") is not { } other)
+        {
+            return null;
+        }
+        var isIp = IPAddress.TryParse(other.Host, out _); // a certificate rarely contains an IP address
+        var tlsName = isIp ? Configured.Host : other.Host;
+        return Configured with { Host = other.Host, Port = other.Port, TlsName = tlsName, Origin = this };
+    }
+
+    /// <summary>Before release 0.6, brokers have no id.</summary>
+    public bool IsSameCluster(ServerInfo greeting) =>
+        greeting.Cluster == Cluster && (Cluster is not null || greeting.ConnectUrls is not null);
+}
+
+/// <summary>What the client may dial: the configured addresses and, unless this leaves its path, the announced ones.</summary>
 internal sealed class Servers
 {
     private readonly Lock _gate = new();
     private readonly Server[] _given;
     private Server[] _announced = [];
-    private Server? _stopping;
+    private Link? _inUse; // while the client reconnects, the lost one
+    private Origin? _origin;
+    private Task<bool> _follows = Task.FromResult(false); // can wait for name resolution
 
     /// <summary>Reads URLs with commas between them. Errors do not contain the credentials.</summary>
     public Servers(string urls)
@@ -56,41 +73,90 @@ internal sealed class Servers
             throw Errors.InvalidRequest("no server URL");
         }
         Names = string.Join(", ", _given.AsEnumerable());
-        Random.Shared.Shuffle(_given);
     }
 
     /// <summary>The servers of the program, for messages.</summary>
     public string Names { get; }
 
-    public int Count => _given.Length;
+    public AnnouncedServers Policy { get; init; }
 
     public bool RequiresTls => _given.Any(server => server.Scheme is "tls" or "wss");
 
-    /// <summary>Each server once, those of the program first. A server that wants to stop is the last one.</summary>
-    public Server[] Round()
+    /// <summary>An IP address needs no resolver, which would also reject 0.0.0.0.</summary>
+    public static Task<IPAddress[]> ResolveAsync(string host) =>
+        IPAddress.TryParse(host, out var ip) ? Task.FromResult<IPAddress[]>([ip]) : Dns.GetHostAddressesAsync(host);
+
+    public Server[] Configured() => InOrder(_given);
+
+    /// <summary>Empty if the client must not use them.</summary>
+    public async Task<Server[]> AnnouncedAsync()
+    {
+        Task<bool> follows;
+        Server[] servers;
+        lock (_gate)
+        {
+            (follows, servers) = (_follows, InOrder(_announced));
+        }
+        return await follows.ConfigureAwait(false) ? servers : [];
+    }
+
+    /// <summary>The client uses this link from now on.</summary>
+    public void OnLogin(Link link)
     {
         lock (_gate)
         {
-            return [.. _given.Concat(_announced).OrderBy(server => server == _stopping)];
+            _inUse = link;
+            if (link.Server.Origin is null)
+            {
+                var follows = Policy == AnnouncedServers.Auto ? link.IsUnrelayed : Policy == AnnouncedServers.Follow;
+                _follows = Task.FromResult(follows);
+                _origin = new(link.Server, link.Info.Cluster, link.IsTls);
+                _announced = [];
+            }
+            OnInfo(link);
         }
     }
 
-    /// <summary>Remembers the other servers of the cluster. They have the credentials and the transport of this one.</summary>
-    public void OnInfo(Server server, ServerInfo info)
+    /// <summary>Only the link in use replaces the announced addresses.</summary>
+    public void OnInfo(Link link)
     {
         lock (_gate)
         {
-            _stopping = info.Ldm ? server : _stopping;
-            if (info.ConnectUrls is null)
+            if (link != _inUse || link.Info.ConnectUrls is not { } addresses)
             {
                 return;
             }
-            _announced = [..
-                from address in info.ConnectUrls
-                let other = server.Other(address)
-                where other is not null && !_given.Any(each => (each.Host, each.Port) == (other.Host, other.Port))
-                select other];
-            Random.Shared.Shuffle(_announced);
+            _announced = [.. addresses.Select(_origin!.At).OfType<Server>()];
+            if (Policy == AnnouncedServers.Auto && link.Server.Origin is null)
+            {
+                _follows = IsDirectAsync(link, _announced, _follows);
+            }
+        }
+    }
+
+    /// <summary>Random, to spread the clients. The server that was just lost is the last one.</summary>
+    private Server[] InOrder(Server[] group) => [.. group.Shuffle().OrderBy(server => server.Address == _inUse?.Server.Address)];
+
+    private static async Task<bool> IsDirectAsync(Link link, Server[] announced, Task<bool> wasDirect)
+    {
+        string[] hosts = [.. announced.Where(server => server.Port == link.Server.Port).Select(server => server.Host)];
+        if (hosts.Contains(link.Server.Host) || await wasDirect.ConfigureAwait(false))
+        {
+            return true;
+        }
+        var matches = await Task.WhenAll(hosts.Select(host => ResolvesToAsync(host, link.Ip))).ConfigureAwait(false);
+        return matches.Contains(true);
+    }
+
+    private static async Task<bool> ResolvesToAsync(string host, IPAddress ip)
+    {
+        try
+        {
+            return (await ResolveAsync(host).ConfigureAwait(false)).Contains(ip);
+        }
+        catch (Exception unknown) when (unknown is SocketException or ArgumentException)
+        {
+            return false;
         }
     }
 

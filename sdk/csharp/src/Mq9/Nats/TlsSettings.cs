@@ -1,15 +1,38 @@
+using System.Collections.Concurrent;
 using System.Net.Security;
 using System.Security.Cryptography;
 using System.Security.Cryptography.X509Certificates;
 
 namespace Mq9.Nats;
 
+/// <summary>When the handshake begins. A load balancer that terminates TLS sends nothing before it.</summary>
+internal enum TlsStart
+{
+    AfterGreeting,
+    FirstIfSilent,
+    First,
+}
+
 /// <summary>The TLS options of the program. The files are read for each connection, because certificates are renewed.</summary>
 internal sealed class TlsSettings(ConnectOptions options, Servers servers)
 {
+    private readonly ConcurrentDictionary<string, bool> _isFirstAt = []; // by address, at its latest greeting
+    private readonly bool _isRequired = servers.RequiresTls || options.TlsFirst || options.Tls is not null
+        || (options.TlsCa ?? options.TlsCert ?? options.TlsKey) is not null;
+
     /// <summary>Whether the client must send nothing without TLS.</summary>
-    public bool IsRequired { get; } =
-        servers.RequiresTls || options.Tls is not null || (options.TlsCa ?? options.TlsCert ?? options.TlsKey) is not null;
+    public bool IsRequired(Server server) => _isRequired || server.Origin is { IsTls: true };
+
+    public TlsStart Start(Server server)
+    {
+        if (options.TlsFirst || _isFirstAt.GetValueOrDefault(server.Address))
+        {
+            return TlsStart.First;
+        }
+        return IsRequired(server) ? TlsStart.FirstIfSilent : TlsStart.AfterGreeting;
+    }
+
+    public void OnGreeting(Server server, bool isInsideTls) => _isFirstAt[server.Address] = isInsideTls;
 
     /// <summary>The options of one handshake. Throws INVALID_REQUEST if a file cannot be used.</summary>
     public SslClientAuthenticationOptions For(Server server)

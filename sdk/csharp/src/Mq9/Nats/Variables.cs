@@ -8,6 +8,20 @@ internal static class Variables
     /// <summary>An empty variable counts as absent.</summary>
     public static string? Get(string name) => Wire.Optional(Environment.GetEnvironmentVariable(name));
 
+    /// <summary>The variable applies to every URL.</summary>
+    public static AnnouncedServers AnnouncedPolicy(ConnectOptions options)
+    {
+        var word = options.AnnouncedServers?.ToString() ?? Get("MQ9_ANNOUNCED_SERVERS") ?? "";
+        var source = options.AnnouncedServers is null ? "MQ9_ANNOUNCED_SERVERS" : nameof(options.AnnouncedServers);
+        return word.Trim().ToLowerInvariant() switch
+        {
+            "" or "auto" => AnnouncedServers.Auto,
+            "follow" => AnnouncedServers.Follow,
+            "ignore" => AnnouncedServers.Ignore,
+            _ => throw Errors.InvalidRequest($"{source} must be auto, follow or ignore, not {word}"),
+        };
+    }
+
     /// <summary>The options of the program, and what the environment adds to them.</summary>
     public static ConnectOptions Complete(string servers, ConnectOptions given)
     {
@@ -44,5 +58,6 @@ internal static class Variables
     }
 
     private static IEnumerable<(string, string, int)> Places(string urls) =>
-        new Servers(urls).Round().Select(each => (each.Scheme, each.Host == "localhost" ? "127.0.0.1" : each.Host, each.Port));
+        new Servers(urls).Configured()
+            .Select(each => (each.Scheme, each.Host == "localhost" ? "127.0.0.1" : each.Host, each.Port));
 }

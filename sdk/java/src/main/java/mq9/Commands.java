@@ -383,7 +383,6 @@ public class Commands {
 
     private Wire.Batch fetchOnce(String mailAddress, FetchOptions options) {
         Map<String, Object> body = new LinkedHashMap<>(Map.of("deliver", "earliest", "force_deliver", false));
-        // JSON, because jnats stops reading for ever after a message with a header that is not ASCII.
         Map<String, Object> config = new LinkedHashMap<>(Map.of("num_msgs", 100, "max_wait_ms", 500L, "stream", false));
         options.fields.forEach((name, value) -> (FETCH_CONFIG.contains(name) ? config : body).put(name, value));
         body.put("encoding", "base64");

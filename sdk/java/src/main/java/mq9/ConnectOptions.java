@@ -16,7 +16,7 @@ public final class ConnectOptions extends Options<ConnectOptions> {
         return set("connectTimeout", time);
     }
 
-    /** The number of attempts after the connection is lost; unlimited by default. */
+    /** The number of attempts for each address after the connection is lost; unlimited by default. */
     public ConnectOptions reconnectAttempts(int count) {
         return set("reconnectAttempts", count);
     }
@@ -67,6 +67,16 @@ public final class ConnectOptions extends Options<ConnectOptions> {
     /** With this, or with a tls URL, the client sends nothing to a server without TLS. */
     public ConnectOptions tls(SSLContext context) {
         return set("tls", context);
+    }
+
+    /** Requires TLS, and begins its handshake at once. Without this, the client first waits 250 ms for a greeting. */
+    public ConnectOptions tlsFirst(boolean isFirst) {
+        return set("tlsFirst", isFirst);
+    }
+
+    /** Whether the client uses the addresses that brokers announce; {@code MQ9_ANNOUNCED_SERVERS} or {@code AUTO} by default. */
+    public ConnectOptions announcedServers(AnnouncedServers policy) {
+        return set("announcedServers", policy);
     }
 
     /** The name of the connection in the monitoring; {@code mq9-java} by default. */

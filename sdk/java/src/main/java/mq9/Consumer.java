@@ -391,8 +391,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** Returns false if this consumer needs ordinary FETCHes. */
     private boolean openWindow() {
-        boolean isPossible = RawHeaders.IS_AVAILABLE
-                && isAutoAck
+        boolean isPossible = isAutoAck
                 && !options.fields.containsKey("tags")
                 && !isUntilEmpty
                 && inflight.workers <= FETCH_MESSAGES_MAX

@@ -19,7 +19,7 @@ final class Credentials {
 
     private Credentials() {}
 
-    /** How jnats proves who the client is. */
+    /** The key with which the client proves who it is. */
     static AuthHandler handler(String path) {
         String text = read(path);
         Matcher seed = SEED.matcher(text);

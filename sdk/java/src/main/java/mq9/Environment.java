@@ -2,7 +2,6 @@ package mq9;
 
 import java.io.IOException;
 import java.io.InputStream;
-import java.net.URI;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
@@ -15,7 +14,6 @@ import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.Base64;
 import java.util.List;
 import java.util.Locale;
-import java.util.Map;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
@@ -27,7 +25,6 @@ import javax.net.ssl.TrustManagerFactory;
 final class Environment {
     static final String DEFAULT_URL = "nats://127.0.0.1:4222";
 
-    private static final Map<String, Integer> PORTS = Map.of("nats", 4222, "tls", 4222, "ws", 80, "wss", 443);
     private static final Pattern TENANT = Pattern.compile("[a-z0-9]{0,32}");
     private static final Pattern KEY = Pattern.compile("BEGIN PRIVATE KEY-----([^-]+)");
 
@@ -45,7 +42,24 @@ final class Environment {
         if (!TENANT.matcher(tenant).matches()) {
             throw Mq9Exception.invalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits");
         }
-        return tenant.isEmpty() ? options.get("inboxPrefix", "_INBOX") : "_INBOX_TENANT." + tenant;
+        String prefix = options.get("inboxPrefix", "_INBOX");
+        if (prefix.chars().anyMatch(Character::isWhitespace)) {
+            throw Mq9Exception.invalidRequest("the inbox prefix contains white space");
+        }
+        return tenant.isEmpty() ? prefix : "_INBOX_TENANT." + tenant;
+    }
+
+    /** The variable applies to every URL. */
+    static AnnouncedServers announcedServers(ConnectOptions options) {
+        String word = variable("MQ9_ANNOUNCED_SERVERS", "").strip();
+        if (word.isEmpty() || options.fields.containsKey("announcedServers")) {
+            return options.get("announcedServers", AnnouncedServers.AUTO);
+        }
+        try {
+            return AnnouncedServers.valueOf(word.toUpperCase(Locale.ROOT));
+        } catch (IllegalArgumentException unknown) {
+            throw Mq9Exception.invalidRequest("MQ9_ANNOUNCED_SERVERS must be auto, follow or ignore, not " + word);
+        }
     }
 
     /** The options of the program, and what the environment adds to them. */
@@ -91,16 +105,12 @@ final class Environment {
     }
 
     private static List<String> places(String servers) {
-        return Connection.serverList(servers).stream()
-                .map(URI::create)
-                .map(Environment::place)
-                .toList();
+        return Server.list(servers).stream().map(Environment::place).toList();
     }
 
-    private static String place(URI url) {
-        String host = url.getHost().toLowerCase(Locale.ROOT);
-        int port = url.getPort() < 0 ? PORTS.get(url.getScheme()) : url.getPort();
-        return url.getScheme() + " " + (host.equals("localhost") ? "127.0.0.1" : host) + " " + port;
+    private static String place(Server server) {
+        String host = server.host().equals("localhost") ? "127.0.0.1" : server.host();
+        return server.url().getScheme() + " " + host + " " + server.port();
     }
 
     private static TrustManagerFactory trust(String file) throws IOException, GeneralSecurityException {

@@ -1,58 +1,87 @@
 package mq9;
 
-import io.nats.client.impl.NatsServerPool;
-import io.nats.client.impl.ServerPoolEntry;
-import io.nats.client.support.NatsUri;
-import java.net.URISyntaxException;
+import java.net.InetAddress;
+import java.net.UnknownHostException;
 import java.util.ArrayList;
+import java.util.Collections;
+import java.util.Comparator;
 import java.util.List;
-import java.util.concurrent.atomic.AtomicReference;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
 
-/** The servers of jnats. While the connection moves, its next broker is the first one that jnats tries. */
-final class Servers extends NatsServerPool {
-    /** Null again when jnats has tried it. */
-    final AtomicReference<NatsUri> target = new AtomicReference<>();
+/** The addresses that the client may dial: those of the program and, unless this would leave its path, the announced ones. */
+final class Servers {
+    private final List<Server> configured;
+    private final AnnouncedServers policy;
+    private Server.Origin origin;
+    private String lastUsed = "";
+    private List<Server> announced = List.of();
+    private CompletableFuture<Boolean> follows =
+            CompletableFuture.completedFuture(false); // can wait for name resolution
 
-    private final NatsUri only;
-
-    Servers() {
-        this(null);
+    Servers(List<Server> configured, AnnouncedServers policy) {
+        this.configured = configured;
+        this.policy = policy;
     }
 
-    /** For one connection to this server, with options that name other ones. */
-    Servers(NatsUri only) {
-        this.only = only;
+    synchronized List<Server> configured() {
+        return inOrder(configured);
     }
 
-    @Override
-    public void initialize(io.nats.client.Options settings) {
-        super.initialize(settings);
-        if (only != null) {
-            entryList = new ArrayList<>(List.of(new ServerPoolEntry(only, false)));
+    /** Empty if the client must not use them. */
+    synchronized CompletableFuture<List<Server>> announced() {
+        List<Server> servers = inOrder(announced);
+        return follows.thenApply(isAllowed -> isAllowed ? servers : List.of());
+    }
+
+    /** Random, to spread the clients. The server that was just lost is the last one. */
+    private List<Server> inOrder(List<Server> group) {
+        List<Server> servers = new ArrayList<>(group);
+        Collections.shuffle(servers);
+        servers.sort(Comparator.comparing(server -> server.address().equals(lastUsed)));
+        return servers;
+    }
+
+    /** The client uses this link from now on. */
+    synchronized void onLogin(Link link) {
+        lastUsed = link.server.address();
+        if (link.server.origin() == null) {
+            origin = new Server.Origin(link.server.url(), link.info().text("cluster"), link.isTls());
+            announced = List.of();
+            follows = CompletableFuture.completedFuture(
+                    policy == AnnouncedServers.AUTO ? link.isUnrelayed() : policy == AnnouncedServers.FOLLOW);
+        }
+        onInfo(link);
+    }
+
+    /** The link in use has a new INFO. */
+    synchronized void onInfo(Link link) {
+        if (!(link.info().map().get("connect_urls") instanceof List<?> addresses)) {
+            return;
+        }
+        List<Server> servers = addresses.stream()
+                .map(address -> origin.at(String.valueOf(address)))
+                .filter(Objects::nonNull)
+                .toList();
+        announced = servers;
+        if (policy == AnnouncedServers.AUTO && link.server.origin() == null) {
+            follows = follows.thenApplyAsync(isDirect -> isDirect || isAmong(servers, link), Connection.EXECUTOR);
         }
     }
 
-    /** The server with this host and port; null if neither the program nor a server has named it. */
-    NatsUri find(String address) {
-        listLock.lock();
+    private static boolean isAmong(List<Server> servers, Link link) {
+        List<String> hosts = servers.stream()
+                .filter(server -> server.port() == link.server.port())
+                .map(Server::host)
+                .toList();
+        return hosts.contains(link.server.host()) || hosts.stream().anyMatch(host -> resolvesTo(host, link.ip));
+    }
+
+    static boolean resolvesTo(String host, InetAddress ip) {
         try {
-            NatsUri wanted = new NatsUri(address);
-            for (ServerPoolEntry entry : entryList) {
-                if (entry.nuri.equivalent(wanted)) {
-                    return entry.nuri;
-                }
-            }
-            return null;
-        } catch (URISyntaxException invalid) {
-            return null;
-        } finally {
-            listLock.unlock();
+            return !host.isEmpty() && List.of(InetAddress.getAllByName(host)).contains(ip);
+        } catch (UnknownHostException unknown) {
+            return false;
         }
-    }
-
-    @Override
-    public NatsUri nextServer() {
-        NatsUri next = target.getAndSet(null);
-        return next == null ? super.nextServer() : next;
     }
 }

@@ -91,7 +91,7 @@ final class Window implements Connection.Listener {
 
     /**
      * Gets no more messages: those that were on their way have arrived when this returns. Throws an error if a retry may help.
-     * A broken window needs this too, because jnats can send its last request over the next connection.
+     * A broken window needs this too, because its last request can have used the next connection.
      */
     void close() {
         if (!isRefused) {

@@ -465,6 +465,9 @@ final class Driver {
         if (type == SendItem.class) {
             return new SendItem(Fields.of(value).text("to"), Fields.of(value).text("payload"));
         }
+        if (type == AnnouncedServers.class) {
+            return AnnouncedServers.valueOf(value.toString().toUpperCase(java.util.Locale.ROOT));
+        }
         if (type == Priority.class) {
             return Arrays.stream(Priority.values())
                     .filter(each -> each.toString().equals(value))

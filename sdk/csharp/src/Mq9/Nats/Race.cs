@@ -1,0 +1,179 @@
+using System.Net;
+using System.Net.Sockets;
+using System.Security.Authentication;
+
+namespace Mq9.Nats;
+
+/// <summary>The search for one link.</summary>
+/// <remarks>
+/// Each address has its own loop, so one that is dead or hangs does not delay the others. The loops start in the order of
+/// preference, and the client logs in where an acceptable greeting arrives first.
+/// </remarks>
+internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents events, Log log)
+{
+    private const double GreetingShare = 0.4; // of the timeout; with the next dial, a load balancer can select another broker
+
+    private static readonly TimeSpan HeadStart = TimeSpan.FromMilliseconds(250); // of an address that has not failed
+
+    private readonly CancellationTokenSource _ended = new();
+    private readonly SemaphoreSlim _loginTurn = new(1);
+    private readonly Lock _gate = new();
+    private Link? _winner;
+
+    /// <summary>For each address.</summary>
+    public long Attempts { get; init; } = 1;
+
+    /// <summary>Otherwise the timeout limits the whole race, and rejected credentials end it.</summary>
+    public bool IsReconnect { get; init; }
+
+    /// <summary>The failure that says most.</summary>
+    public Exception? Failure { get; private set; }
+
+    private TimeSpan GreetingTime => options.ConnectTimeout * GreetingShare;
+
+    private bool HasEnded => _ended.IsCancellationRequested;
+
+    /// <summary>Null after the last attempt, and after the cancellation.</summary>
+    public async Task<Link?> RunAsync(Server[] preferred, Task<Server[]>? others, CancellationToken cancellation)
+    {
+        using var ended = _ended;
+        using var canceling = cancellation.Register(ended.Cancel);
+        ended.CancelAfter(IsReconnect ? Timeout.InfiniteTimeSpan : options.ConnectTimeout);
+        var loops = await StartInTurnAsync(preferred, LoopAsync).ConfigureAwait(false);
+        if (others is not null)
+        {
+            await ((Task)others).WaitAsync(ended.Token).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+            var known = HasEnded ? [] : await others.ConfigureAwait(false);
+            var rest = known.ExceptBy(preferred.Select(server => server.Address), server => server.Address);
+            loops.AddRange(await StartInTurnAsync(rest, LoopAsync).ConfigureAwait(false));
+        }
+        await Task.WhenAll(loops).ConfigureAwait(false);
+        return _winner;
+    }
+
+    /// <summary>The work sets its signal after a failure.</summary>
+    private async Task<List<Task>> StartInTurnAsync<T>(IEnumerable<T> items, Func<T, Signal, Task> work)
+    {
+        List<Task> running = [];
+        foreach (var item in items.TakeWhile(_ => !HasEnded))
+        {
+            var failed = new Signal();
+            running.Add(work(item, failed));
+            await Task.WhenAny(running[^1], failed.Task).EndsWithinAsync(HeadStart).ConfigureAwait(false);
+        }
+        return running;
+    }
+
+    private async Task LoopAsync(Server server, Signal failed)
+    {
+        for (var attempt = 0L; attempt < Attempts && !HasEnded; attempt++)
+        {
+            // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
+            var pause = attempt == 0 ? TimeSpan.Zero : options.ReconnectDelay * (0.9 + (0.2 * Random.Shared.NextDouble()));
+            await Task.Delay(pause, _ended.Token)
+                .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding);
+            await (IsReconnect ? DialIpsAsync(server) : DialWhileSilentAsync(server)).ConfigureAwait(false);
+            failed.Set();
+        }
+    }
+
+    /// <summary>The earlier sockets stay open, because the server may only be slow.</summary>
+    private async Task DialWhileSilentAsync(Server server)
+    {
+        var running = DialIpsAsync(server);
+        while (!await running.EndsWithinAsync(GreetingTime).ConfigureAwait(false))
+        {
+            if (_loginTurn.CurrentCount > 0 && !HasEnded)
+            {
+                running = Task.WhenAll(running, DialIpsAsync(server));
+            }
+        }
+    }
+
+    private async Task DialIpsAsync(Server server)
+    {
+        try
+        {
+            var ips = await Servers.ResolveAsync(server.Host).WaitAsync(_ended.Token).ConfigureAwait(false);
+            var dials = await StartInTurnAsync(ips, (ip, _) => DialAsync(server, ip, tls.Start(server))).ConfigureAwait(false);
+            await Task.WhenAll(dials).ConfigureAwait(false);
+        }
+        catch (Exception failure) when (failure is SocketException or ArgumentException or OperationCanceledException)
+        {
+            OnFailure(server, failure);
+        }
+    }
+
+    private async Task DialAsync(Server server, IPAddress ip, TlsStart start)
+    {
+        var link = new Link(server, ip, tls, events);
+        try
+        {
+            using var deadline = Deadline(IsReconnect ? GreetingTime : options.ConnectTimeout);
+            await link.GreetAsync(start, deadline.Token).ConfigureAwait(false);
+            await LogInAsync(link).ConfigureAwait(false);
+        }
+        catch (NotTlsFirstException) when (!options.TlsFirst) // the server was only slow
+        {
+            link.Discard();
+            await DialAsync(server, ip, TlsStart.AfterGreeting).ConfigureAwait(false);
+        }
+        catch (Exception failure) // also that of a file: programs replace the files while the client runs
+        {
+            link.Discard();
+            OnFailure(server, failure);
+        }
+    }
+
+    /// <summary>Only one server at a time gets the credentials.</summary>
+    private async Task LogInAsync(Link link)
+    {
+        await _loginTurn.WaitAsync(_ended.Token).ConfigureAwait(false);
+        try
+        {
+            using var deadline = Deadline(options.ConnectTimeout);
+            deadline.Token.ThrowIfCancellationRequested();
+            await link.LogInAsync(Login.Fields(options, link.Server, link.Info), deadline.Token).ConfigureAwait(false);
+            _winner = link;
+            await _ended.CancelAsync().ConfigureAwait(false);
+        }
+        catch (RejectedException rejection) when (rejection.IsForCredentials && !IsReconnect)
+        {
+            await _ended.CancelAsync().ConfigureAwait(false); // servers delay the answer to each wrong password
+            throw;
+        }
+        finally
+        {
+            _loginTurn.Release();
+        }
+    }
+
+    private CancellationTokenSource Deadline(TimeSpan time)
+    {
+        var deadline = CancellationTokenSource.CreateLinkedTokenSource(_ended.Token);
+        deadline.CancelAfter(time);
+        return deadline;
+    }
+
+    private void OnFailure(Server server, Exception failure)
+    {
+        if (_winner is null)
+        {
+            log.Verbose($"cannot connect to {server}: {failure.Message}");
+        }
+        lock (_gate)
+        {
+            Failure = Weight(failure) > Weight(Failure) ? failure : Failure;
+        }
+    }
+
+    private static int Weight(Exception? failure) => failure switch
+    {
+        null or OperationCanceledException => 0,
+        SocketException { SocketErrorCode: not SocketError.ConnectionRefused } => 1, // for example, this machine has no IPv6
+        SocketException => 2,
+        RejectedException { IsForCredentials: true } => 5,
+        RejectedException or AuthenticationException => 4,
+        _ => 3,
+    };
+}

@@ -1,0 +1,271 @@
+package mq9;
+
+import io.nats.client.support.WebSocket;
+import java.io.BufferedOutputStream;
+import java.io.IOException;
+import java.io.OutputStream;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.net.Socket;
+import java.time.Duration;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.Queue;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.LinkedBlockingQueue;
+import mq9.FrameReader.Frame;
+
+/**
+ * One connection to one server: the socket, TLS, the handshake, and frames in both directions.
+ *
+ * <p>A link never reconnects. Its steps are {@link #greet}, {@link #logIn} and {@link #run}. They block, and {@link #abort} ends
+ * each of them.
+ */
+final class Link {
+    private static final Duration TLS_FIRST_WAIT = Duration.ofMillis(250);
+    private static final Duration LAST_ERROR_WAIT = Duration.ofSeconds(1);
+    /** A longer write contains only one frame, because servers limit WebSocket messages. */
+    private static final int WRITE_BYTES = 64 * 1024;
+
+    /** What a link reports, on the thread that reads its socket. */
+    interface Events {
+        void onMessage(Frame message);
+
+        void onInfo();
+
+        void onServerError(String text);
+    }
+
+    /** The server has ended the handshake with -ERR. */
+    static final class Rejected extends IOException {
+        Rejected(String text) {
+            super(text);
+        }
+
+        boolean isForCredentials() {
+            String text = getMessage().toLowerCase(Locale.ROOT);
+            return text.matches(".*(authorization|(user|account) authentication).*");
+        }
+    }
+
+    /** The server has answered the first TLS record with clear text. */
+    static final class NotTlsFirst extends IOException {
+        NotTlsFirst() {
+            super("the server does not expect TLS first");
+        }
+    }
+
+    final Server server;
+    final InetAddress ip;
+    final Event lost = new Event();
+    /** The text of the last frame, if this was -ERR. */
+    volatile String rejection;
+
+    private final TlsSettings tls;
+    private final SniffingSocket tcp = new SniffingSocket();
+    private final BlockingQueue<byte[]> outbox = new LinkedBlockingQueue<>(); // an empty frame ends it
+    private final Queue<CompletableFuture<Boolean>> pongs = new ConcurrentLinkedQueue<>();
+    private Socket socket = tcp; // with TLS and WebSocket
+    private FrameReader reader;
+    private volatile boolean isTls;
+    private volatile Fields info;
+
+    Link(Server server, InetAddress ip, TlsSettings tls) {
+        this.server = server;
+        this.ip = ip;
+        this.tls = tls;
+    }
+
+    /** The latest INFO. */
+    Fields info() {
+        return info;
+    }
+
+    boolean isTls() {
+        return isTls;
+    }
+
+    /** How often data has arrived. */
+    long reads() {
+        return reader.reads;
+    }
+
+    /** Whether the server sees the same ends of the socket as the client. */
+    boolean isUnrelayed() {
+        return info.number("client_port") == tcp.getLocalPort()
+                && info.number("port") == server.port()
+                && Servers.resolvesTo(info.text("server_ip"), ip);
+    }
+
+    /** Connects, and reads the first INFO. Sends no NATS frame. */
+    void greet(TlsSettings.Start start) throws IOException {
+        if (server.isWebSocket() && !server.hasTlsScheme() && tls.isRequired(server)) {
+            throw new IOException("the server has no TLS: its URL must begin with wss");
+        }
+        tcp.setTcpNoDelay(true);
+        tcp.connect(new InetSocketAddress(ip, server.port()));
+        boolean isSilent = false;
+        if (server.isWebSocket()) {
+            startWebSocket();
+        } else if (start == TlsSettings.Start.FIRST || tcp.staysSilent(TLS_FIRST_WAIT)) {
+            isSilent = start == TlsSettings.Start.AFTER_GREETING;
+            if (!isSilent) {
+                startTlsFirst();
+            }
+        }
+        reader = new FrameReader(socket.getInputStream());
+        try {
+            readUntil("INFO");
+        } catch (IOException failure) {
+            throw isSilent && reader.reads == 0 ? noAnswer() : failure;
+        }
+        tls.onGreeting(server, isTls);
+        if (server.origin() != null && !server.origin().isSameCluster(info)) {
+            throw new IOException("the server belongs to another cluster");
+        }
+    }
+
+    /** The error if the handshake gets no further. */
+    IOException noAnswer() {
+        if (!tcp.isConnected() || info != null) {
+            return new IOException("no answer in time");
+        }
+        boolean mayNeedTls = !server.isWebSocket() && !tls.isRequired(server);
+        return new IOException(
+                "the server sent no greeting" + (mayNeedTls ? ": if it expects TLS first, use tls://" : ""));
+    }
+
+    /** Starts TLS if one side requires it, sends CONNECT and PING, and reads PONG. */
+    void logIn(Map<String, Object> fields) throws IOException {
+        if (!isTls && !server.isWebSocket() && (tls.isRequired(server) || info.flag("tls_required"))) {
+            if (!info.flag("tls_required") && !info.flag("tls_available")) {
+                throw new IOException("the server has no TLS");
+            }
+            startTls();
+            reader = new FrameReader(socket.getInputStream()); // data from before the handshake is not protected
+        }
+        socket.getOutputStream().write(Frames.line("CONNECT " + Json.write(fields) + "\r\nPING"));
+        readUntil("PONG");
+    }
+
+    private void startWebSocket() throws IOException {
+        if (server.hasTlsScheme()) {
+            startTls();
+        }
+        socket = new WebSocket(socket, server.host(), List.of(), server.url().getPath());
+    }
+
+    private void startTlsFirst() throws IOException {
+        try {
+            startTls();
+        } catch (IOException failure) {
+            throw tcp.beganWithClearText() ? new NotTlsFirst() : failure;
+        }
+    }
+
+    private void startTls() throws IOException {
+        socket = tls.secure(tcp, server);
+        isTls = true;
+    }
+
+    private void readUntil(String verb) throws IOException {
+        while (!read().verb().equals(verb)) {
+            if (rejection != null) {
+                throw new Rejected(rejection);
+            }
+        }
+    }
+
+    /** The next frame, after the link has done its own part. */
+    private Frame read() throws IOException {
+        Frame frame = reader.read();
+        rejection = frame.verb().equals("-ERR") ? frame.argument().replaceAll("^'|'$", "") : null;
+        switch (frame.verb()) {
+            case "INFO" -> info = Fields.of(Json.parse(frame.argument()));
+            case "PING" -> write(Frames.PONG);
+            case "PONG" -> {
+                CompletableFuture<Boolean> pong = pongs.poll();
+                if (pong != null) {
+                    pong.complete(true);
+                }
+            }
+            default -> {}
+        }
+        return frame;
+    }
+
+    /** Reads and writes until the link is lost. */
+    void run(Events events) {
+        Connection.EXECUTOR.execute(this::writeFrames);
+        try {
+            while (true) {
+                report(read(), events);
+            }
+        } catch (IOException | RuntimeException broken) {
+            // Also an INFO that is no JSON object ends the link.
+        } finally {
+            abort();
+        }
+    }
+
+    private void report(Frame frame, Events events) {
+        try {
+            switch (frame.verb()) {
+                case "MSG" -> events.onMessage(frame);
+                case "INFO" -> events.onInfo();
+                case "-ERR" -> events.onServerError(rejection);
+                default -> {}
+            }
+        } catch (RuntimeException failure) {
+            Connection.log("cannot process a frame of " + server, failure);
+        }
+    }
+
+    /** Sends a frame in the background. Returns false if the link is lost. */
+    boolean write(byte[] frame) {
+        return !lost.isSet() && outbox.add(frame);
+    }
+
+    /** Whether the server responds after everything that was sent, and before the link is lost. */
+    synchronized CompletableFuture<Boolean> ping() {
+        CompletableFuture<Boolean> pong = new CompletableFuture<>();
+        pongs.add(pong);
+        if (!write(Frames.PING)) {
+            pong.complete(false);
+        }
+        return pong;
+    }
+
+    /** Writes the frames that wait, several of them with one system call. */
+    private void writeFrames() {
+        try {
+            OutputStream output = new BufferedOutputStream(socket.getOutputStream(), WRITE_BYTES);
+            for (byte[] frame = outbox.take(); frame.length > 0; frame = outbox.take()) {
+                output.write(frame);
+                if (outbox.isEmpty()) {
+                    output.flush();
+                }
+            }
+        } catch (IOException | InterruptedException broken) {
+            lost.await(
+                    LAST_ERROR_WAIT); // the reader must get the -ERR that says why the server has closed the connection
+            abort();
+        }
+    }
+
+    /** Closes now, and discards the data that the socket has not accepted. */
+    void abort() {
+        lost.set();
+        try {
+            tcp.close(); // closing TLS would wait for a server that does not read
+        } catch (IOException failure) {
+            Connection.log("cannot close the connection to " + server, failure);
+        }
+        outbox.clear();
+        outbox.add(Frames.EMPTY);
+        pongs.forEach(pong -> pong.complete(false));
+    }
+}

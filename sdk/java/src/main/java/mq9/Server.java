@@ -1,0 +1,98 @@
+package mq9;
+
+import java.net.URI;
+import java.net.URISyntaxException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.regex.Pattern;
+
+/**
+ * One address.
+ *
+ * @param url the configured URL, with the scheme, the path and the credentials
+ * @param origin null for a configured address
+ */
+record Server(URI url, String host, int port, Origin origin) {
+    private static final Map<String, Integer> PORTS = Map.of("nats", 4222, "tls", 4222, "ws", 80, "wss", 443);
+    private static final int PORT_MAX = 65535;
+    private static final Pattern IP = Pattern.compile("[0-9.]+|\\[.*]");
+
+    /** What a login at a configured address has shown. An announced address must show the same. */
+    record Origin(URI url, String cluster, boolean isTls) {
+        /** The server at an announced address, or null if this is not valid. */
+        Server at(String address) {
+            Server other = parse(url.getScheme() + "://" + address);
+            return other == null ? null : new Server(url, other.host, other.port, this);
+        }
+
+        /** Before release 0.6, brokers have no id. */
+        boolean isSameCluster(Fields greeting) {
+            return cluster.equals(greeting.text("cluster")) && (!cluster.isEmpty() || greeting.has("connect_urls"));
+        }
+    }
+
+    /** Reads URLs that are separated by commas. Errors do not contain the credentials. */
+    static List<Server> list(String urls) {
+        List<Server> servers = new ArrayList<>();
+        for (String part : urls.split(",")) {
+            if (part.isBlank()) {
+                continue;
+            }
+            String url = part.contains("://") ? part.trim() : "nats://" + part.trim();
+            Server server = parse(url);
+            if (server == null) {
+                throw Mq9Exception.invalidRequest("not a server URL: " + redacted(url));
+            }
+            servers.add(server);
+        }
+        if (servers.isEmpty()) {
+            throw Mq9Exception.invalidRequest("no server URL");
+        }
+        return servers;
+    }
+
+    private static Server parse(String text) {
+        try {
+            URI url = new URI(text);
+            if (url.getHost() == null || url.getScheme() == null || !PORTS.containsKey(url.getScheme())) {
+                return null;
+            }
+            int port = url.getPort() < 0 ? PORTS.get(url.getScheme()) : url.getPort();
+            return port == 0 || port > PORT_MAX
+                    ? null
+                    : new Server(url, url.getHost().toLowerCase(Locale.ROOT), port, null);
+        } catch (URISyntaxException invalid) {
+            return null;
+        }
+    }
+
+    private static String redacted(String url) {
+        int start = url.indexOf("://") + 3;
+        return url.substring(0, start) + url.substring(Math.max(start, url.lastIndexOf('@') + 1));
+    }
+
+    String address() {
+        return host + ":" + port;
+    }
+
+    boolean isWebSocket() {
+        return url.getScheme().startsWith("ws");
+    }
+
+    boolean hasTlsScheme() {
+        return url.getScheme().equals("tls") || url.getScheme().equals("wss");
+    }
+
+    /** The name in the certificate, which rarely contains an announced IP address. */
+    String tlsName() {
+        return IP.matcher(host).matches() ? url.getHost() : host;
+    }
+
+    /** Without the credentials. */
+    @Override
+    public String toString() {
+        return origin == null ? redacted(url.toString()) : address();
+    }
+}
