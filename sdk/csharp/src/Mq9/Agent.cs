@@ -6,8 +6,7 @@ namespace Mq9;
 
 /// <summary>A registered agent. Several programs can run the same agent, and share its messages.</summary>
 /// <remarks>
-/// Each program has an <i>instance</i> id in its reports. So it can see that there are others, and that the agent must stay
-/// registered when this program ends.
+/// The broker tracks each program as an <i>instance</i>: the agent has the card of the newest one, and ends with the last one.
 /// </remarks>
 public sealed class Agent : IAsyncDisposable
 {
@@ -15,8 +14,6 @@ public sealed class Agent : IAsyncDisposable
     private const int TtlSeconds = 86_400; // an agent that stays away for a day is removed
 
     private static readonly TimeSpan Check = TimeSpan.FromSeconds(1); // the agent reports so long after a reconnect
-    private static readonly TimeSpan OthersCheck = TimeSpan.FromMinutes(1);
-    private static readonly TimeSpan OthersKept = TimeSpan.FromMinutes(3);
 
     private readonly Mq9Client _client;
     private readonly AgentMailbox _mailbox;
@@ -25,11 +22,11 @@ public sealed class Agent : IAsyncDisposable
     private readonly JsonObject _report; // also its lock
     private readonly string _instance = RandomNumberGenerator.GetHexString(16, lowercase: true);
     private readonly CancellationTokenSource _stop = new();
+    private readonly SemaphoreSlim _registration = new(1); // no REGISTER may follow the UNREGISTER
     private readonly Lazy<Task> _closing;
     private Task _heartbeats = Task.CompletedTask;
     private string _completeAddress = "";
-    private TimeSpan _othersUntil; // the other programs that were seen probably still run
-    private TimeSpan _othersChecked;
+    private bool _isTracked; // older brokers know no instances
     private bool _hasWarned;
 
     internal Agent(Mq9Client client, string name, string description, AgentOptions options)
@@ -43,7 +40,9 @@ public sealed class Agent : IAsyncDisposable
         {
             _card["description"] = description;
         }
-        _report = new() { ["instance"] = _instance, ["program"] = Assembly.GetEntryAssembly()?.GetName().Name };
+        var program = Assembly.GetEntryAssembly()?.GetName().Name;
+        _card["program"] ??= program;
+        _report = new() { ["program"] = program };
     }
 
     /// <summary>Its name, a text for people.</summary>
@@ -58,8 +57,19 @@ public sealed class Agent : IAsyncDisposable
 
     /// <summary>Tells the registry the state of the agent, for example <c>new { status = "busy" }</c>.</summary>
     /// <remarks>The fields stay until they are replaced.</remarks>
-    public Task ReportAsync(object? fields, CancellationToken cancellationToken = default) =>
-        _client.AgentReportAsync(Report(_client.Values.ToObject(fields, "the report")), cancellationToken);
+    public async Task ReportAsync(object? fields, CancellationToken cancellationToken = default)
+    {
+        var report = Report(_client.Values.ToObject(fields, "the report"));
+        try
+        {
+            await _client.AgentReportAsync(report, cancellationToken).ConfigureAwait(false);
+        }
+        catch (NotFoundException) // the broker does not know this instance
+        {
+            await RegisterAgainAsync().WaitAsync(cancellationToken).ConfigureAwait(false);
+            await _client.AgentReportAsync(Report([]), cancellationToken).ConfigureAwait(false);
+        }
+    }
 
     /// <summary>
     /// Ends the heartbeats, and unregisters the agent if no other program runs it. The client does it when it closes.
@@ -71,7 +81,6 @@ public sealed class Agent : IAsyncDisposable
 
     internal async Task StartAsync(CancellationToken cancellation)
     {
-        await LookForOthersAsync(cancellation).ConfigureAwait(false);
         await RegisterAsync(cancellation).ConfigureAwait(false);
         _heartbeats = StayRegisteredAsync(_stop.Token);
     }
@@ -85,12 +94,14 @@ public sealed class Agent : IAsyncDisposable
         return target;
     }
 
+    private JsonObject Identity() => new() { ["name"] = Name, ["mailbox"] = _completeAddress, ["instance"] = _instance };
+
     /// <summary>Adds fields to the latest report, and returns the body for it.</summary>
     private JsonObject Report(JsonObject fields)
     {
         lock (_report)
         {
-            return Merge(Merge([], Merge(_report, fields)), new() { ["name"] = Name, ["mailbox"] = _completeAddress });
+            return Merge(Merge([], Merge(_report, fields)), Identity());
         }
     }
 
@@ -103,25 +114,39 @@ public sealed class Agent : IAsyncDisposable
         {
             await _client.MailboxUpdateAsync(_completeAddress, _settings, cancellation).ConfigureAwait(false);
         }
-        await _client.AgentRegisterAsync(Merge(Report([]), _card), cancellation).ConfigureAwait(false);
+        var card = Merge(Identity(), _card); // reported fields would invalidate its signature
+        card["instance"] = _instance;
+        var reply = await _client.RegisterAsync(card, cancellation).ConfigureAwait(false);
+        _isTracked = reply.Instances is not null;
+        if (reply.OtherPrograms is [var program, ..])
+        {
+            WarnOf(program);
+        }
     }
 
-    /// <summary>Sees whether the latest report of this agent came from another program.</summary>
-    private async Task LookForOthersAsync(CancellationToken cancellation)
+    private async Task RegisterAgainAsync()
     {
-        var pattern = Name.EndsWith('*') ? $"{Name}*" : Name; // a star at the end stands for any text
-        var reply = await _client.CommandAsync("AGENT.DISCOVER", [], new JsonObject { ["name"] = pattern }, cancellation)
-            .ConfigureAwait(false);
-        _othersChecked = Clock.Now;
-        foreach (var card in (reply["agents"] as JsonArray ?? []).OfType<JsonObject>())
+        await _registration.WaitAsync().ConfigureAwait(false);
+        try
         {
-            var latest = Merge(Merge([], card), card["report"] as JsonObject ?? []);
-            if ($"{latest["name"]}" == Name.Trim() && $"{latest["instance"]}" != _instance)
+            if (!_stop.IsCancellationRequested)
             {
-                _othersUntil = Clock.Now + OthersKept;
-                WarnOf($"{latest["program"]}");
+                await RegisterAsync(CancellationToken.None).ConfigureAwait(false);
             }
         }
+        finally
+        {
+            _registration.Release();
+        }
+    }
+
+    /// <summary>Whether no other instance has registered. An older broker would unregister it too.</summary>
+    private async Task<bool> IsOnlyInstanceAsync()
+    {
+        var pattern = Name.EndsWith('*') ? $"{Name}*" : Name; // a star at the end stands for any text
+        var reply = await _client.CommandAsync("AGENT.DISCOVER", [], new JsonObject { ["name"] = pattern }).ConfigureAwait(false);
+        var cards = (reply["agents"] as JsonArray ?? []).OfType<JsonObject>();
+        return cards.Any(card => $"{card["revision"]}" == "1" && $"{card["instance"]}" == _instance);
     }
 
     /// <summary>
@@ -129,7 +154,7 @@ public sealed class Agent : IAsyncDisposable
     /// </summary>
     private void WarnOf(string program)
     {
-        if (program.Length > 0 && program != $"{Report([])["program"]}" && !Interlocked.Exchange(ref _hasWarned, true))
+        if (!Interlocked.Exchange(ref _hasWarned, true))
         {
             _client.Log.Warning(
                 $"the program {program} also runs the agent \"{Name}\", and gets a part of its messages: "
@@ -149,7 +174,7 @@ public sealed class Agent : IAsyncDisposable
                 (generation, sent) = (_client.Connection.Generation, Clock.Now);
                 try
                 {
-                    await SendHeartbeatAsync(stop).ConfigureAwait(false);
+                    await ReportAsync(null, stop).ConfigureAwait(false);
                 }
                 catch (Mq9Exception failure)
                 {
@@ -159,32 +184,16 @@ public sealed class Agent : IAsyncDisposable
         }
     }
 
-    private async Task SendHeartbeatAsync(CancellationToken stop)
-    {
-        try
-        {
-            await ReportAsync(null, stop).ConfigureAwait(false);
-        }
-        catch (NotFoundException) // the broker does not know the agent
-        {
-            await RegisterAsync(stop).ConfigureAwait(false);
-        }
-        if (Clock.Now - _othersChecked >= OthersCheck)
-        {
-            await LookForOthersAsync(stop).ConfigureAwait(false);
-        }
-    }
-
     private async Task UnregisterAsync()
     {
         await _stop.CancelAsync().ConfigureAwait(false);
         await _heartbeats.ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        await _registration.WaitAsync().ConfigureAwait(false);
         try
         {
-            await LookForOthersAsync(CancellationToken.None).ConfigureAwait(false);
-            if (Clock.Now > _othersUntil)
+            if (_isTracked || await IsOnlyInstanceAsync().ConfigureAwait(false))
             {
-                await _client.AgentUnregisterAsync(_completeAddress, Name).ConfigureAwait(false);
+                await _client.CallAsync(new("AGENT.UNREGISTER", Identity()), CancellationToken.None).ConfigureAwait(false);
             }
         }
         catch (NotFoundException)
@@ -194,6 +203,10 @@ public sealed class Agent : IAsyncDisposable
         catch (Mq9Exception failure)
         {
             _client.Log.Warning($"the agent \"{Name}\" is not unregistered, and expires later: {failure.Message}");
+        }
+        finally
+        {
+            _registration.Release();
         }
     }
 }

@@ -31,7 +31,13 @@ public abstract class Mq9Exception(string code, string text, Exception? cause = 
 public class RequestException(string code, string text, Exception? cause = null) : Mq9Exception(code, text, cause);
 
 /// <summary>The mailbox, message, task, object, agent, schedule or webhook does not exist, or it has expired.</summary>
-public sealed class NotFoundException(string code, string text) : RequestException(code, text);
+public sealed class NotFoundException(string code, string text) : RequestException(code, text)
+{
+    internal const string NoAgent = "NO_AGENT";
+
+    /// <summary>With the code <c>NO_AGENT</c>: the nearest agents, and why each was passed over.</summary>
+    public IReadOnlyList<RoutingCandidate> Candidates { get; init; } = [];
+}
 
 /// <summary>A mailbox with this name exists.</summary>
 public sealed class AlreadyExistsException(string code, string text) : RequestException(code, text);

@@ -59,11 +59,29 @@ public sealed partial class Mq9Client
         return await SendFileAsync(mailAddress, content, options, cancellationToken).ConfigureAwait(false);
     }
 
+    /// <summary>The same for an agent that can do this.</summary>
+    public async Task<Receipt> SendFileAsync(
+        Capability capability, string path, SendOptions? options = null, CancellationToken cancellationToken = default)
+    {
+        using var content = File.OpenRead(path);
+        return await SendFileAsync(capability, content, options, cancellationToken).ConfigureAwait(false);
+    }
+
     /// <summary>The same for a stream from its current position. Its size need not be known, and it stays open.</summary>
     public async Task<Receipt> SendFileAsync(
         string mailAddress, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
     {
         var message = await WithContentAsync(Outgoing.To(mailAddress, "", options), content, cancellationToken)
+            .ConfigureAwait(false);
+        var reply = await PostAsync(message, cancellationToken).ConfigureAwait(false);
+        return reply.ToReceipt();
+    }
+
+    /// <summary>The same for an agent that can do this.</summary>
+    public async Task<Receipt> SendFileAsync(
+        Capability capability, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
+    {
+        var message = await WithContentAsync(Outgoing.To(capability, "", options), content, cancellationToken)
             .ConfigureAwait(false);
         var reply = await PostAsync(message, cancellationToken).ConfigureAwait(false);
         return reply.ToReceipt();
@@ -77,11 +95,28 @@ public sealed partial class Mq9Client
         return await SubmitFileAsync(mailAddress, content, options, cancellationToken).ConfigureAwait(false);
     }
 
+    /// <summary>The same for an agent that can do this.</summary>
+    public async Task<Mq9Task> SubmitFileAsync(
+        Capability capability, string path, SendOptions? options = null, CancellationToken cancellationToken = default)
+    {
+        using var content = File.OpenRead(path);
+        return await SubmitFileAsync(capability, content, options, cancellationToken).ConfigureAwait(false);
+    }
+
     /// <summary>The same for a stream from its current position. Its size need not be known, and it stays open.</summary>
     public async Task<Mq9Task> SubmitFileAsync(
         string mailAddress, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
     {
         var message = await WithContentAsync(Outgoing.To(mailAddress, "", options), content, cancellationToken)
+            .ConfigureAwait(false);
+        return await SubmitAsync(message, cancellationToken).ConfigureAwait(false);
+    }
+
+    /// <summary>The same for an agent that can do this.</summary>
+    public async Task<Mq9Task> SubmitFileAsync(
+        Capability capability, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
+    {
+        var message = await WithContentAsync(Outgoing.To(capability, "", options), content, cancellationToken)
             .ConfigureAwait(false);
         return await SubmitAsync(message, cancellationToken).ConfigureAwait(false);
     }
@@ -116,16 +151,19 @@ public sealed partial class Mq9Client
             return input;
         }
         var marked = Encoding.UTF8.GetString((byte[])input.Value!);
-        var (json, header) = await files.StoreAsync(marked, () => UploadFor(input), cancellation).ConfigureAwait(false);
+        (var uploads, input) = await PrepareUploadsAsync(input, cancellation).ConfigureAwait(false);
+        var (json, header) = await files.StoreAsync(marked, uploads, cancellation).ConfigureAwait(false);
         return input.WithHeader(FileFields.Header, header) with { Value = json };
     }
 
-    private Upload UploadFor(Outgoing message)
+    /// <summary>The agent of a subtask is chosen when the broker stores it, so its files stay with the parent.</summary>
+    private async Task<(Func<Upload>, Outgoing)> PrepareUploadsAsync(Outgoing message, CancellationToken cancellation)
     {
         message.Encode(Values, Sealer, msgId: null); // wrong options must fail before the upload
-        return message.IsCapability
-            ? throw Errors.InvalidRequest("a file needs an address, not a Capability: find one with AgentDiscoverAsync")
-            : new(this, message.Address, isSealed: message.Head is not null) { ForTask = message.Parent };
+        var (address, pinned) = message is { IsCapability: true, Parent: { } parent }
+            ? (parent.Address, message)
+            : await PinAsync(message, message.Options.MsgId, cancellation).ConfigureAwait(false);
+        return (() => new(this, address, isSealed: message.Head is not null) { ForTask = message.Parent?.Name }, pinned);
     }
 
     /// <summary>A message with the content if that fits into it; otherwise with the reference, after the upload.</summary>
@@ -137,7 +175,8 @@ public sealed partial class Mq9Client
         {
             return message with { Value = start };
         }
-        var reference = await UploadFor(message).StoreAsync(start, content, cancellation).ConfigureAwait(false);
+        (var uploads, message) = await PrepareUploadsAsync(message, cancellation).ConfigureAwait(false);
+        var reference = await uploads().StoreAsync(start, content, cancellation).ConfigureAwait(false);
         return message.WithHeader(Reference.Header, reference.HeaderValue) with { Value = Wire.Json(reference.ToJson()) };
     }
 }

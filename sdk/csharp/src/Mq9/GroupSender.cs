@@ -10,16 +10,16 @@ internal sealed class GroupSender
     private const int BatchBytesMax = 4 * 1024 * 1024; // of the payloads in flight, so that the last one meets its deadline
 
     private readonly Mq9Client _client;
-    private readonly string _address;
     private readonly string? _msgId; // of the group
-    private readonly SendOptions _options; // of each task
     private readonly string _sealedId;
     private readonly (ReadOnlyMemory<byte> Bytes, string? Type)[] _payloads;
+    private Outgoing _template; // of each task
 
     /// <summary>Throws the errors that need no broker, so nothing is sent then.</summary>
-    public GroupSender(Mq9Client client, string address, object?[] payloads, SendOptions options)
+    public GroupSender(Mq9Client client, Outgoing template, object?[] payloads)
     {
-        if (address?.Contains('@') == true)
+        var options = template.Options;
+        if (template.Address.Contains('@'))
         {
             throw Errors.InvalidRequest("SubmitManyAsync needs a mailbox of this cluster: use SubmitAsync for each task");
         }
@@ -28,7 +28,8 @@ internal sealed class GroupSender
             throw Errors.InvalidRequest("SubmitManyAsync has no Key: each task would replace the one before it");
         }
         Wire.SendHeaders(options); // also checks MsgId
-        (_client, _address, _msgId, _options) = (client, address!, Wire.Optional(options.MsgId), options with { MsgId = null });
+        (_client, _msgId) = (client, Wire.Optional(options.MsgId));
+        _template = template with { Options = options with { MsgId = null } };
         _sealedId = Head.NewId(_msgId);
         _payloads = [.. payloads.Select(Encode)];
         MessageOf(0).Encode(client.Values, client.Sealer, msgId: null); // throws NO_KEY, and if an option excludes SealFor
@@ -53,13 +54,12 @@ internal sealed class GroupSender
     /// <summary>Creates the group, or finds it, and sends its tasks.</summary>
     public async Task<TaskGroup> SubmitAsync(CancellationToken cancellation)
     {
-        var create = new Command("TASKGROUP.CREATE", new() { ["count"] = _payloads.Length }, _address)
-        {
-            MsgId = _msgId ?? _client.Ids.Next(),
-        };
+        var id = _msgId ?? _client.Ids.Next();
+        (var address, _template) = await _client.PinAsync(_template, id, cancellation).ConfigureAwait(false);
+        var create = new Command("TASKGROUP.CREATE", new() { ["count"] = _payloads.Length }, address) { MsgId = id };
         var reply = await _client.CallAsync(create, WireJson.Default.GroupReply, cancellation).ConfigureAwait(false);
-        var seal = _options.SealFor is { } name ? $".{_client.Sealer.Recipient(name).Id}.{_sealedId}" : "";
-        var group = _client.GetTaskGroup($"{Wire.PublicAddress(_client.KnownAddress(_address))}/{reply.Group}{seal}");
+        var seal = _template.Options.SealFor is { } name ? $".{_client.Sealer.Recipient(name).Id}.{_sealedId}" : "";
+        var group = _client.GetTaskGroup($"{Wire.PublicAddress(_client.KnownAddress(address))}/{reply.Group}{seal}");
         if (reply.Duplicate && await group.StatusAsync(cancellation).ConfigureAwait(false) is var status
             && (status.Canceled || status.Sent == status.Count))
         {
@@ -115,10 +115,11 @@ internal sealed class GroupSender
 
     private Outgoing MessageOf(int index)
     {
-        var message = Outgoing.To(_address, _payloads[index].Bytes, _options)
+        var message = (_template with { Value = _payloads[index].Bytes })
             .WithHeader(Values.TypeHeader, _payloads[index].Type)
             .WithHeader("mq9-task", "new");
-        return message with { Head = message.Head is { } head ? head with { Id = TaskGroup.FirstId(_sealedId, index) } : null };
+        var head = message.Head is null ? null : Head.Now("message", message.Address, TaskGroup.FirstId(_sealedId, index));
+        return message with { Head = head };
     }
 
     private async Task SendAsync(string? group, int index, CancellationToken cancellation)

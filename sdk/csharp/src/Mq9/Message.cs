@@ -204,17 +204,6 @@ public sealed record Mailbox(string Address, bool IsNew, TimeSpan? Ttl, DateTime
     public override string ToString() => Address;
 }
 
-/// <summary>What an agent must be able to do. Use it instead of an address: the broker selects the best agent.</summary>
-/// <param name="Description">In plain words, for example "translate a letter".</param>
-public sealed record Capability(string Description)
-{
-    /// <summary>Only agents that this user has registered.</summary>
-    public string? Owner { get; init; }
-
-    /// <summary>Only agents whose card has a signature that the broker trusts.</summary>
-    public bool Verified { get; init; }
-}
-
 /// <summary>A sent message, which is durable.</summary>
 /// <param name="MsgId">Its id; -1 if it is delayed, because it gets its id when it becomes due.</param>
 /// <param name="Duplicate">Whether the broker had already stored this message.</param>
@@ -226,6 +215,9 @@ public sealed record Receipt(long MsgId, bool Duplicate, bool Quarantined)
 
     /// <summary>Names a delayed message, to cancel or move it until it is due. A secret; empty for other messages.</summary>
     public string DelayId { get; init; } = "";
+
+    /// <summary>For a capability: the mailbox of the chosen agent.</summary>
+    public string MailAddress { get; init; } = "";
 }
 
 /// <summary>One page of agents.</summary>

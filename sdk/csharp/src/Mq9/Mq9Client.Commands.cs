@@ -166,7 +166,7 @@ public sealed partial class Mq9Client
         string mailAddress, string groupName, IEnumerable<long> msgIds, AckOptions? options = null,
         CancellationToken cancellationToken = default)
     {
-        var messages = (options?.Sends ?? []).Select(item => Outgoing.To(item.To, item.Payload, item.Options));
+        var messages = (options?.Sends ?? []).Select(item => item.ToOutgoing());
         var sends = await EncodeAsync(messages, cancellationToken).ConfigureAwait(false);
         await AckAsync(new(mailAddress, groupName, msgIds, options ?? new(), sends), cancellationToken).ConfigureAwait(false);
     }
@@ -204,7 +204,7 @@ public sealed partial class Mq9Client
     /// Registers or replaces an agent. The card is an object with <c>name</c> or <c>mailbox</c>, and any other fields.
     /// </summary>
     public Task AgentRegisterAsync(object agentCard, CancellationToken cancellationToken = default) =>
-        CallAsync(ModelCommand("AGENT.REGISTER", OwnAgents.WithOwner(Values.ToObject(agentCard, "the card"))), cancellationToken);
+        RegisterAsync(Values.ToObject(agentCard, "the card"), cancellationToken);
 
     /// <summary>
     /// Updates the status of an agent, selected by its <c>name</c> or <c>mailbox</c>. This also renews its TTL.
@@ -317,7 +317,8 @@ public sealed partial class Mq9Client
         {
             var (payload, headers) = resolved.Encode(Values, Sealer, Ids.Next());
             var request = new Request(resolved.Subject, payload, headers);
-            return RequestAsync(NewAttempts(default, retries: true, cancellation), () => request, WireJson.Default.SentReply);
+            var wait = resolved.IsCapability ? ModelWaits * Timeout : default;
+            return RequestAsync(NewAttempts(wait, retries: true, cancellation), () => request, WireJson.Default.SentReply);
         }
     }
 
@@ -405,6 +406,9 @@ public sealed partial class Mq9Client
     }
 
     private Command ModelCommand(string name, JsonObject body) => new(name, body) { Wait = ModelWaits * Timeout };
+
+    internal Task<RegisterReply> RegisterAsync(JsonObject card, CancellationToken cancellation) =>
+        CallAsync(ModelCommand("AGENT.REGISTER", OwnAgents.WithOwner(card)), WireJson.Default.RegisterReply, cancellation);
 
     internal Task<Reply> CallAsync(Command command, CancellationToken cancellation) =>
         CallAsync(command, WireJson.Default.Reply, cancellation);

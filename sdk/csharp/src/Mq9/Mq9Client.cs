@@ -145,7 +145,16 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     public async Task<TaskGroup> SubmitManyAsync<T>(
         string mailAddress, IEnumerable<T> payloads, SendOptions? options = null, CancellationToken cancellationToken = default)
     {
-        var sender = new GroupSender(this, mailAddress, GroupSender.PayloadsOf(payloads), options ?? new());
+        var sender = new GroupSender(this, Outgoing.To(mailAddress, null, options), GroupSender.PayloadsOf(payloads));
+        return await sender.SubmitAsync(cancellationToken).ConfigureAwait(false);
+    }
+
+    /// <summary>The same for a capability. One agent gets the whole group.</summary>
+    public async Task<TaskGroup> SubmitManyAsync<T>(
+        Capability capability, IEnumerable<T> payloads, SendOptions? options = null,
+        CancellationToken cancellationToken = default)
+    {
+        var sender = new GroupSender(this, Outgoing.To(capability, null, options), GroupSender.PayloadsOf(payloads));
         return await sender.SubmitAsync(cancellationToken).ConfigureAwait(false);
     }
 

@@ -82,6 +82,9 @@ public sealed record Mq9TaskStatus(
     /// <summary>The same for programs, for example <c>no_worker</c> or <c>key_in_use</c>.</summary>
     public string WaitingCode { get; init; } = "";
 
+    /// <summary>Why a task for a capability has gone to its agent; null for other tasks.</summary>
+    public Routing? Routing { get; init; }
+
     /// <summary>Whether the references inside the result are files.</summary>
     internal bool ResultFiles { get; init; }
 

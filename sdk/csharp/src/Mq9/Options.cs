@@ -392,7 +392,17 @@ public sealed record AckOptions
 /// <param name="To">The address of a mailbox.</param>
 /// <param name="Payload">Bytes, text, or a value that is sent as JSON.</param>
 /// <param name="Options">The options of the message.</param>
-public sealed record SendItem(string To, object? Payload, SendOptions? Options = null);
+public sealed record SendItem(string To, object? Payload, SendOptions? Options = null)
+{
+    private Capability? Capability { get; init; }
+
+    /// <summary>A message for an agent that can do this.</summary>
+    public static SendItem For(Capability capability, object? payload, SendOptions? options = null) =>
+        new("", payload, options) { Capability = capability };
+
+    internal Outgoing ToOutgoing() =>
+        Capability is not null && To == "" ? Outgoing.To(Capability, Payload, Options) : Outgoing.To(To, Payload, Options);
+}
 
 /// <summary>The filters of a QUERY. A message must match all of them.</summary>
 public sealed record QueryOptions

@@ -1,4 +1,4 @@
-using System.Text.Json.Nodes;
+using Mq9.Runs;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -12,9 +12,17 @@ namespace Mq9;
 internal sealed record Outgoing(string Address, object? Value, SendOptions Options, Head? Head, (string, string?)[] Protocol)
 {
     /// <summary>The running task that submits this message as a subtask.</summary>
-    public string? Parent { get; init; }
+    public TaskLink? Parent { get; init; }
 
-    public bool IsCapability => Protocol is [("mq9-capability", _), ..];
+    public Capability? Capability { get; private init; }
+
+    public bool IsCapability => Capability is not null;
+
+    /// <summary>The recipient as rows and keys name it: short, and without a secret.</summary>
+    public string RowName => Capability?.RowName ?? Wire.PublicAddress(Address);
+
+    /// <inheritdoc cref="Capability.Selection"/>
+    public string Selection => Capability?.Selection ?? "";
 
     public string Subject => IsCapability ? Wire.Subject("AGENT.SEND") : Wire.Subject("MSG.SEND", Address);
 
@@ -23,19 +31,9 @@ internal sealed record Outgoing(string Address, object? Value, SendOptions Optio
         : new(address, value, options ?? new(), HeadFor(address, options), []);
 
     /// <summary>The broker selects the agent.</summary>
-    public static Outgoing To(Capability capability, object? value, SendOptions? options)
-    {
-        var words = string.Join(' ', capability.Description.Split((char[]?)null, StringSplitOptions.RemoveEmptyEntries));
-        var filter = new JsonObject
-        {
-            ["owner"] = Wire.Optional(capability.Owner),
-            ["verified"] = Wire.Optional(capability.Verified),
-        }.WithoutNulls();
-        var line = filter.Count > 0 ? filter.ToJsonString() : null;
-        return words.Length > 0
-            ? new("", value, options ?? new(), HeadFor("", options), [("mq9-capability", words), ("mq9-agent-filter", line)])
-            : throw Errors.InvalidRequest("a Capability needs a description");
-    }
+    public static Outgoing To(Capability capability, object? value, SendOptions? options) => options?.SealFor is null
+        ? new("", value, options ?? new(), Head: null, capability.Headers()) { Capability = capability }
+        : throw Errors.InvalidRequest("SealFor and Capability exclude each other");
 
     public Outgoing WithHeader(string name, string? value) => this with { Protocol = [.. Protocol, (name, value)] };
 

@@ -21,6 +21,8 @@ namespace Mq9;
 [JsonSerializable(typeof(OtherReply))]
 [JsonSerializable(typeof(MailboxesReply))]
 [JsonSerializable(typeof(SentReply))]
+[JsonSerializable(typeof(RoutingReply))]
+[JsonSerializable(typeof(RegisterReply))]
 [JsonSerializable(typeof(MessagesReply))]
 [JsonSerializable(typeof(TasksReply))]
 [JsonSerializable(typeof(TreeReply))]
@@ -87,7 +89,13 @@ internal record Reply
             JsonValueKind.Number when reply.Code.TryGetInt32(out var status) => Errors.CodeOf(status),
             _ => null,
         };
-        throw Errors.Create(Wire.Optional(reply.ErrorCode) ?? Wire.Optional(code) ?? "UNKNOWN", reply.Error);
+        code = Wire.Optional(reply.ErrorCode) ?? Wire.Optional(code) ?? "UNKNOWN";
+        if (code == NotFoundException.NoAgent)
+        {
+            var candidates = JsonSerializer.Deserialize(data, WireJson.Default.RoutingReply)?.Candidates;
+            throw new NotFoundException(code, reply.Error) { Candidates = candidates ?? [] };
+        }
+        throw Errors.Create(code, reply.Error);
     }
 
     /// <summary>A time in milliseconds since 1970. Later times than .NET has become its last one.</summary>
@@ -143,8 +151,18 @@ internal sealed record MailboxesReply(MailboxReply[]? Mailboxes, string? Next) :
 internal sealed record SentReply(
     long MsgId, bool Duplicate, bool Quarantined, string? Task, string? MailAddress, string? DelayId) : Reply
 {
-    public Receipt ToReceipt() => new(MsgId, Duplicate, Quarantined) { DelayId = DelayId ?? "" };
+    public Receipt ToReceipt() => new(MsgId, Duplicate, Quarantined) { DelayId = DelayId ?? "", MailAddress = MailAddress ?? "" };
 }
+
+internal sealed record RoutingReply(
+    string? Capability, double MinConfidence, string? Agent, string? MailAddress, double Confidence, string? Reason,
+    RoutingCandidate[]? Candidates) : Reply
+{
+    public Routing ToRouting() =>
+        new(Capability ?? "", MinConfidence, Agent ?? "", MailAddress ?? "", Confidence, Reason ?? "", Candidates ?? []);
+}
+
+internal sealed record RegisterReply(int? Instances, string[]? OtherPrograms) : Reply;
 
 /// <summary>The reply to a FETCH or a QUERY, with the length of the lease if there is one.</summary>
 internal sealed record MessagesReply(WireMessage?[]? Messages, long? AckWaitMs) : Reply;
@@ -248,7 +266,7 @@ internal sealed record WireEvent(
 internal sealed record TaskReply(
     string? Task, string? State, long Generation, int Attempt, long CreatedMs, long UpdatedMs, long? DeadlineMs, string? Reason,
     string? Session, JsonElement? Result, string? MovedTo, WireEvent[]? Events, long? DueMs,
-    bool ResultObject, bool ResultFiles, WireWaiting? Waiting, WireMessage? Input, WireAttempt[]? Attempts)
+    bool ResultObject, bool ResultFiles, WireWaiting? Waiting, WireMessage? Input, WireAttempt[]? Attempts, RoutingReply? Routing)
     : Reply
 {
     public Mq9TaskStatus ToStatus(string id) => new(
@@ -260,6 +278,7 @@ internal sealed record TaskReply(
         ResultFiles = ResultFiles && !IsPassedOn,
         Waiting = Waiting?.Text ?? "",
         WaitingCode = Waiting?.Code ?? "",
+        Routing = Routing?.ToRouting(),
     };
 
     /// <summary>Whether the whole result is a file of another task.</summary>

@@ -141,7 +141,12 @@ public sealed class RunningTask
     /// </remarks>
     public Task<Mq9Task> SubmitAsync(
         string mailAddress, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default) =>
-        CheckedAsync(() => RunOfCaller.Subtasks.SubmitAsync(mailAddress, payload, options ?? new(), cancellationToken));
+        CheckedAsync(() => RunOfCaller.Subtasks.SubmitAsync(Outgoing.To(mailAddress, payload, options), cancellationToken));
+
+    /// <summary>The same for an agent that can do this. A later run gets the same subtask, or NO_AGENT again.</summary>
+    public Task<Mq9Task> SubmitAsync(
+        Capability capability, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default) =>
+        CheckedAsync(() => RunOfCaller.Subtasks.SubmitAsync(Outgoing.To(capability, payload, options), cancellationToken));
 
     /// <summary>Opens a subtask, and waits for its result.</summary>
     /// <exception cref="TaskFailedException">It has no result. Unless the function catches this, its task fails too.</exception>
@@ -149,6 +154,19 @@ public sealed class RunningTask
         string mailAddress, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default)
     {
         var child = await SubmitAsync(mailAddress, payload, options, cancellationToken).ConfigureAwait(false);
+        return await ResultOfAsync<T>(child, mailAddress, cancellationToken).ConfigureAwait(false);
+    }
+
+    /// <summary>The same for an agent that can do this.</summary>
+    public async Task<T> CallAsync<T>(
+        Capability capability, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default)
+    {
+        var child = await SubmitAsync(capability, payload, options, cancellationToken).ConfigureAwait(false);
+        return await ResultOfAsync<T>(child, TaskId.Parse(child.Id, "a task").Address, cancellationToken).ConfigureAwait(false);
+    }
+
+    private async Task<T> ResultOfAsync<T>(Mq9Task child, string mailAddress, CancellationToken cancellationToken)
+    {
         using var ending = CancellationTokenSource.CreateLinkedTokenSource(Link.Stopping, cancellationToken);
         try
         {
@@ -161,7 +179,7 @@ public sealed class RunningTask
     }
 
     /// <summary>Passes on the live output of a subtask, and returns its result. Failed attempts are withdrawn.</summary>
-    /// <inheritdoc cref="CallAsync" path="/exception"/>
+    /// <inheritdoc cref="CallAsync{T}(string, object, SendOptions, CancellationToken)" path="/exception"/>
     public async Task<T> RelayAsync<T>(Mq9Task child, CancellationToken cancellationToken = default)
     {
         using var ending = CancellationTokenSource.CreateLinkedTokenSource(Link.Stopping, cancellationToken);
@@ -191,9 +209,15 @@ public sealed class RunningTask
 
     /// <summary>Sends a message together with the running step, or else with the result, the next wait or snapshot.</summary>
     /// <remarks>The broker stores both or nothing. So the message arrives exactly once, even if this program crashes.</remarks>
-    public void Send(string mailAddress, object? payload, SendOptions? options = null)
+    public void Send(string mailAddress, object? payload, SendOptions? options = null) =>
+        Enqueue(Checked(() => Outgoing.To(mailAddress, payload, options).Frozen(Client.Values)));
+
+    /// <summary>The same for an agent that can do this.</summary>
+    public void Send(Capability capability, object? payload, SendOptions? options = null) =>
+        Enqueue(Checked(() => Outgoing.To(capability, payload, options).Frozen(Client.Values)));
+
+    private void Enqueue(Outgoing item)
     {
-        var item = Checked(() => Outgoing.To(mailAddress, payload, options).Frozen(Client.Values));
         Checked(() => item.Encode(Client.Values, Client.Sealer, msgId: null)); // wrong options must fail at once
         if (Scope.StepOf(this) is { } step)
         {

@@ -115,10 +115,7 @@ internal static class Driver
                 var timeout = Mapping.To<TimeSpan?>(call.Options["timeout_s"]);
                 return await ReadAsync(await task.OpenResultAsync(timeout, cancellation), cancellation);
             case (Mq9Client client, "send" or "submit") when FileIn(call.Args[1]) is { } path:
-                var address = call.Args[0] is JsonObject
-                    ? throw Errors.InvalidRequest("a C# program cannot send a file to a Capability")
-                    : $"{call.Args[0]}";
-                var withFile = call with { Name = $"{call.Name}_file", Args = [address, path] };
+                var withFile = call with { Name = $"{call.Name}_file", Args = [call.Args[0]!.DeepClone(), path] };
                 return await Mapping.InvokeAsync(client, withFile, cancellation);
             case (IAsyncEnumerable<object> items, "next"):
                 var loop = Loops.GetOrAdd(call.On, _ => items.GetAsyncEnumerator(CancellationToken.None));

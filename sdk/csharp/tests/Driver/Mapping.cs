@@ -75,7 +75,14 @@ internal static class Mapping
         }
         var kind = known.GetType().Name.Replace("Exception", "");
         kind += kind is "Request" or "Capacity" or "Unavailable" or "Storage" or "Internal" ? "Error" : "";
-        return new() { ["kind"] = kind, ["code"] = known.Code, ["text"] = known.Text, ["retryable"] = known.Retryable };
+        return new()
+        {
+            ["kind"] = kind,
+            ["code"] = known.Code,
+            ["text"] = known.Text,
+            ["retryable"] = known.Retryable,
+            ["candidates"] = ToJson((known as NotFoundException)?.Candidates ?? []),
+        };
     }
 
     /// <summary>What the names of one thing have in common in both languages.</summary>
@@ -96,7 +103,8 @@ internal static class Mapping
     private static IEnumerable<KeyValuePair<string, JsonNode?>> Field(object owner, PropertyInfo property)
     {
         if ((owner, property.Name) is (Message, "Text" or "Value" or "Size") or (Mq9Task { Question: null }, "Question")
-            or (Mq9TaskStatus { ResultObject: false }, "ResultObject") or (TaskPart, "Question"))
+            or (Mq9TaskStatus { ResultObject: false }, "ResultObject") or (TaskPart, "Question") or (Receipt, "MailAddress")
+            or (Mq9TaskStatus { Routing: null }, "Routing"))
         {
             return [];
         }
@@ -123,6 +131,9 @@ internal static class Mapping
             {
                 Owner = (string?)value["owner"],
                 Verified = (bool?)value["verified"] ?? false,
+                Tags = To<string[]>(value["tags"]),
+                MinConfidence = (double?)value["min_confidence"],
+                WaitForOffline = (bool?)value["wait_for_offline"] ?? false,
             },
             _ when type == typeof(SendItem) => new SendItem($"{value["to"]}", ToValue(value["payload"])),
             _ when type == typeof(TimeSpan) => new TimeSpan((long)Math.Round((double)value * TimeSpan.TicksPerSecond)),

@@ -15,8 +15,32 @@ internal static class Simulations
         await DeadlinesAsync();
         await CleanupAsync();
         await CaughtEndAsync();
+        await FallbackWithoutAnAgentAsync();
         await FailsAsync<ScriptException>(
             () => new Simulation().RunAsync((task, stop) => task.AskAsync<bool>("Pay?", stop), "go"), "no answer to Pay?");
+    }
+
+    /// <summary>A replay must not get the agent that has appeared meanwhile.</summary>
+    private static async Task FallbackWithoutAnAgentAsync()
+    {
+        var simulation = new Simulation
+        {
+            Crashes = true,
+            Subtasks = { ["translate a letter"] = [Simulation.NoAgent, "too late"], ["ask a person"] = ["hello"] },
+        };
+        Equal((await simulation.RunAsync(TranslateAsync, "go")).Result<string>(), "hello");
+
+        static async Task<string> TranslateAsync(RunningTask task, CancellationToken stop)
+        {
+            try
+            {
+                return await task.CallAsync<string>(new Capability("translate a letter"), "hallo", new() { Name = "one" }, stop);
+            }
+            catch (NotFoundException)
+            {
+                return await task.CallAsync<string>(new Capability("ask a person"), "hallo", new() { Name = "two" }, stop);
+            }
+        }
     }
 
     private static async Task StepsAtTheSameTimeAsync()

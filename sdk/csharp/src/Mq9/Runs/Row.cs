@@ -88,6 +88,9 @@ internal sealed record RowValue
 
     public string? State { get; set; }
 
+    /// <summary>Those of NO_AGENT.</summary>
+    public RoutingCandidate[]? Candidates { get; set; }
+
     public long EndMs { get; set; }
 
     /// <summary>In this failed try, nested steps had their own keys.</summary>

@@ -1,6 +1,8 @@
+using System.Text;
+
 namespace Mq9.Runs;
 
-/// <summary>The messages of <see cref="RunningTask.Send"/>. Each leaves in the commit of something else, so only once.</summary>
+/// <summary>The messages of <c>RunningTask.Send</c>. Each leaves in the commit of something else, so only once.</summary>
 /// <remarks>
 /// That is the row of its step, or else the result, the next snapshot or the next wait. With a wait, a durable run also stores a
 /// row for the message, because the next run sends it again.
@@ -55,6 +57,7 @@ internal sealed class Sends(Run run)
     private Call CallOf(Outgoing message)
     {
         var input = message.Options.SealFor is null ? (byte[])message.Value! : []; // the broker could guess a sealed payload
-        return run.History.Count(Kind.Send, Wire.PublicAddress(message.Address), input, hasPlace: true);
+        input = [.. Encoding.UTF8.GetBytes(message.Selection), .. input];
+        return run.History.Count(Kind.Send, message.RowName, input, hasPlace: true);
     }
 }

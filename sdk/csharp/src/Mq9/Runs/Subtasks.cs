@@ -16,6 +16,7 @@ namespace Mq9.Runs;
 /// neither         a hash of the payload, with a count of equal calls
 /// </code>
 /// The position of a call would not do: a run that continues from a snapshot skips calls, and would get another result.
+/// The description of a capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
 /// </remarks>
 internal sealed class Subtasks(Run run)
 {
@@ -32,22 +33,21 @@ internal sealed class Subtasks(Run run)
     private Mq9Client Client => run.Link.Client;
 
     /// <summary>Starts a child, or finds it.</summary>
-    public async Task<Mq9Task> SubmitAsync(
-        string mailAddress, object? payload, SendOptions options, CancellationToken cancellation)
+    public async Task<Mq9Task> SubmitAsync(Outgoing given, CancellationToken cancellation)
     {
+        var options = given.Options;
         Check(options);
-        var given = Outgoing.To(mailAddress, payload, options);
         var named = options.Name is null || run.Step is not null
             ? null
             : await ReserveAsync(given, options.Name, cancellation).ConfigureAwait(false);
         using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
         using var ending = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
         var stop = ending.Token;
-        var input = await Client.InputOfAsync(given with { Parent = Link.Name }, stop).ConfigureAwait(false);
-        input = input.At(await Link.RepeatAsync(_ => Client.VerifyAsync(mailAddress, stop), stop).ConfigureAwait(false));
+        var input = await Client.InputOfAsync(given with { Parent = Link }, stop).ConfigureAwait(false);
+        input = input.At(await Link.RepeatAsync(_ => Client.VerifyAsync(given.Address, stop), stop).ConfigureAwait(false));
         var finding = named is not null ? ChildAsync(input, $"{named.Name}.{named.Key}", named, stop)
             : Wire.Optional(options.MsgId) is { } msgId ? ChildAsync(input, msgId, ResultCall(input, msgId), stop)
-            : CountedChildAsync(input, options.Name ?? Hash(input), stop);
+            : CountedChildAsync(input, (options.Name ?? Hash(input)) + input.Selection, stop);
         return await finding.ConfigureAwait(false);
     }
 
@@ -83,7 +83,7 @@ internal sealed class Subtasks(Run run)
     {
         History.CheckName(name, "a subtask");
         run.Waits.BecomeDurable();
-        byte[] input = [.. CallInput.Of(Client.Values, Wire.PublicAddress(message.Address)), (byte)',', .. Outline(message)];
+        byte[] input = [.. CallInput.Of(Client.Values, message.RowName + message.Selection), (byte)',', .. Outline(message)];
         var call = run.History.Count(Kind.Subtask, name, input, hasPlace: true);
         var row = await run.FindAsync(Kind.Subtask, call).ConfigureAwait(false);
         if (row is null)
@@ -119,14 +119,14 @@ internal sealed class Subtasks(Run run)
 
     /// <summary>Null inside a step, whose own row contains what it has made of the result.</summary>
     private Call? ResultCall(Outgoing input, string stem) =>
-        run.Step is null ? run.History.Count(Kind.Result, Wire.PublicAddress(input.Address), Encoding.UTF8.GetBytes(stem)) : null;
+        run.Step is null ? run.History.Count(Kind.Result, input.RowName, Encoding.UTF8.GetBytes(stem)) : null;
 
     /// <summary>A step that is skipped must not change the counts of other calls. Neither must a snapshot.</summary>
     private async Task<Mq9Task> CountedChildAsync(Outgoing input, string stem, CancellationToken cancellation)
     {
         var (step, floor) = (run.Step, run.History.Floor);
         var start = step is not null ? $"{step.Key}.{stem}" : floor != 0 ? $"{stem}.{floor}" : stem;
-        var (used, address) = (step?.Subtasks ?? _usedKeys, Wire.PublicAddress(input.Address));
+        var (used, address) = (step?.Subtasks ?? _usedKeys, input.RowName);
         var key = Enumerable.InfiniteSequence(1, 1).Select(count => $"{start}.{count}")
             .First(each => used.TryAdd((address, each), true));
         try
@@ -148,16 +148,34 @@ internal sealed class Subtasks(Run run)
             if (row.Error is null || row.Number > run.Store.RetriedAt)
             {
                 var outcome = await run.ValueAsync(row).ConfigureAwait(false);
+                if (row.Error == NotFoundException.NoAgent)
+                {
+                    throw RefusalIn(outcome);
+                }
                 return new(Client, outcome.Id ?? "") { AsChild = new(run, call: null, receipt: null, outcome) };
             }
         }
         if (run.IsCollecting) // the function may need nothing but the object
         {
-            var id = $"{Wire.PublicAddress(input.Address)}/unknown";
+            var id = $"{(input.IsCapability ? Link.Address : Wire.PublicAddress(input.Address))}/unknown";
             return new(Client, id) { AsChild = new(run, call, receipt: null, outcome: null) };
         }
-        return await StartAsync(input, KeyInRound(key, input.Options), call, cancellation).ConfigureAwait(false);
+        try
+        {
+            return await StartAsync(input, KeyInRound(key, input.Options), call, cancellation).ConfigureAwait(false);
+        }
+        catch (NotFoundException failure) when (failure.Code == NotFoundException.NoAgent && call is not null)
+        {
+            var outcome = new RowValue { Id = "", State = "failed", Reason = failure.Text, Candidates = [.. failure.Candidates] };
+            var row = call.Row(Kind.Result, outcome);
+            row.Error = failure.Code;
+            await run.RecordAsync(row).ConfigureAwait(false);
+            throw RefusalIn(outcome);
+        }
     }
+
+    private Mq9Exception RefusalIn(RowValue outcome) => Link.AsFinal(
+        new NotFoundException(NotFoundException.NoAgent, outcome.Reason ?? "") { Candidates = outcome.Candidates ?? [] });
 
     /// <summary>After a retry from a step, a child is new unless the task has kept the row of its submission.</summary>
     private string KeyInRound(string first, SendOptions options)
@@ -185,7 +203,7 @@ internal sealed class Subtasks(Run run)
         var sends = await Link.EncodeAsync([message]).ConfigureAwait(false);
         var command = new Command("TASK.SUBMIT", new() { ["key"] = key, ["sends"] = Wire.List(sends) });
         var reply = await Link.CommandAsync(command, cancellation).ConfigureAwait(false);
-        if (isOwn)
+        if (isOwn || reply.MailAddress == Link.Address)
         {
             Link.GiveUpPlace();
         }
@@ -193,7 +211,8 @@ internal sealed class Subtasks(Run run)
         {
             _ = MakeRoomWhenBlockedAsync();
         }
-        return new(Client, Client.Submitted(message, reply.Task, null).Id) { AsChild = new(run, call, reply, outcome: null) };
+        var child = Client.Submitted(message, reply.Task, input.IsCapability ? reply.MailAddress : null);
+        return new(Client, child.Id) { AsChild = new(run, call, reply, outcome: null) };
     }
 
     /// <summary>A run that cannot end while it waits must not stop its agent, for example while a child asks a person.</summary>

@@ -38,7 +38,7 @@ internal interface IWorkplace
 /// <summary>The reply to a TASK.GET, a TASK.UPDATE or a TASK.SUBMIT of a worker.</summary>
 internal sealed record RunReply(
     JsonElement? Snapshot, bool SnapshotObject, long Steps, bool Backlog, bool Blocked, long? LastStep, long NowMs, string? Task,
-    string? Node, bool Duplicate, bool SharedKeys) : Reply;
+    string? Node, bool Duplicate, bool SharedKeys, string? MailAddress) : Reply;
 
 /// <summary>The requests of one run about its task, with the fencing token. Their values are sealed if the task is.</summary>
 /// <remarks>While the broker is not available, all methods wait and retry. They give up only when the lease has ended.</remarks>
@@ -126,10 +126,14 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     public Mq9Exception OnCallFailed(Mq9Exception failure)
     {
         var isTreeFull = failure.Code == "LIMIT_EXCEEDED" && failure.Text.Contains("subtasks", StringComparison.Ordinal);
-        if (isTreeFull || failure.Code is "INVALID_REQUEST" or "INVALID_HEADER" or "INVALID_ADDRESS" or "PAYLOAD_TOO_LARGE")
-        {
-            ImmutableInterlocked.Update(ref _finalErrors, errors => errors.Add(failure));
-        }
+        var isWrong = failure.Code is "INVALID_REQUEST" or "INVALID_HEADER" or "INVALID_ADDRESS" or "PAYLOAD_TOO_LARGE";
+        return isTreeFull || isWrong ? AsFinal(failure) : failure;
+    }
+
+    /// <summary>The next attempt would get this error too.</summary>
+    public Mq9Exception AsFinal(Mq9Exception failure)
+    {
+        ImmutableInterlocked.Update(ref _finalErrors, errors => errors.Add(failure));
         return failure;
     }
 

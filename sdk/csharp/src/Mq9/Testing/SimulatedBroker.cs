@@ -19,7 +19,10 @@ internal sealed record RequestBody(
     JsonElement[]? Steps, SentItem[]? Sends, WaitFields? Wait, AskFields? Ask, string? State, string? Key, JsonElement Event,
     JsonElement Snapshot, JsonElement? Result, long After, int MaxWaitMs);
 
-internal sealed record SentItem(string To, string Payload, string? Encoding, Dictionary<string, string> Headers);
+internal sealed record SentItem(string To, string Payload, string? Encoding, Dictionary<string, string> Headers)
+{
+    public string Recipient() => To.Length > 0 ? To : Headers[Capability.Header];
+}
 
 internal sealed record WaitFields(long? UntilMs, string[]? Children, string[]? Signals, int SignalsAfter);
 
@@ -208,7 +211,7 @@ internal sealed class SimulatedBroker : IWorkplace
             {
                 ["signals"] = JsonSerializer.SerializeToNode(_signals[(int)body.After..], RunJson.Default.WireSignalArray),
             },
-            "SUBMIT" => Submit(body.Sends![0].To, body.Key),
+            "SUBMIT" => Submit(body.Sends![0].Recipient(), body.Key),
             "GET" when _children.TryGetValue(name, out var result) => result is TaskFailedException failure
                 ? new() { ["state"] = Words.Of(failure.State), ["reason"] = failure.Reason }
                 : new() { ["state"] = Words.Of(TaskState.Completed), ["result"] = Wire.Raw(JsonOf(result)) },
@@ -231,7 +234,7 @@ internal sealed class SimulatedBroker : IWorkplace
         foreach (var item in body.Sends ?? [])
         {
             var data = item.Encoding is null ? Values.ContentOf(item.Payload).Content : Convert.FromBase64String(item.Payload);
-            Sent.Add((item.To, Values.Decode(data, item.Headers)));
+            Sent.Add((item.Recipient(), Values.Decode(data, item.Headers)));
         }
         task.Snapshot = body.Snapshot.ValueKind == JsonValueKind.Undefined ? task.Snapshot : body.Snapshot;
         task.LastUpdate = body;
@@ -249,8 +252,11 @@ internal sealed class SimulatedBroker : IWorkplace
         var isKnown = _children.ContainsKey(name);
         if (!isKnown)
         {
-            _children[name] = results.Count > 1 ? results.Dequeue() : results.Peek();
+            var result = results.Count > 1 ? results.Dequeue() : results.Peek();
+            _children[name] = result == Simulation.NoAgent
+                ? throw new NotFoundException(NotFoundException.NoAgent, $"no agent fits {address}")
+                : result;
         }
-        return new() { ["task"] = name, ["node"] = name, ["duplicate"] = isKnown };
+        return new() { ["task"] = name, ["node"] = name, ["duplicate"] = isKnown, ["mail_address"] = "chosen.agent" };
     }
 }

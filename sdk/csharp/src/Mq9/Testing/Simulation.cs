@@ -21,7 +21,7 @@ public sealed class SimulationOutcome
     /// <summary>The same for the clean-up of a task that has failed.</summary>
     public IReadOnlyList<TaskStep> Cleanup => _broker.CleanupTask.Steps();
 
-    /// <summary>The messages of <see cref="RunningTask.Send"/>. Each value is as in <see cref="Message.Value"/>.</summary>
+    /// <summary>The messages of <c>RunningTask.Send</c>. Each value is as in <see cref="Message.Value"/>.</summary>
     public IReadOnlyList<(string MailAddress, object? Value)> Sent => _broker.Sent;
 
     /// <summary>How often the function has begun.</summary>
@@ -42,13 +42,16 @@ public sealed class SimulationOutcome
 /// <remarks>An exception of the function fails the task, without further attempts. Files and seals need a broker.</remarks>
 public sealed record Simulation
 {
+    /// <summary>For <see cref="Subtasks"/>: no agent fits this capability.</summary>
+    public static object NoAgent { get; } = new();
+
     private const int RunsMax = 10_000; // a function with more probably never ends
 
     /// <summary>The answers to the questions with this name, or else with this text, in order.</summary>
     /// <remarks>A further question gets its default.</remarks>
     public Dictionary<string, object?[]> Answers { get; init; } = [];
 
-    /// <summary>The results of the subtasks for this address, in order. The last one repeats.</summary>
+    /// <summary>The results of the subtasks for this address or description, in order. The last one repeats.</summary>
     /// <remarks>A <see cref="TaskFailedException"/> is a failure.</remarks>
     public Dictionary<string, object?[]> Subtasks { get; init; } = [];
 

@@ -3,22 +3,21 @@ package mq9;
 import java.time.Duration;
 import java.util.LinkedHashMap;
 import java.util.Map;
+import java.util.List;
+import java.util.concurrent.locks.ReentrantLock;
 import java.util.concurrent.ConcurrentHashMap;
 
 /**
  * A registered agent. {@link Client#agent} creates it.
  *
- * <p>Several programs can run the same agent, and share its messages. Each of them has an <i>instance</i> id in its
- * reports. So each program can see that there are others, and that the agent must stay registered when this program
- * ends.
+ * <p>Several programs can run the same agent, and share its messages. The broker tracks each of them as an <i>instance</i>:
+ * the agent has the card of the newest one, and ends with the last one.
  */
 public final class Agent implements AutoCloseable {
     private static final Duration HEARTBEAT =
             Duration.ofSeconds(10); // after three missing ones, DISCOVER omits the agent
     private static final int TTL_S = 86_400; // an agent that stays away for a day is removed
     private static final Duration CHECK = Duration.ofSeconds(1); // the agent registers again so soon after a reconnect
-    private static final Duration OTHERS_CHECK = Duration.ofMinutes(1);
-    private static final Duration OTHERS_KEPT = Duration.ofMinutes(3);
 
     private final Client client;
     private final String name;
@@ -30,8 +29,8 @@ public final class Agent implements AutoCloseable {
     private final String instance = Wire.randomHex(8);
     private final Event closing = new Event();
     private final Event ended = new Event();
-    private volatile long othersUntilNs = System.nanoTime(); // the other programs that were seen probably still run
-    private volatile long othersCheckedNs;
+    private final ReentrantLock registration = new ReentrantLock(); // no REGISTER may follow the UNREGISTER
+    private volatile boolean isTracked; // older brokers know no instances
     private volatile boolean hasWarned;
 
     Agent(Client client, String name, String description, AgentOptions options) {
@@ -48,9 +47,9 @@ public final class Agent implements AutoCloseable {
         if (!description.isEmpty()) {
             this.card.put("description", description);
         }
-        lastReport.put("instance", instance);
+        card.put("instance", instance);
+        card.putIfAbsent("program", programName());
         lastReport.put("program", programName());
-        lookForOthers();
         register();
         client.connection.executor.execute(this::stayRegistered);
     }
@@ -82,31 +81,25 @@ public final class Agent implements AutoCloseable {
         if (!settings.fields.isEmpty()) {
             client.mailboxUpdate(address, settings);
         }
-        Map<String, Object> entry = new LinkedHashMap<>(lastReport);
-        entry.putAll(card);
+        Map<String, Object> entry = new LinkedHashMap<>(card); // reported fields would invalidate its signature
         entry.put("mailbox", address);
-        client.agentRegister(entry);
+        Fields reply = client.register(entry);
+        isTracked = reply.has("instances");
+        if (reply.map().get("other_programs") instanceof List<?> programs && !programs.isEmpty()) {
+            warnOf(String.valueOf(programs.get(0)));
+        }
     }
 
-    /** Sees whether the latest report of this agent came from another program. */
-    private void lookForOthers() {
+    /** Whether no other instance has registered. An older broker would unregister it too. */
+    private boolean isOnlyInstance() {
         String pattern = name.endsWith("*") ? name + "*" : name; // a star at the end stands for any text
-        Fields reply = client.call("AGENT.DISCOVER", Map.of("name", pattern));
-        othersCheckedNs = System.nanoTime();
-        for (Fields latest : reply.list("agents")) {
-            Fields report = latest.has("report") ? Fields.of(latest.map().get("report")) : latest;
-            String latestInstance = (report.has("instance") ? report : latest).text("instance");
-            if (latest.text("name").equals(name.strip()) && !latestInstance.equals(instance)) {
-                othersUntilNs = System.nanoTime() + OTHERS_KEPT.toNanos();
-                warnOf((report.has("program") ? report : latest).text("program"));
-            }
-        }
+        return client.call("AGENT.DISCOVER", Map.of("name", pattern)).list("agents").stream()
+                .anyMatch(agent -> agent.number("revision") == 1 && instance.equals(agent.map().get("instance")));
     }
 
     /** Copies of one program share an agent on purpose. Two different ones probably have the same name by accident. */
     private void warnOf(String program) {
-        Object own = lastReport.get("program");
-        if (!program.isEmpty() && !own.equals("") && !own.equals(program) && !hasWarned) {
+        if (!hasWarned) {
             hasWarned = true;
             String effect =
                     "the program " + program + " also runs the agent " + name + ", and gets a part of its messages";
@@ -120,7 +113,7 @@ public final class Agent implements AutoCloseable {
         return command.substring(command.lastIndexOf('/') + 1);
     }
 
-    /** Sends heartbeats, also at once after a reconnect. Registers again if the broker does not know the agent. */
+    /** Sends heartbeats, also at once after a reconnect. */
     private void stayRegistered() {
         int generation = client.connection.generation.get();
         long sentNs = System.nanoTime();
@@ -132,7 +125,7 @@ public final class Agent implements AutoCloseable {
             generation = client.connection.generation.get();
             sentNs = System.nanoTime();
             try {
-                sendHeartbeat();
+                report(Map.of());
             } catch (Mq9Exception failure) {
                 Connection.log("cannot send a heartbeat of " + name + "; retrying", failure);
             }
@@ -140,23 +133,31 @@ public final class Agent implements AutoCloseable {
         ended.set();
     }
 
-    private void sendHeartbeat() {
-        try {
-            report(Map.of());
-        } catch (Mq9Exception.NotFound unknown) {
-            register();
-        }
-        if (System.nanoTime() - othersCheckedNs >= OTHERS_CHECK.toNanos()) {
-            lookForOthers();
-        }
-    }
-
     /** Tells the registry the state of the agent, for example {@code status}. The fields stay until they are replaced. */
     public void report(Map<String, ?> fields) {
         lastReport.putAll(fields);
+        registration.lock();
+        try {
+            sendReport();
+        } catch (Mq9Exception.NotFound unknown) {
+            if (closing.isSet()) {
+                throw unknown;
+            }
+            register();
+            sendReport();
+        } finally {
+            registration.unlock();
+        }
+    }
+
+    private void sendReport() {
         Map<String, Object> report = new LinkedHashMap<>(lastReport);
-        report.putAll(Map.of("name", name, "mailbox", address));
+        report.putAll(identity());
         client.agentReport(report);
+    }
+
+    private Map<String, String> identity() {
+        return Map.of("name", name, "mailbox", address, "instance", instance);
     }
 
     /** Ends the heartbeats, and unregisters the agent if no other program runs it. The client calls this too. */
@@ -167,15 +168,17 @@ public final class Agent implements AutoCloseable {
         }
         closing.set();
         ended.await();
+        registration.lock();
         try {
-            lookForOthers();
-            if (System.nanoTime() - othersUntilNs >= 0) {
-                client.agentUnregister(Map.of("mailbox", address, "name", name));
+            if (isTracked || isOnlyInstance()) {
+                client.agentUnregister(identity());
             }
         } catch (Mq9Exception.NotFound repeated) {
             return; // a repeated request does not find the agent any more
         } catch (Mq9Exception failure) {
             Connection.log(name + " is not unregistered, and expires later", failure);
+        } finally {
+            registration.unlock();
         }
     }
 }

@@ -269,7 +269,7 @@ public class Commands {
      * Stores a message with the content of a file of up to 4 GiB. Readers use {@link Message#open} or {@link Message#save}.
      *
      * <p>Content up to half of the setting {@code max_payload} of the broker is an ordinary message. Larger content is sent in
-     * parts, each with the deadline of a call, and the message refers to them. This needs an address in this cluster, and no
+     * parts, each with the deadline of a call, and the message refers to them. This needs an address in this cluster, or a
      * capability.
      *
      * @throws IOException if the file cannot be read. Then no message is stored.
@@ -287,36 +287,28 @@ public class Commands {
 
     /** The same with options. */
     public Receipt sendFile(String mailAddress, InputStream content, SendOptions options) throws IOException {
-        return send(mailAddress, payloadOf(uploadFor(mailAddress, options, null), content), options);
+        return send(mailAddress, payloadOf(new Uploads(this, mailAddress, options, null), content), options);
     }
 
     /** The content if it fits into a message; otherwise the reference, after the upload. */
-    private Values.Encoded payloadOf(Upload upload, InputStream content) throws IOException {
+    private Values.Encoded payloadOf(Uploads uploads, InputStream content) throws IOException {
         int inlineBytesMax = Upload.inlineBytesMax(this);
         byte[] start = content.readNBytes(inlineBytesMax + 1);
         if (start.length <= inlineBytesMax) {
             return Values.encode(start);
         }
-        ObjectReference reference = upload.store(Upload.joined(start, content), "");
-        return new Values.Encoded(Wire.body(reference.value()), Map.of(ObjectReference.HEADER, reference.header()));
-    }
-
-    /** Wrong options must fail before the upload. */
-    private Upload uploadFor(String mailAddress, SendOptions options, TaskLink parent) {
-        Map<String, String> headers = Wire.sendHeaders(options, null);
-        if (options.recipient != null) {
-            sealer.recipientOf(options.recipient, Head.ofMessage(mailAddress, options), headers);
-        }
-        return new Upload(this, mailAddress, options.recipient != null, parent);
+        ObjectReference reference = uploads.get().store(Upload.joined(start, content), "");
+        uploads.headers.put(ObjectReference.HEADER, reference.header());
+        return new Values.Encoded(Wire.body(reference.value()), uploads.headers);
     }
 
     /** The input of a task, after the upload of its files. {@code parent} is null unless it is a subtask. */
     final Values.Encoded inputOf(String mailAddress, Object payload, SendOptions options, TaskLink parent) {
-        Supplier<Upload> uploads = () -> uploadFor(mailAddress, options, parent);
+        Uploads uploads = new Uploads(this, mailAddress, options, parent);
         try {
             if (payload instanceof Mq9File file && file.reference == null) {
                 try (InputStream content = file.open()) {
-                    return payloadOf(uploads.get(), content);
+                    return payloadOf(uploads, content);
                 }
             }
             FileFields files = new FileFields();
@@ -324,9 +316,8 @@ public class Commands {
             if (files.isEmpty()) {
                 return input;
             }
-            Map<String, String> headers = new HashMap<>();
-            String json = files.store(Json.decode(input.data()), uploads, headers);
-            return new Values.Encoded(Bytes.utf8(json), headers);
+            String json = files.store(Json.decode(input.data()), uploads, uploads.headers);
+            return new Values.Encoded(Bytes.utf8(json), uploads.headers);
         } catch (IOException unreadable) {
             throw new UncheckedIOException(unreadable);
         }
@@ -336,17 +327,8 @@ public class Commands {
     final Fields post(String mailAddress, Object payload, SendOptions options, Map<String, String> extra, Head head) {
         Map<String, String> headers = names.inHeaders(Wire.sendHeaders(options, ids.next()));
         headers.putAll(extra);
-        String subject;
-        if (mailAddress.startsWith(Mq9.CAPABILITY)) {
-            String[] lines = mailAddress.substring(Mq9.CAPABILITY.length()).split("\n", 2);
-            headers.put("mq9-capability", lines[0]);
-            if (lines.length > 1) {
-                headers.put("mq9-agent-filter", lines[1]);
-            }
-            subject = Wire.subject("AGENT.SEND");
-        } else {
-            subject = Wire.subject("MSG.SEND", mailAddress);
-        }
+        headers.putAll(Capability.headers(mailAddress));
+        String subject = Capability.sendSubject(mailAddress);
         Values.Encoded encoded = Values.encode(payload);
         encoded.addTo(headers);
         byte[] data = options.recipient == null // a message is sealed once for all attempts
@@ -361,7 +343,8 @@ public class Commands {
 
     /** Sends a request that is encoded already. */
     final Fields request(String subject, byte[] data, Map<String, String> headers) {
-        Attempts attempts = attempts(Duration.ZERO);
+        boolean needsModel = headers.containsKey(Capability.HEADER);
+        Attempts attempts = attempts(needsModel ? timeout.multipliedBy(MODEL_WAITS) : Duration.ZERO);
         return attempts.run(() -> Wire.decode(connection.request(attempts, subject, data, headers)));
     }
 
@@ -571,7 +554,7 @@ public class Commands {
 
     /** The same with options. */
     public Task submitFile(String mailAddress, InputStream content, SendOptions options) throws IOException {
-        return submit(mailAddress, payloadOf(uploadFor(mailAddress, options, null), content), options);
+        return submit(mailAddress, payloadOf(new Uploads(this, mailAddress, options, null), content), options);
     }
 
     /** The task with this id, for example one that another process has submitted. */
@@ -739,8 +722,12 @@ public class Commands {
      * @return the address to which others send; null if the broker is an older one
      */
     public String agentRegister(Map<String, ?> card) {
-        Fields reply = call(timeout.multipliedBy(MODEL_WAITS), null, "AGENT.REGISTER", ownAgents.withOwner(card));
+        Fields reply = register(card);
         return reply.has("mailbox") ? reply.text("mailbox") : null;
+    }
+
+    final Fields register(Map<String, ?> card) {
+        return call(timeout.multipliedBy(MODEL_WAITS), null, "AGENT.REGISTER", ownAgents.withOwner(card));
     }
 
     /** Updates the status of an agent, selected by its {@code name} or {@code mailbox}. This also renews its TTL. */
@@ -751,6 +738,28 @@ public class Commands {
     /** Removes an agent, selected by its {@code name} or {@code mailbox}, from the registry. */
     public void agentUnregister(Map<String, ?> selection) {
         call("AGENT.UNREGISTER", ownAgents.withOwner(selection));
+    }
+
+    /**
+     * A dry run: the agent that would get a request for this description or {@link Mq9#capability} now, and why.
+     *
+     * @throws Mq9Exception.NotFound with the code {@code NO_AGENT} if there is none
+     */
+    public Routing agentRoute(String capability) {
+        return agentRoute(capability, null);
+    }
+
+    /** The same for a request in this conversation. */
+    public Routing agentRoute(String capability, String session) {
+        return route(Capability.is(capability) ? capability : Mq9.capability(capability), session, null);
+    }
+
+    /** Requests with this {@code routeId} get the same agent. It and the session can be null. */
+    final Routing route(String capability, String session, String routeId) {
+        SendOptions options = new SendOptions().session(session).set(Capability.ROUTE_ID, routeId);
+        Map<String, String> headers = names.inHeaders(Wire.sendHeaders(options, null));
+        headers.putAll(Capability.headers(capability));
+        return Routing.from(request(Wire.subject("AGENT.ROUTE"), Wire.body(Map.of()), headers));
     }
 
     /** Agents that can do what the query describes, the best match first. With an empty query: all agents. */

@@ -16,7 +16,8 @@ final class GroupSender {
     private static final int BATCH_BYTES_MAX = 4 * 1024 * 1024; // so that the last reply arrives in time
 
     private final Commands client;
-    private String address; // can be the name of an agent until the group exists
+    private String address; // can be the name of an agent, or a capability, until the group exists
+    private final String capability; // or null
     private final String msgId;
     private final String recipient;
     private final String sealedId;
@@ -27,10 +28,12 @@ final class GroupSender {
         check(address, payloads, options);
         this.client = client;
         this.address = address;
+        this.capability = Capability.is(address) ? address : null;
         this.msgId = options.get("mq9-msg-id", "");
         this.recipient = options.recipient;
         this.sealedId = recipient == null ? null : Head.idFrom(msgId);
         this.common = Wire.sendHeaders(options, null);
+        common.putAll(Capability.headers(address));
         for (Object payload : payloads) {
             messages.add(TaskGroup.withIndex(messages.size(), () -> Values.encode(payload)));
         }
@@ -38,8 +41,7 @@ final class GroupSender {
     }
 
     private static void check(String address, List<?> payloads, SendOptions options) {
-        Wire.checkMailbox(address, "submitMany");
-        if (address.contains("@")) {
+        if (address.contains("@") && !Capability.is(address)) {
             throw Mq9Exception.invalidRequest(
                     "`submitMany` needs a mailbox of this cluster: use `submit` for each task");
         }
@@ -54,6 +56,10 @@ final class GroupSender {
     /** Creates the group, or finds it, and sends its tasks. */
     TaskGroup submit() {
         String createId = msgId.isEmpty() ? client.ids.next() : msgId;
+        if (capability != null) { // a group has one agent
+            address = client.route(capability, common.get("mq9-session"), createId).mailAddress();
+            common.put(Capability.ROUTE_ID, createId);
+        }
         Fields reply =
                 client.call(Duration.ZERO, createId, "TASKGROUP.CREATE", Map.of("count", messages.size()), address);
         address = client.names.known(address);
@@ -109,7 +115,7 @@ final class GroupSender {
         byte[] data = data(index, headers);
         headers.putAll(
                 Map.of("mq9-msg-id", client.ids.next(), "mq9-task", "new", "mq9-task-group", group + "." + index));
-        return client.request(Wire.subject("MSG.SEND", address), data, headers);
+        return client.request(Capability.sendSubject(capability == null ? address : capability), data, headers);
     }
 
     /** The payload of a task for the broker. Adds the headers that describe it. */

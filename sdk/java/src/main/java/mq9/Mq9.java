@@ -35,10 +35,10 @@ public final class Mq9 {
 
     /**
      * Describes in plain words what an agent must be able to do. Use the result instead of an address: the broker
-     * selects the best agent.
+     * selects an agent that fits, or the call fails with {@code NO_AGENT}.
      */
     public static String capability(String description) {
-        return CAPABILITY + String.join(" ", description.trim().split("\\s+"));
+        return CAPABILITY + description.replaceAll("(?U)\\s+", " ").trim();
     }
 
     /** A capability for which the broker selects only among the agents that pass the filter. */

@@ -1,10 +1,12 @@
 package mq9;
 
+import java.util.List;
 import java.util.Map;
 
 /** An error of the broker or the client, with a stable code. The subclass says what a program can do about it. */
 public abstract class Mq9Exception extends RuntimeException {
     static final String POLICY_VIOLATION = "POLICY_VIOLATION";
+    static final String NO_AGENT = "NO_AGENT";
     static final String PAYLOAD_TOO_LARGE = "PAYLOAD_TOO_LARGE";
 
     /** The v1 dialect has numbers instead of codes; a CREATE of a public mailbox gets such a reply. */
@@ -51,7 +53,9 @@ public abstract class Mq9Exception extends RuntimeException {
     }
 
     /** The error of an error reply. An unknown code, for example of a newer broker, is a RequestError. */
-    static Mq9Exception fromReply(Object code, String text) {
+    static Mq9Exception fromReply(Fields reply) {
+        Object code = reply.map().getOrDefault("error_code", reply.map().get("code"));
+        String text = reply.text("error");
         Object name = code instanceof Long ? CODES_BY_STATUS.get(code) : code;
         String known = name instanceof String word && !word.isEmpty() ? word : "UNKNOWN";
         return switch (known) {
@@ -63,8 +67,8 @@ public abstract class Mq9Exception extends RuntimeException {
                     "TASK_EVICTED",
                     "SCHEDULE_NOT_FOUND",
                     "WEBHOOK_NOT_FOUND",
-                    "OBJECT_NOT_FOUND",
-                    "NO_AGENT" -> new NotFound(known, text);
+                    "OBJECT_NOT_FOUND" -> new NotFound(known, text);
+            case NO_AGENT -> new NotFound(known, text, reply);
             case "MAILBOX_EXISTS" -> new AlreadyExists(known, text);
             case "FORBIDDEN", POLICY_VIOLATION -> new Forbidden(known, text);
             case "DELIVERY_LOST" -> new DeliveryLost(known, text);
@@ -129,8 +133,20 @@ public abstract class Mq9Exception extends RuntimeException {
 
     /** The mailbox, message, task, object, schedule, webhook or agent does not exist, or it has expired. */
     public static final class NotFound extends RequestError {
+        final transient Fields details; // or null
+
         NotFound(String code, String text) {
+            this(code, text, null);
+        }
+
+        NotFound(String code, String text, Fields details) {
             super(code, text);
+            this.details = details;
+        }
+
+        /** With the code {@code NO_AGENT}: the nearest agents, and why each was passed over. */
+        public List<RoutingCandidate> candidates() {
+            return details == null ? List.of() : RoutingCandidate.allIn(details);
         }
     }
 

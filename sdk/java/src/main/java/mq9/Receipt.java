@@ -9,10 +9,12 @@ package mq9;
  */
 public record Receipt(long msgId, boolean duplicate, boolean delayed) {
     private static final AddedFields<Receipt, String> DELAY_IDS = new AddedFields<>("");
+    private static final AddedFields<Receipt, String> ADDRESSES = new AddedFields<>("");
 
     static Receipt from(Fields reply) {
         long msgId = reply.number("msg_id");
         Receipt receipt = new Receipt(msgId, reply.flag("duplicate"), msgId < 0 && !reply.flag("quarantined"));
+        ADDRESSES.attach(receipt, reply.text("mail_address"));
         return DELAY_IDS.attach(receipt, reply.text("delay_id"));
     }
 
@@ -22,6 +24,11 @@ public record Receipt(long msgId, boolean duplicate, boolean delayed) {
      */
     public String delayId() {
         return DELAY_IDS.of(this);
+    }
+
+    /** For a capability: the mailbox of the chosen agent. */
+    public String mailAddress() {
+        return ADDRESSES.of(this);
     }
 
     /** Whether the content policy holds the message back for a review. */

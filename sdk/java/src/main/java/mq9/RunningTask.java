@@ -341,7 +341,7 @@ public final class RunningTask {
 
     private static TaskFailed failureOfChild(String mailAddress, TaskFailed failure) {
         return new TaskFailed(
-                "subtask of " + Wire.publicAddress(mailAddress) + " is " + failure.state() + ": " + failure.text());
+                "subtask of " + Capability.rowName(mailAddress) + " is " + failure.state() + ": " + failure.text());
     }
 
     // --- Progress and output ----------------------------------------------------------------------------------------

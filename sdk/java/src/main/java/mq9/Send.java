@@ -11,7 +11,7 @@ import mq9.Row.Call;
  * of its step, or else with the result, the next snapshot or the next wait. With a wait, a durable run also stores a row for it,
  * because the next run calls {@code send} again.
  *
- * @param address without the owner token
+ * @param address as its row names it
  * @param input what distinguishes it from other messages for this address
  */
 record Send(SendItem item, String address, byte[] input) {
@@ -26,7 +26,7 @@ record Send(SendItem item, String address, byte[] input) {
         SendItem item = new SendItem(address, encoded, options, link.client);
         // A hash would let the broker guess a sealed payload.
         byte[] input = options.recipient == null ? encoded.data() : History.NO_INPUT;
-        return new Send(item, Wire.publicAddress(mailAddress), input);
+        return new Send(item, Capability.rowName(mailAddress), Bytes.join(Bytes.utf8(Capability.selection(mailAddress)), input));
     }
 
     /** The fields of a request that has these messages. The caller adds the other ones. */

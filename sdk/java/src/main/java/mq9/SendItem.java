@@ -5,7 +5,7 @@ import java.util.Map;
 
 /** A message that the broker stores in the same commit as an acknowledgement. */
 public final class SendItem {
-    private final Map<String, Object> fields = new LinkedHashMap<>();
+    private final Map<String, Object> fields;
 
     /** A message without options. */
     public SendItem(String mailAddress, Object payload) {
@@ -28,8 +28,7 @@ public final class SendItem {
             }
             data = client.sealer.sealMessage(options.recipient, Head.ofMessage(mailAddress, options), data, headers);
         }
-        fields.put("to", mailAddress);
-        fields.putAll(Wire.messageFields(data, headers));
+        fields = Capability.sendItem(mailAddress, data, headers);
     }
 
     Map<String, Object> fields() {

@@ -200,7 +200,7 @@ final class SimulatedBroker extends Connection {
             String text = item.text("payload");
             byte[] data =
                     item.text("encoding").equals("base64") ? Base64.getDecoder().decode(text) : Bytes.utf8(text);
-            sent.computeIfAbsent(item.text("to"), address -> new ArrayList<>())
+            sent.computeIfAbsent(recipientOf(item), address -> new ArrayList<>())
                     .add(Values.decode(data, item.texts("headers")));
         }
         stored.snapshot = body.map().getOrDefault("snapshot", stored.snapshot);
@@ -210,7 +210,8 @@ final class SimulatedBroker extends Connection {
     }
 
     private Map<String, Object> submit(Fields body) {
-        String address = body.list("sends").get(0).text("to");
+        Fields item = body.list("sends").get(0);
+        String address = recipientOf(item);
         String name = Head.idFrom(address + " " + body.text("key"));
         Queue<Object> results = subtasks.get(address);
         if (results == null || results.isEmpty()) {
@@ -220,12 +221,20 @@ final class SimulatedBroker extends Connection {
         boolean isKnown = children.containsKey(name);
         if (!isKnown) {
             Object result = results.size() > 1 ? results.remove() : results.element();
+            if (result == Simulation.NO_AGENT) {
+                return Map.of("error", "no agent fits " + address, "code", Mq9Exception.NO_AGENT);
+            }
             children.put(
                     name,
                     result instanceof Mq9Exception.TaskFailed failure
                             ? Map.of("state", failure.state(), "reason", failure.text())
                             : Map.of("state", "completed", "result", Json.tree(result, "result")));
         }
-        return Map.of("task", name, "node", name, "duplicate", isKnown);
+        String mailbox = item.text("to").isEmpty() ? "chosen.agent" : address;
+        return Map.of("task", name, "node", name, "duplicate", isKnown, "mail_address", mailbox);
+    }
+
+    private static String recipientOf(Fields item) {
+        return item.texts("headers").getOrDefault(Capability.HEADER, item.text("to"));
     }
 }

@@ -22,6 +22,9 @@ import mq9.Mq9Exception.TaskFailed;
  * not have, {@link #run} throws an {@link AssertionError}. Files and sealed messages need a broker.
  */
 public final class Simulation {
+    /** For {@link #subtask}: no agent fits this capability. */
+    public static final Object NO_AGENT = new Object();
+
     private static final int RUNS_MAX = 10_000; // a function with more probably never ends
     private static final Lease LEASE =
             new Lease(SimulatedBroker.ADDRESS, Client.DEFAULT_GROUP, Consumer.LEASE, "1", (id, reason) -> {}, 0, 0);
@@ -89,9 +92,9 @@ public final class Simulation {
         return this;
     }
 
-    /** The results of the subtasks for this address, in order. The last one repeats. A {@link TaskFailed} is a failure. */
+    /** The results of the subtasks for this address or capability, in order. The last one repeats. A {@link TaskFailed} is a failure. */
     public Simulation subtask(String mailAddress, Object... results) {
-        subtasks.put(mailAddress, Arrays.asList(results));
+        subtasks.put(Capability.is(mailAddress) ? Capability.of(mailAddress).description() : mailAddress, Arrays.asList(results));
         return this;
     }
 

@@ -25,6 +25,8 @@ import mq9.Row.Call;
  * </pre>
  *
  * <p>The position of a call would not do: a run that continues from a snapshot skips calls, and would get another result.
+ *
+ * <p>The description of a capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
  */
 final class Subtasks {
     /** Most parents have ended before they would ask whether their children are blocked. */
@@ -68,14 +70,17 @@ final class Subtasks {
         if (!request.msgId().isEmpty()) {
             return child(request, request.msgId(), resultCall(request, request.msgId()));
         }
-        return countedChild(request, options.name == null ? hash(request.input) : options.name);
+        String stem = options.name == null ? hash(request.input) : options.name;
+        return countedChild(request, stem + Capability.selection(mailAddress));
     }
 
     private void check(String mailAddress, SendOptions options) {
         if (!link.hasTask()) {
             throw new Mq9Exception.TaskFailed("a subtask needs a task, but the message was not sent with submit");
         }
-        Wire.checkMailbox(mailAddress, "submit");
+        if (options.recipient != null && Capability.is(mailAddress)) {
+            throw Mq9Exception.invalidRequest("`sealFor` and `capability` exclude each other");
+        }
         boolean hasMsgId = options.fields.containsKey("mq9-msg-id");
         if (options.name != null) {
             History.checkName(options.name, "submit");
@@ -91,7 +96,8 @@ final class Subtasks {
     /** The call for the result of a child with a name. Its key is the number of the child. */
     private Call reserve(String name, String mailAddress, Object payload) {
         run.waits.becomeDurable();
-        byte[] input = Bytes.join(History.input(Wire.publicAddress(mailAddress)), Bytes.utf8(","), outline(payload));
+        String recipient = Capability.rowName(mailAddress) + Capability.selection(mailAddress);
+        byte[] input = Bytes.join(History.input(recipient), Bytes.utf8(","), outline(payload));
         Call call = run.history.callWithPlace(Row.SUBTASK, name, input);
         Row row = run.find(Row.SUBTASK, call);
         if (row == null) {
@@ -114,7 +120,7 @@ final class Subtasks {
 
     /** Null inside a step, whose own row contains what it has made of the result. */
     private Call resultCall(Request request, String stem) {
-        String address = Wire.publicAddress(request.address);
+        String address = Capability.rowName(request.address);
         return run.step() == null ? run.history.call(Row.RESULT, address, Bytes.utf8(stem)) : null;
     }
 
@@ -124,7 +130,7 @@ final class Subtasks {
         long floor = run.history.floor();
         String start = step != null ? step.key + "." + stem + "." : stem + "." + (floor == 0 ? "" : floor + ".");
         Set<String> used = step == null ? keys : step.subtasks;
-        String prefix = Wire.publicAddress(request.address) + " " + start;
+        String prefix = Capability.rowName(request.address) + " " + start;
         int number = 1;
         while (!used.add(prefix + number)) {
             number++;
@@ -143,13 +149,33 @@ final class Subtasks {
         while (row != null && !row.error.isEmpty() && row.number <= run.store.retriedAt) {
             row = run.history.takeEqual(Row.RESULT, call);
         }
+        if (row != null && row.error.equals(Mq9Exception.NO_AGENT)) {
+            Fields outcome = run.value(row);
+            throw link.asFinal(new Mq9Exception.NotFound(Mq9Exception.NO_AGENT, outcome.text("reason"), outcome));
+        }
         if (row != null) {
             return Subtask.ended(run, run.value(row));
         }
         if (run.isCollecting) { // the function may need nothing but the object
-            return Subtask.started(run, Wire.publicAddress(request.address) + "/unknown", call, new Fields(Map.of()));
+            String address = Capability.is(request.address) ? link.address() : Wire.publicAddress(request.address);
+            return Subtask.started(run, address + "/unknown", call, new Fields(Map.of()));
         }
-        return start(request, keyInRound(request, key), call);
+        try {
+            return start(request, keyInRound(request, key), call);
+        } catch (Mq9Exception.NotFound failure) {
+            if (call == null || !failure.code().equals(Mq9Exception.NO_AGENT)) {
+                throw failure;
+            }
+            recordRefusal(call, failure);
+            throw link.asFinal(failure);
+        }
+    }
+
+    private void recordRefusal(Call call, Mq9Exception.NotFound failure) {
+        Row row = call.row(Row.RESULT, new HashMap<>(Map.of("id", "", "state", "failed", "reason", failure.text())));
+        row.value.put("candidates", failure.details.map().getOrDefault("candidates", List.of()));
+        row.error = Mq9Exception.NO_AGENT;
+        run.record(row);
     }
 
     /** After a retry from a step, a child is new unless the task has kept the row of its submission. */
@@ -182,11 +208,10 @@ final class Subtasks {
             head = Head.of("message", request.address, Head.idFrom(link.current.task() + "/" + key), "");
             data = client.sealer.sealMessage(options.recipient, head, data, headers);
         }
-        Map<String, Object> item = new HashMap<>(Wire.messageFields(data, headers));
-        item.put("to", request.address);
+        Map<String, Object> item = Capability.sendItem(request.address, data, headers);
         Fields reply =
                 run.waits.work(() -> link.command("TASK.SUBMIT", Map.of("key", key, "sends", List.of(item)), Map.of()));
-        if (isOwn) {
+        if (isOwn || reply.text("mail_address").equals(link.address())) {
             run.task.giveUpPlace();
         } else if (link.place.yieldsPlace() && isWatched.compareAndSet(false, true)) {
             checkAfter(FIRST_CHECK);

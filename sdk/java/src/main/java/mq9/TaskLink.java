@@ -106,6 +106,12 @@ final class TaskLink {
         }
     }
 
+    /** The next attempt would get this error too. */
+    Mq9Exception asFinal(Mq9Exception failure) {
+        finalErrors.add(failure);
+        return failure;
+    }
+
     /** Whether the next attempt would get this error too. */
     boolean isFinal(Throwable failure) {
         return finalErrors.stream().anyMatch(each -> each == failure);

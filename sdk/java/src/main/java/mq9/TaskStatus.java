@@ -37,6 +37,12 @@ public record TaskStatus(
     private static final AddedFields<TaskStatus, Boolean> RESULT_OBJECT = new AddedFields<>(false);
     private static final AddedFields<TaskStatus, Boolean> RESULT_FILES = new AddedFields<>(false);
     private static final AddedFields<TaskStatus, Fields> WAITING = new AddedFields<>(new Fields(Map.of()));
+    private static final AddedFields<TaskStatus, Routing> ROUTING = new AddedFields<>(null);
+
+    /** Why a task for a capability has gone to its agent; null for other tasks. */
+    public Routing routing() {
+        return ROUTING.of(this);
+    }
 
     /** Why the task waits, as a sentence; empty if it runs or has ended. */
     public String waiting() {
@@ -81,6 +87,7 @@ public record TaskStatus(
         RESULT_OBJECT.attach(status, isObject || isPassedOn);
         RESULT_FILES.attach(status, reply.flag("result_files") && !isPassedOn);
         WAITING.attach(status, reply.object("waiting"));
+        ROUTING.attach(status, reply.has("routing") ? Routing.from(reply.object("routing")) : null);
         return DUE.attach(status, reply.timeMs("due_ms"));
     }
 }

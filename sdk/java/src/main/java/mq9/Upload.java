@@ -66,7 +66,6 @@ final class Upload {
      * @param type see {@link ObjectReference}
      */
     ObjectReference store(InputStream content, String type) throws IOException {
-        Wire.checkMailbox(mailAddress, "sendFile");
         int partBytes = Math.min(PART_BYTES_MAX, inlineBytesMax(client));
         MessageDigest digest = Bytes.newSha256();
         Transfers<Fields> transfers = new Transfers<>(client.connection);

@@ -46,6 +46,7 @@ final class Wire {
         StringBuilder subject = new StringBuilder(PREFIX).append(command);
         for (String token : tokens) {
             if (!fitsSubject(token)) {
+                checkMailbox(token, command);
                 String reason = "it is empty, or has a character or dot that is not allowed in a subject";
                 throw new Mq9Exception.RequestError("INVALID_ADDRESS", "invalid mail_address: " + reason);
             }
@@ -75,9 +76,9 @@ final class Wire {
 
     /** Throws INVALID_REQUEST for a capability. Otherwise the broker would take its words for an address. */
     static void checkMailbox(String address, String call) {
-        if (address.startsWith(Mq9.CAPABILITY)) {
+        if (Capability.is(address)) {
             throw Mq9Exception.invalidRequest(
-                    "`" + call + "` needs an address, not a capability: find one with `agentDiscover`");
+                    "`" + call + "` needs an address, not a capability: find one with `agentRoute`");
         }
     }
 
@@ -246,8 +247,7 @@ final class Wire {
             throw Mq9Exception.invalidRequest("the reply is not a JSON object; is this an mq9 broker?");
         }
         if (!reply.text("error").isEmpty()) {
-            Object code = reply.map().getOrDefault("error_code", reply.map().get("code"));
-            throw Mq9Exception.fromReply(code, reply.text("error"));
+            throw Mq9Exception.fromReply(reply);
         }
         return reply;
     }

@@ -64,7 +64,7 @@ final class Driver {
             Part.class,
             List.of("text", "cursor"),
             TaskStatus.class,
-            List.of("due", "waiting", "waitingCode"),
+            List.of("due", "waiting", "waitingCode", "routing"),
             MailboxInfo.class,
             List.of("keyLimit", "rateLimit", "overtakeLimit", "attemptTimeout", "ackWait", "retryDelay", "taskKeep"));
 
@@ -130,15 +130,17 @@ final class Driver {
             while (!java.lang.reflect.Modifier.isPublic(kind.getModifiers())) {
                 kind = kind.getSuperclass();
             }
-            return Map.of(
-                    "kind",
-                    kind.getSimpleName(),
+            Map<String, Object> fields = new LinkedHashMap<>(Map.of("kind", kind.getSimpleName(),
                     "code",
                     error.code(),
                     "text",
                     error.text(),
                     "retryable",
-                    error.isRetryable());
+                    error.isRetryable()));
+            if (error instanceof Mq9Exception.NotFound missing) {
+                fields.put("candidates", candidatesOf(missing));
+            }
+            return fields;
         }
         boolean isCancelled = failure instanceof CancellationException;
         return Map.of(
@@ -146,6 +148,14 @@ final class Driver {
                 isCancelled ? "CancelledError" : failure.toString(),
                 "text",
                 Arrays.toString(failure.getStackTrace()));
+    }
+
+    private static Object candidatesOf(Mq9Exception.NotFound missing) {
+        try {
+            return encoded(missing.candidates(), "");
+        } catch (ReflectiveOperationException defect) {
+            throw new IllegalStateException(defect);
+        }
     }
 
     /** Executes a request on an object, and writes the result. */
@@ -281,6 +291,9 @@ final class Driver {
                 if (args.size() == 1) {
                     args.add(options.getOrDefault("name", Schedule.DEFAULT_NAME));
                 }
+                break;
+            case "agent_route":
+                args.add(options.get("session"));
                 break;
             case "webhook_set":
                 args.add(options.get("secret"));
@@ -528,11 +541,7 @@ final class Driver {
                 return fields.get("$number").equals("nan") ? Double.NaN : Double.NEGATIVE_INFINITY;
             }
             if (fields.containsKey("$capability")) {
-                return Mq9.capability(
-                        (String) fields.get("$capability"),
-                        new AgentFilter()
-                                .owner((String) fields.get("owner"))
-                                .verified(Boolean.TRUE.equals(fields.get("verified"))));
+                return capability(Fields.of(fields));
             }
             Map<Object, Object> result = new LinkedHashMap<>();
             fields.forEach((name, item) -> result.put(name, decoded(item)));
@@ -541,6 +550,17 @@ final class Driver {
         return value instanceof List<?> items
                 ? new ArrayList<>(items.stream().map(Driver::decoded).toList())
                 : value;
+    }
+
+    private static String capability(Fields fields) {
+        AgentFilter filter = new AgentFilter().owner(fields.text("owner")).verified(fields.flag("verified")).waitForOffline(fields.flag("wait_for_offline"));
+        if (fields.map().get("tags") instanceof List<?> tags) {
+            filter.tags(tags.toArray(String[]::new));
+        }
+        if (fields.has("min_confidence")) {
+            filter.minConfidence(fields.decimal("min_confidence"));
+        }
+        return Mq9.capability(fields.text("$capability"), filter);
     }
 
     static Object withFiles(Object value) {
@@ -640,6 +660,7 @@ final class Driver {
         if (value instanceof TaskStatus status && status.resultObject()) {
             record.put("result_object", true);
         }
+        record.remove("routing", null);
         return Map.of("$record", record);
     }
 

@@ -25,6 +25,21 @@ final class Simulations {
         cleanup();
         caughtEnd();
         missingScript();
+        fallbackWithoutAnAgent();
+    }
+
+    /** A replay must not get the agent that has appeared meanwhile. */
+    private static void fallbackWithoutAnAgent() {
+        String translator = Mq9.capability("translate a letter");
+        Simulation simulation = new Simulation(task -> {
+            try {
+                return task.call(translator, "hallo", String.class, new SendOptions().name("first"));
+            } catch (Mq9Exception.NotFound none) {
+                return task.call(Mq9.capability("ask a person"), "hallo", String.class, new SendOptions().name("second"));
+            }
+        });
+        simulation.subtask(translator, Simulation.NO_AGENT, "too late").subtask("ask a person", "hello");
+        checkEqual("hello", simulation.runWithCrashes("go").result(String.class));
     }
 
     private static void stepsInThreads() {
