@@ -2,10 +2,10 @@ package mq9;
 
 import java.time.Duration;
 import java.util.LinkedHashMap;
-import java.util.Map;
 import java.util.List;
-import java.util.concurrent.locks.ReentrantLock;
+import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.locks.ReentrantLock;
 
 /**
  * A registered agent. {@link Client#agent} creates it.
@@ -94,7 +94,8 @@ public final class Agent implements AutoCloseable {
     private boolean isOnlyInstance() {
         String pattern = name.endsWith("*") ? name + "*" : name; // a star at the end stands for any text
         return client.call("AGENT.DISCOVER", Map.of("name", pattern)).list("agents").stream()
-                .anyMatch(agent -> agent.number("revision") == 1 && instance.equals(agent.map().get("instance")));
+                .anyMatch(agent -> agent.number("revision") == 1
+                        && instance.equals(agent.map().get("instance")));
     }
 
     /** Copies of one program share an agent on purpose. Two different ones probably have the same name by accident. */

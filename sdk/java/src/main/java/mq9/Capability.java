@@ -1,6 +1,5 @@
 package mq9;
 
-import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
@@ -37,7 +36,9 @@ record Capability(String description, String filter) {
             return Map.of();
         }
         Capability parts = of(recipient);
-        return parts.filter.isEmpty() ? Map.of(HEADER, parts.description) : Map.of(HEADER, parts.description, "mq9-agent-filter", parts.filter);
+        return parts.filter.isEmpty()
+                ? Map.of(HEADER, parts.description)
+                : Map.of(HEADER, parts.description, "mq9-agent-filter", parts.filter);
     }
 
     static String sendSubject(String recipient) {
@@ -66,9 +67,11 @@ record Capability(String description, String filter) {
         if (!is(recipient) || of(recipient).filter.isEmpty()) {
             return "";
         }
-        Map<String, Object> fields = new TreeMap<>(Fields.of(Json.parse(of(recipient).filter)).map());
+        Map<String, Object> fields =
+                new TreeMap<>(Fields.of(Json.parse(of(recipient).filter)).map());
         fields.keySet().retainAll(List.of("tags", "owner", "verified"));
-        fields.computeIfPresent("tags", (name, tags) -> ((List<?>) tags).stream().sorted().toList());
+        fields.computeIfPresent(
+                "tags", (name, tags) -> ((List<?>) tags).stream().sorted().toList());
         return fields.isEmpty() ? "" : "." + digest(Json.write(fields));
     }
 

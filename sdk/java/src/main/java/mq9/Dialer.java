@@ -199,6 +199,8 @@ final class Dialer {
                 links.remove(link);
                 if (error instanceof Link.NotTlsFirst && !tls.isAlwaysFirst) {
                     dial(server, ip, TlsSettings.Start.AFTER_GREETING); // the server was only slow
+                } else if (!isReconnect && !isLate && link.mayHaveBeenTooSlow(cause)) {
+                    dial(server, ip, start);
                 } else {
                     onFailure(isLate ? link.noAnswer() : cause);
                 }

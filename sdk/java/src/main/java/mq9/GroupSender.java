@@ -57,7 +57,8 @@ final class GroupSender {
     TaskGroup submit() {
         String createId = msgId.isEmpty() ? client.ids.next() : msgId;
         if (capability != null) { // a group has one agent
-            address = client.route(capability, common.get("mq9-session"), createId).mailAddress();
+            address = client.route(capability, common.get("mq9-session"), createId)
+                    .mailAddress();
             common.put(Capability.ROUTE_ID, createId);
         }
         Fields reply =

@@ -7,6 +7,7 @@ import java.io.OutputStream;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.Socket;
+import java.security.cert.CertificateException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Locale;
@@ -26,6 +27,7 @@ import mq9.FrameReader.Frame;
  */
 final class Link {
     private static final Duration TLS_FIRST_WAIT = Duration.ofMillis(250);
+    private static final Duration SLOW_TLS = Duration.ofSeconds(1);
     private static final Duration LAST_ERROR_WAIT = Duration.ofSeconds(1);
     /** A longer write contains only one frame, because servers limit WebSocket messages. */
     private static final int WRITE_BYTES = 64 * 1024;
@@ -70,6 +72,7 @@ final class Link {
     private final Queue<CompletableFuture<Boolean>> pongs = new ConcurrentLinkedQueue<>();
     private Socket socket = tcp; // with TLS and WebSocket
     private FrameReader reader;
+    private boolean wasTlsSlow;
     private volatile boolean isTls;
     private volatile Fields info;
 
@@ -138,6 +141,11 @@ final class Link {
                 "the server sent no greeting" + (mayNeedTls ? ": if it expects TLS first, use tls://" : ""));
     }
 
+    /** The first TLS handshake of a JVM can take longer than the server allows. The next one is faster. */
+    boolean mayHaveBeenTooSlow(IOException failure) {
+        return wasTlsSlow && !(failure instanceof Rejected) && !(failure.getCause() instanceof CertificateException);
+    }
+
     /** Starts TLS if one side requires it, sends CONNECT and PING, and reads PONG. */
     void logIn(Map<String, Object> fields) throws IOException {
         if (!isTls && !server.isWebSocket() && (tls.isRequired(server) || info.flag("tls_required"))) {
@@ -167,8 +175,13 @@ final class Link {
     }
 
     private void startTls() throws IOException {
-        socket = tls.secure(tcp, server);
-        isTls = true;
+        long startNs = System.nanoTime();
+        try {
+            socket = tls.secure(tcp, server);
+            isTls = true;
+        } finally {
+            wasTlsSlow = System.nanoTime() - startNs > SLOW_TLS.toNanos();
+        }
     }
 
     private void readUntil(String verb) throws IOException {

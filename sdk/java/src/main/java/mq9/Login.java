@@ -26,6 +26,7 @@ final class Login {
         common.put("pass", options.fields.containsKey("user") ? options.get("password", "") : null);
         common.put("auth_token", options.fields.get("token"));
         common.values().removeIf(Objects::isNull);
+        Json.parse(Json.write(common)); // loads the classes for JSON now, because servers limit the time of a handshake
         key = options.fields.containsKey("credentials") ? Credentials.handler(options.get("credentials", "")) : null;
     }
 

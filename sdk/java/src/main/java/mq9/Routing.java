@@ -13,8 +13,22 @@ import java.util.List;
  * @param reason for example {@code best_fit}, {@code least_backlog} or {@code conversation}
  * @param candidates the chosen agent, then the nearest ones
  */
-public record Routing(String capability, double minConfidence, String agent, String mailAddress, double confidence, String reason, List<RoutingCandidate> candidates) {
+public record Routing(
+        String capability,
+        double minConfidence,
+        String agent,
+        String mailAddress,
+        double confidence,
+        String reason,
+        List<RoutingCandidate> candidates) {
     static Routing from(Fields reply) {
-        return new Routing(reply.text("capability"), reply.decimal("min_confidence"), reply.text("agent"), reply.text("mail_address"), reply.decimal("confidence"), reply.text("reason"), RoutingCandidate.allIn(reply));
+        return new Routing(
+                reply.text("capability"),
+                reply.decimal("min_confidence"),
+                reply.text("agent"),
+                reply.text("mail_address"),
+                reply.decimal("confidence"),
+                reply.text("reason"),
+                RoutingCandidate.allIn(reply));
     }
 }

@@ -17,6 +17,11 @@ public record RoutingCandidate(String agent, String mailAddress, double confiden
     }
 
     private static RoutingCandidate from(Fields item) {
-        return new RoutingCandidate(item.text("agent"), item.text("mail_address"), item.decimal("confidence"), item.text("verdict"), item.has("backlog") ? item.number("backlog") : null);
+        return new RoutingCandidate(
+                item.text("agent"),
+                item.text("mail_address"),
+                item.decimal("confidence"),
+                item.text("verdict"),
+                item.has("backlog") ? item.number("backlog") : null);
     }
 }

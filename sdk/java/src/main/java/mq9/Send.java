@@ -26,7 +26,10 @@ record Send(SendItem item, String address, byte[] input) {
         SendItem item = new SendItem(address, encoded, options, link.client);
         // A hash would let the broker guess a sealed payload.
         byte[] input = options.recipient == null ? encoded.data() : History.NO_INPUT;
-        return new Send(item, Capability.rowName(mailAddress), Bytes.join(Bytes.utf8(Capability.selection(mailAddress)), input));
+        return new Send(
+                item,
+                Capability.rowName(mailAddress),
+                Bytes.join(Bytes.utf8(Capability.selection(mailAddress)), input));
     }
 
     /** The fields of a request that has these messages. The caller adds the other ones. */

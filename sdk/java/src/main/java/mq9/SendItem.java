@@ -1,6 +1,5 @@
 package mq9;
 
-import java.util.LinkedHashMap;
 import java.util.Map;
 
 /** A message that the broker stores in the same commit as an acknowledgement. */

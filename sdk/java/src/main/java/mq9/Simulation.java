@@ -92,9 +92,14 @@ public final class Simulation {
         return this;
     }
 
-    /** The results of the subtasks for this address or capability, in order. The last one repeats. A {@link TaskFailed} is a failure. */
+    /**
+     * The results of the subtasks for this address or capability, in order. The last one repeats. A {@link TaskFailed} is a
+     * failure.
+     */
     public Simulation subtask(String mailAddress, Object... results) {
-        subtasks.put(Capability.is(mailAddress) ? Capability.of(mailAddress).description() : mailAddress, Arrays.asList(results));
+        subtasks.put(
+                Capability.is(mailAddress) ? Capability.of(mailAddress).description() : mailAddress,
+                Arrays.asList(results));
         return this;
     }
 

@@ -26,7 +26,8 @@ import mq9.Row.Call;
  *
  * <p>The position of a call would not do: a run that continues from a snapshot skips calls, and would get another result.
  *
- * <p>The description of a capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
+ * <p>The description of a capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the
+ * same branch.
  */
 final class Subtasks {
     /** Most parents have ended before they would ask whether their children are blocked. */

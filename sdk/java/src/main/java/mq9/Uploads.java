@@ -49,6 +49,7 @@ final class Uploads implements Supplier<Upload> {
         }
         String routeId = options.get("mq9-msg-id", client.ids.next());
         headers.put(Capability.ROUTE_ID, routeId);
-        return client.route(recipient, options.get("mq9-session", null), routeId).mailAddress();
+        return client.route(recipient, options.get("mq9-session", null), routeId)
+                .mailAddress();
     }
 }

@@ -130,7 +130,9 @@ final class Driver {
             while (!java.lang.reflect.Modifier.isPublic(kind.getModifiers())) {
                 kind = kind.getSuperclass();
             }
-            Map<String, Object> fields = new LinkedHashMap<>(Map.of("kind", kind.getSimpleName(),
+            Map<String, Object> fields = new LinkedHashMap<>(Map.of(
+                    "kind",
+                    kind.getSimpleName(),
                     "code",
                     error.code(),
                     "text",
@@ -553,7 +555,10 @@ final class Driver {
     }
 
     private static String capability(Fields fields) {
-        AgentFilter filter = new AgentFilter().owner(fields.text("owner")).verified(fields.flag("verified")).waitForOffline(fields.flag("wait_for_offline"));
+        AgentFilter filter = new AgentFilter()
+                .owner(fields.text("owner"))
+                .verified(fields.flag("verified"))
+                .waitForOffline(fields.flag("wait_for_offline"));
         if (fields.map().get("tags") instanceof List<?> tags) {
             filter.tags(tags.toArray(String[]::new));
         }

@@ -35,7 +35,8 @@ final class Simulations {
             try {
                 return task.call(translator, "hallo", String.class, new SendOptions().name("first"));
             } catch (Mq9Exception.NotFound none) {
-                return task.call(Mq9.capability("ask a person"), "hallo", String.class, new SendOptions().name("second"));
+                return task.call(
+                        Mq9.capability("ask a person"), "hallo", String.class, new SendOptions().name("second"));
             }
         });
         simulation.subtask(translator, Simulation.NO_AGENT, "too late").subtask("ask a person", "hello");
