@@ -21,8 +21,8 @@ from broker_node.registry.tokenizer import VOCABULARY_PATH
 COMMON_RANK: Final = 30  # more frequent words have no weight
 RARE_RANK: Final = 30_000  # of a word that the vocabulary lacks; it has the weight 1
 PAIR_WEIGHT: Final = 0.25  # of two words in the same order, and of a direction
-_FIRST_SHORT_ORDER: Final = re.compile(r"(?:please )?(\w+) (?:an?|the|this|these|my|our)(?: \S+){1,3}", re.IGNORECASE)
-_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
+_SHORT_ORDER: Final = re.compile(r"(?:please )?(\w+) (?:an?|the|this|these|my|our)(?: \S+){1,3}", re.IGNORECASE)
+_FIRST_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
 _DIRECTION: Final = re.compile(r"\b(?:in)?(to|from) (\w+)", re.IGNORECASE)
 _WORD: Final = re.compile(r"[^\W_]+")
 # Frequent in requests and cards, but not in the books from which the vocabulary is.
