@@ -207,5 +207,6 @@ const typo = 'import { connect } from "mq9"; (await connect()).work("no.such.box
 const { status, stderr } = spawnSync(process.execPath, ["--input-type=module", "-e", typo], { encoding: "utf8" });
 assert.equal(status, 1);
 assert.match(stderr, /MAILBOX_NOT_FOUND/);
+await import("./frames.js");
 await import("./simulation.js");
 console.log("done");

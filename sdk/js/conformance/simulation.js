@@ -1,7 +1,7 @@
 /** Tests of `simulate`, and of what only JavaScript does with steps. They need no broker; habits.js runs them. */
 
 import assert from "node:assert/strict";
-import { currentTask, simulate, TaskFailed } from "mq9";
+import { Capability, currentTask, simulate, TaskFailed } from "mq9";
 
 const DAY_MS = 86_400_000;
 const model = () => `text ${Math.random()}`;
@@ -56,6 +56,44 @@ const full = () => Promise.reject(new TaskFailed("no seat"));
 const failed = await simulate(trip, "go", { subtasks: { Airline: full }, crashAfterEachStep: true });
 assert.deepEqual([failed.state, undone], ["failed", ["1970-01-01T00:00:00.000Z"]]);
 assert.match(failed.reason, /no seat/);
+
+// The description of a Capability stands for the address.
+const routed = (_, task) => task.call(new Capability("Book a  flight", { tags: ["eu"] }), "Paris", { name: "flight" });
+assert.equal((await simulate(routed, "go", { subtasks: { "Book a flight": "booked" } })).result, "booked");
+
+// An answer that is only tested is a yes or a no. An unclear one reopens the question.
+const approvals = [
+  async (_, task) => ((await task.ask("Refund 5?")) ? "paid" : "refused"),
+  async (amount, task) => {
+    if (await task.ask(`Refund ${amount}?`)) return "paid";
+    return "refused";
+  },
+  async (_, task) => {
+    if (!(await task.ask("Refund 5?", { name: "approval" }))) return "refused";
+    return "paid";
+  },
+  async (_, task) => {
+    const isApproved = await task.ask("Refund 5?");
+    return isApproved ? "paid" : "refused";
+  },
+];
+const resultOf = async (work, ...given) => (await simulate(work, 5, { answers: { "Refund 5?": () => given.shift() } })).result;
+for (const work of approvals) {
+  for (const no of ["no", " No.\r\n", false, { approved: false }]) assert.equal(await resultOf(work, no), "refused");
+  assert.equal(await resultOf(work, "yes"), "paid");
+  assert.equal(await resultOf(work, "why?", "no"), "refused");
+}
+const texts = [
+  async (_, task) => await task.ask("Refund 5?"),
+  async (_, task) => (await task.ask("Refund 5?")) ?? "none",
+  async (_, task) => (!(await task.ask("Refund 5?")).length ? "none" : "yes"),
+  async (_, task) => (["yes"].includes(await task.ask("Refund 5?")) ? "yes" : "none"),
+  async (_, task) => {
+    const answer = await task.ask("Refund 5?");
+    return answer ? answer : "none";
+  },
+];
+for (const work of texts) assert.equal(await resultOf(work, "yes"), "yes");
 
 // Mistakes in the script, and in the calls.
 const mistakes = [

@@ -1,5 +1,6 @@
 /** A question of a function: it gets a stored answer, or ends the run. snapshots.ts says how the answer reaches the next run. */
 
+import { consentIn, onlyTests } from "./approvals.js";
 import { TaskFailed } from "./errors.js";
 import { type Call, checkName, inputJson, newRow, resultIn, unnamedQuestion } from "./history.js";
 import { type AskOptions, askFields, fits } from "./questions.js";
@@ -22,13 +23,28 @@ export async function ask(run: Run, snapshot: Snapshot, given: unknown, options:
     const value = await run.value(row);
     await run.flush();
     const answer = structuredClone(resultIn(value)); // the row may be stored after the function has changed the answer
-    if (value.default || fits(answer, options)) return answer;
+    const usable = options.type || options.choices ? answer : asUsed(run, question, answer);
+    if (value.default) return usable ?? answer;
+    if (usable !== undefined && fits(usable, options)) return usable;
   }
   await pause(0); // a branch beside this one may begin with a step
   await run.beginNewWork();
   const asked = { question, row: newRow("answer", call, { ref: nextRef(run, snapshot) }), untilMs: 0, fields };
   if (run.isDurable && fields?.timeout_ms) keepDeadline(asked, fields, { nowMs: run.store.nowMs(), snapshot });
   return run.waits.wait({ question: asked });
+}
+
+/** The answer to a question without a type. Undefined if the function needs a yes or a no, and it is neither. */
+function asUsed({ link }: Run, question: unknown, answer: unknown): unknown {
+  if (!answer || answer === true) return answer ?? null;
+  const consent = consentIn(answer);
+  if (onlyTests(String(link.work), question)) return consent;
+  if (consent === false && typeof answer === "string") {
+    link.client.logger.warn(
+      '`ask` returns a refusal as text, which is true in a condition: pass `type`, "boolean" or "string"',
+    );
+  }
+  return answer;
 }
 
 function callFor(run: Run, question: unknown, name?: string): Call {

@@ -42,6 +42,7 @@ import { modelCall, type Tokens } from "./usage.js";
 import { encodeJson, jsonCopy } from "./values.js";
 import { Suspended, type Wait, Waits, waitFields } from "./waits.js";
 import { type Fields, header, type SendOptions } from "./wire.js";
+import type { WorkFunction } from "./workers.js";
 
 const FINISH_MS = 60_000; // after an error in one branch, the steps of the others have this time to end and to be stored
 
@@ -376,7 +377,9 @@ export class RunningTask {
   }
 
   /** Run the function, or the clean-up of its task. Returns early if a durable run ends. @internal */
-  async execute(work: () => unknown): Promise<unknown> {
+  async execute(program: WorkFunction, input: unknown): Promise<unknown> {
+    const work = () => program(input, this);
+    this.#link.work = program;
     let result: unknown;
     try {
       result = await (this.#cleanupOf ? this.#cleanUp(work, this.#cleanupOf) : this.#untilSuspended(work));

@@ -141,7 +141,7 @@ class Simulation {
     const task = new SimulatedTask(broker, item);
     try {
       await task.load();
-      const running = task.execute(() => this.work(task.message.value, task));
+      const running = task.execute(this.work, task.message.value);
       const result = await Promise.race([running, hasCrashed.wait().then(() => task.waitForSteps())]);
       await task.end();
       await task.flushOutput();

@@ -24,6 +24,8 @@ export class TaskLink {
   /** The input of the task. After a question, it differs from `current`. */
   first: Message;
   seal?: TaskSeal;
+  /** The function of the program, whose source shows how it uses an answer. */
+  work?: object;
   /** Whether the function has ended. */
   hasEnded = false;
   /** Why the program must stop its work. */

@@ -130,7 +130,7 @@ export class Workers {
       let input: unknown;
       if (this.#loadsInput) input = message.isReference ? await message.loadValue({ signal: task.signal }) : message.value;
       if (task.stoppedBy) throw task.stoppedBy;
-      const result = task.execute(() => this.work(input, task));
+      const result = task.execute(this.work, input);
       return await (limit === undefined ? result : this.#waitOrLeave(result, isLate));
     } catch (failure) {
       await task.end();
