@@ -116,6 +116,7 @@ class Server:
         self._handshakes: set[asyncio.Task[None]] = set()
         self._stop_requested = anyio.Event()
         self._reload_requested = anyio.Event()
+        self._isolation_changed = anyio.Event()
         self._problem: Exception | None = None  # why the server ends
         self._is_hurried = False  # stop without waiting for clients
         self._closing: anyio.CancelScope | None = None  # of the clients; a hurried stop cancels it
@@ -134,6 +135,7 @@ class Server:
                 on_ready()
                 tasks.start_soon(self._sweep)
                 tasks.start_soon(self._reload)
+                tasks.start_soon(self._follow_isolation)
                 for extension in self.extensions:
                     tasks.start_soon(extension.run)
                 tasks.start_soon(self.broker.access.trust.servers.run)
@@ -330,25 +332,30 @@ class Server:
             self._keep_time()  # also at the start, so that the time is saved with the first message
             await anyio.sleep(self._timing.tick_s)
             self.clients.sweep()
-            await self._follow_health()
+            self._stop_if_failed()
             if self._end_warnings is not None:
                 self._end_warnings.check()
             for extension in self.extensions:
                 extension.tick()
 
-    async def _follow_health(self) -> None:
-        """A member of a cluster that cannot serve closes its ports, and ends if it cannot recover."""
-        if self.node is None or self.is_draining:
-            return
-        self._problem = self.node.fatal_failure()
+    def _stop_if_failed(self) -> None:
+        """A member of a cluster that cannot recover ends, so that its supervisor starts it again."""
+        if self.node is not None and not self.is_draining and (failure := self.node.fatal_failure()):
+            self._problem = failure
+            self.stop()
+            if self.node.session.failure is not None:
+                self.stop()  # without waiting for the clients: none of their requests can succeed
+
+    async def _follow_isolation(self) -> None:
+        """Close the ports while the clients should use other brokers."""
         try:
-            await (self._client_ports.refuse() if self.clients.is_rejecting_new else self._client_ports.accept())
+            while True:
+                await self._isolation_changed.wait()
+                self._isolation_changed = anyio.Event()
+                await (self._client_ports.refuse() if self.clients.is_rejecting_new else self._client_ports.accept())
         except OSError as failure:
             self._problem = failure
-        if self._problem is not None:
             self.stop()
-        if self.node.session.failure is not None:
-            self.stop()  # without waiting for the clients: none of their requests can succeed
 
     def _keep_time(self) -> None:
         """Look at the clock, and apply times that have jumped."""
@@ -464,6 +471,7 @@ class Server:
             self._lame_duck.begin(self.node.other_urls())
         else:
             self._lame_duck.end(self.node.urls)
+        self._isolation_changed.set()
 
     # --- Stop -----------------------------------------------------------------------------------------------------
 
