@@ -96,6 +96,11 @@ class RenamedAttribute:
         return getattr(instance, self._name)
 
 
+def limit_of_older_reply(text: str) -> str:
+    """The field `limit` of LIMIT_EXCEEDED, which brokers before release 0.7 do not send. Their texts cannot change any more."""
+    return "subtasks" if "subtasks" in text else ""
+
+
 def warn(older: str, new: str, *, stacklevel: int) -> None:
     """Name the new form. `stacklevel` leads to the line of the program."""
     warnings.warn(f"{older} is the form of an older release: use {new}", DeprecationWarning, stacklevel=stacklevel)

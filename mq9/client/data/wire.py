@@ -30,6 +30,7 @@ import msgspec
 
 from mq9.client.data.capabilities import capability_headers, with_candidates
 from mq9.client.data.message import Capability, MailboxInfo, MailboxPage, Message, Priority, RawReply, Receipt
+from mq9.client.data.older_forms import limit_of_older_reply
 from mq9.client.data.sealing import Sealer, header, new_head, new_id
 from mq9.client.data.spans import add_context
 from mq9.client.data.times import Duration, Moment, seconds, seconds_list
@@ -389,7 +390,10 @@ def reply_fields(data: bytes) -> Reply:
     if not isinstance(fields, dict):
         raise error("INVALID_REQUEST", reason="the reply is not a JSON object; is this an mq9 broker?")
     if fields.get("error"):
-        raise with_candidates(_reply_error(fields.get("error_code") or fields.get("code", ""), str(fields["error"])), fields)
+        failure = _reply_error(fields.get("error_code") or fields.get("code", ""), str(fields["error"]))
+        if failure.code == "LIMIT_EXCEEDED" and (limit := fields.get("limit") or limit_of_older_reply(failure.text)):
+            failure.fields["limit"] = limit
+        raise with_candidates(failure, fields)
     return Reply(fields)
 
 

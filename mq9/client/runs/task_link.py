@@ -78,7 +78,7 @@ class TaskLink:
         try:
             yield
         except Mq9Error as failure:
-            is_tree_full = failure.code == "LIMIT_EXCEEDED" and "subtasks" in failure.text
+            is_tree_full = failure.fields.get("limit") == "subtasks"
             if failure.code in _FINAL_CODES or is_tree_full:
                 self.final_errors += (failure,)
             raise

@@ -1,0 +1,115 @@
+"""The status and the events of a task, and the exceptions that stand for its outcomes. No IO."""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+from typing import Any, Final
+
+import msgspec
+
+from mq9.client.data.times import Duration, Moment, moment_s
+from mq9.errors import Mq9Error
+from mq9.limits import DELAY_S_MAX
+from mq9.protocol import task_states
+from mq9.protocol.routing import Routing
+from mq9.protocol.usage import Usage
+
+RETRY_LATER_S: Final = 60
+# Programs import these as tuples of plain text.
+ASKING: Final = tuple(state.value for state in task_states.TaskState if state in task_states.ASKING)
+ENDED: Final = tuple(state.value for state in task_states.OUTCOMES)
+
+
+class TaskFailed(Mq9Error):
+    """A task has ended without a result. `state` is `failed`, `rejected` or `canceled`, and `reason` says why.
+
+    A function of a worker can raise it too: the task then ends at once, and is not tried again. With the state `rejected`,
+    another agent may get the task.
+    """
+
+    def __init__(self, reason: object = "", *, state: str = "failed") -> None:
+        text = str(reason)  # often an exception
+        super().__init__("TASK_FAILED", text or f"the task is {state}", status=409)
+        self.reason = text
+        self.state = state
+
+
+class RetryLater(Exception):
+    """A function of a worker raises this if it cannot work now, for example because another service is not available.
+
+    The group gets the message again after `delay_s` seconds, or `at` a time: a datetime with a time zone, or seconds since 1970.
+    This does not count as an attempt, so it can last for days.
+    """
+
+    def __init__(self, delay_s: Duration = RETRY_LATER_S, reason: object = "", *, at: Moment | None = None) -> None:
+        self.at = None if at is None else moment_s("at", at)
+        if self.at is not None:
+            if delay_s != RETRY_LATER_S:
+                raise ValueError("pass only one of `delay_s` and `at`; with `at`, the text is `reason=`")
+            delay_s = max(0.0, self.at - time.time())
+        elif isinstance(delay_s, timedelta):
+            delay_s = delay_s.total_seconds()
+        if not hasattr(delay_s, "__float__") or not 0 <= delay_s <= DELAY_S_MAX:
+            raise ValueError(f"delay_s must be 0 to {DELAY_S_MAX} seconds; `at=` is for a point in time within this range")
+        self.delay_s = delay_s
+        self.reason = str(reason)
+        super().__init__(self.reason or f"again in {delay_s:g} s")
+
+
+class TaskEvent(msgspec.Struct, frozen=True):
+    """Something that happened to a task.
+
+    `state` is the state of the task afterwards. `value` is what the worker reported or asked, or what the caller sent.
+    The events of a task have the numbers 1, 2, 3 ... in `generation`.
+    """
+
+    generation: int
+    state: str
+    time_ms: int
+    value: Any = None
+    reason: str = ""
+
+
+class TaskStatus(msgspec.Struct, frozen=True):
+    """The state of a task, and its result if it is completed. Times are in milliseconds since 1970.
+    `due_ms` is when a delayed task becomes due. With `result_object`, `result` is only a reference: see `Task.result`.
+    `waiting` says why the task waits, and `waiting_code` is the same for programs, for example `no_worker`.
+    `usage` counts the calls of language models, also those of its subtasks.
+    `routing` says why a task for a `Capability` has gone to its agent."""
+
+    id: str
+    state: str
+    generation: int
+    attempt: int
+    created_ms: int
+    updated_ms: int
+    deadline_ms: int = 0
+    reason: str = ""
+    session: str = ""
+    result: Any = None
+    due_ms: int = 0
+    result_object: bool = False
+    waiting: str = ""
+    waiting_code: str = ""
+    usage: Usage = Usage()
+    routing: Routing | None = None
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state in ENDED
+
+
+class TaskPage(msgspec.Struct, frozen=True):
+    """Tasks, the latest change first. Pass `next` as `after` to get the next page; it is None on the last page."""
+
+    tasks: tuple[TaskStatus, ...]
+    next: str | None = None
+
+
+def task_status(id: str, fields: dict[str, Any]) -> TaskStatus:  # noqa: A002
+    """The state of a task in a reply."""
+    fields["id"] = id
+    if "waiting" in fields:
+        fields["waiting_code"], fields["waiting"] = fields["waiting"]["code"], fields["waiting"]["text"]
+    return msgspec.convert(fields, TaskStatus)

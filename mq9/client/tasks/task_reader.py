@@ -1,0 +1,224 @@
+"""Reads one task from the broker, also across reconnects and moves to another agent."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from mq9.client.data.content import Content, Download
+from mq9.client.data.files import File, with_files
+from mq9.client.data.reference import BYTES, OBJECT, read_reference
+from mq9.client.data.sealing import SEALED, TaskSeal, header, is_sealed_value
+from mq9.client.data.values import TEXT, decode_payload
+from mq9.client.data.wire import message_payload
+from mq9.client.requests.commands import CommandClient
+from mq9.client.tasks.status import (
+    ENDED,
+    TaskEvent,
+    TaskFailed,
+    TaskStatus,
+    task_status,
+)
+from mq9.client.tasks.task_records import Part, Question
+from mq9.client.transport.retry import Closed
+from mq9.errors import Mq9Error, RequestTimeout, UnavailableError, error
+
+log = logging.getLogger("mq9.client")
+
+WAIT_S: Final = 30.0  # one TASK.GET waits this long
+GENERATION_MAX: Final = 1 << 53  # no task has so many events: a TASK.GET for later ones waits for the end of the task
+WHY_TIMEOUT_S: Final = 1.0  # a caller whose time is over waits this long for the reason
+match_own_question: Final = re.compile(r"\.([1-9][0-9]{0,15})").fullmatch  # its generation
+# The task, the key of its agent, and its first message.
+_match_sealed_id: Final = re.compile(r"([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})").fullmatch
+
+
+class TaskReader:
+    """Requests the state of one task, and decodes and decrypts the replies. It follows the task to another agent.
+
+    Tools use it for the fields that `Task` does not return, and durable execution replaces its `completed`.
+    """
+
+    def __init__(self, client: CommandClient, id: str) -> None:  # noqa: A002  # the name of the attribute
+        address, self.name, key_id, sealed_id = split_id(id, "a task: ADDRESS/TASK")
+        self.id = id
+        self.client = client
+        self.address = address  # changes when the broker moves the task to another agent
+        self.seal = TaskSeal(address, sealed_id, client.sealer.name_of(key_id)) if key_id else None
+        self.knows_own_question = False  # then an answer without an id is never for a subtask
+
+    async def get(self, **fields: int) -> dict[str, Any]:
+        """The reply to TASK.GET, from the agent that has the task now."""
+        while "moved_to" in (reply := await self.get_at(self.address, **fields)):
+            self.address = reply["moved_to"]
+        return reply
+
+    def get_at(self, address: str, **fields: int) -> Awaitable[dict[str, Any]]:
+        """The same from one mailbox."""
+        wait_s = fields.get("max_wait_ms", 0) / 1000
+        return self.client.command("TASK.GET", address, self.name, fields=fields, wait_s=wait_s)
+
+    def status(self, fields: dict[str, Any]) -> TaskStatus:
+        """Of a sealed task, `result` contains the result, or the reason for a failure. Raises NOT_SEALED."""
+        if self.seal is not None:
+            sealed, fields["result_object"] = fields.pop("result", None), False
+            if fields["state"] == "completed":
+                fields["result"], head = self.client.sealer.open_value(sealed, "result", self.seal)
+                fields["result_object"], fields["result_files"] = head.object, head.files
+            elif sealed is not None:
+                fields["reason"] = str(self.client.sealer.open_value(sealed, "reason", self.seal)[0])
+        elif is_sealed_value(fields.get("result")):  # with the short id, it stays as it is stored
+            fields["result_object"] = False
+        if "result_files" in fields and not fields.get("result_object") and fields["result_files"]:
+            whole = with_files(fields.get("result"), self.client.objects)
+            if isinstance(whole, File):  # as a file that the function has uploaded
+                fields["result_object"], fields["result"]["$object"]["type"] = True, BYTES
+        return task_status(self.id, fields)
+
+    def event(self, fields: dict[str, Any]) -> TaskEvent:
+        """A sealed message has no value here, because only the worker can open it. A large file has none either."""
+        value = fields.get("event")
+        if "message" in fields:
+            headers = fields["message"].get("headers") or {}
+            is_sealed = self.seal is not None or header(headers, SEALED) is not None
+            is_file = header(headers, OBJECT) is not None
+            value = None if is_sealed or is_file else decode_payload(message_payload(fields["message"]), headers)
+        elif self.seal is not None and value is not None:
+            value, _ = self.client.sealer.open_value(value, "event", self.seal)
+        return msgspec.convert({**fields, "value": value}, TaskEvent)
+
+    def open_question(self, fields: dict[str, Any]) -> Question | None:
+        """Of a sealed task, only what its own agent has sealed: the broker could invent the rest. Raises NOT_SEALED."""
+        if self.seal is None:
+            return msgspec.convert({**fields, "value": fields.get("question")}, Question)
+        if not match_own_question(fields["id"]):
+            return None
+        value, _ = self.client.sealer.open_value(fields.get("question"), "event", self.seal)
+        return Question(fields["id"], value, self.seal.agent, deadline_ms=fields.get("deadline_ms") or 0)
+
+    async def completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
+        """The last status, and whether its result contains files."""
+        end_s = math.inf if timeout_s is None else _now_s() + timeout_s
+        is_question_logged = False
+        while True:
+            wait_s = WAIT_S if timeout_s is None else max(0.0, min(WAIT_S, end_s - _now_s()))
+            fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(wait_s * 1000)}
+            try:
+                reply = await self.client.command("TASK.GET", self.address, self.name, fields=fields, wait_s=wait_s)
+            except UnavailableError as failure:
+                _check_retry(failure, end_s, f"task {self.id}")
+                continue
+            if "moved_to" in reply:
+                self.address = reply["moved_to"]
+                continue
+            if reply["state"] in ENDED:
+                return self.outcome(reply)
+            status = self.status(reply)
+            if _now_s() >= end_s:
+                text, why = f"no result after {timeout_s:g} s: the task is {status.state}", await self._why() or status.reason
+                raise RequestTimeout("TIMEOUT", f"{text}; {why}" if why else text, status=409)
+            if status.state == "input-required" and not is_question_logged:
+                log.warning("task %s waits for an answer: use `events` and `answer`, or `mq9 task answer`", self.id)
+                is_question_logged = True
+
+    def outcome(self, reply: dict[str, Any]) -> tuple[TaskStatus, bool]:
+        """What `completed` returns or raises for a task that has ended."""
+        status = self.status(reply)
+        if status.state != "completed":
+            raise TaskFailed(status.reason, state=status.state)
+        return status, bool(reply.get("result_files"))
+
+    async def result_of(self, status: TaskStatus, has_files: bool) -> Any:
+        """The result for what `completed` has returned."""
+        value = await self._load(self.download(status)) if status.result_object else status.result
+        return with_files(value, self.client.objects) if has_files else value
+
+    def download(self, status: TaskStatus) -> Download:
+        """The content of a result that is an object."""
+        return Download(self.client.objects, read_reference(msgspec.json.encode(status.result)))
+
+    def follow(self, get: Callable[[], Awaitable[dict[str, Any]]], end_s: float) -> Awaitable[dict[str, Any]]:
+        """Repeat a request until `end_s` while no broker is available."""
+        return follow(get, end_s, f"task {self.id}")
+
+    async def parts(self, after: str | None, *, questions: bool) -> AsyncIterator[Part]:
+        """The live output without the result."""
+        address = self.address
+        while True:
+            fields = {"after": after or None, "max_wait_ms": round(WAIT_S * 1000), "questions" if questions else "cursors": True}
+            getting = partial(self.client.command, "TASK.STREAM", address, self.name, fields=fields, wait_s=WAIT_S)
+            reply = await self.follow(getting, math.inf)
+            for item in reply.get("parts") or ():
+                if item["kind"] != "question":
+                    yield self._part(item)
+                elif question := self.open_question(item["value"]):
+                    self.knows_own_question = bool(match_own_question(question.id))
+                    yield Part("question", question, cursor=item["cursor"])
+            after = reply["next"]
+            if reply.get("moved_to"):  # another agent has the task
+                address = self.address = reply["moved_to"]
+            elif reply["ended"]:
+                return
+
+    def _part(self, fields: dict[str, Any]) -> Part:
+        """Of a sealed task, only values that its agent has sealed: the broker could invent all others. Raises NOT_SEALED."""
+        kind, value = fields["kind"], fields.get("value")
+        if self.seal is not None:
+            if kind in ("summary", "restart"):
+                value = "" if kind == "summary" else None
+            else:
+                kind, (value, _) = "part", self.client.sealer.open_value(value, "part", self.seal)
+        return Part(kind, value, fields.get("omitted") or 0, fields.get("cursor") or "")
+
+    async def _load(self, download: Download) -> Any:
+        content = await Content(download).load("use `open_result()` or `save_result(path)`")
+        kind = download.reference.type
+        try:
+            return content if kind == BYTES else content.decode() if kind == TEXT else msgspec.json.decode(content)
+        except (ValueError, RecursionError):
+            raise error("DATA_DAMAGED", reason="the result does not have the type of its reference") from None
+
+    async def _why(self) -> str:
+        """Why the task waits; empty if the broker does not say it soon."""
+        with suppress(Mq9Error):
+            fields = {"limit": 0, "why": True}
+            reply = await self.client.command("TASK.GET", self.address, self.name, fields=fields, timeout_s=WHY_TIMEOUT_S)
+            return str(reply["waiting"]["text"])
+        return ""
+
+
+def split_id(id: str, form: str) -> tuple[str, str, str, str]:  # noqa: A002
+    """The address, the name for the broker, and if it is sealed, the key of the agent and the id of the envelope."""
+    address, separator, name = id.rpartition("/")
+    sealed = "." in name and _match_sealed_id(name)
+    if not separator or not address or not name or ("." in name and not sealed):
+        raise error("INVALID_REQUEST", reason=f"{id!r} is not the id of {form}")
+    return (address, sealed[1], sealed[2], sealed[3]) if sealed else (address, name, "", "")
+
+
+async def follow(get: Callable[[], Awaitable[dict[str, Any]]], end_s: float, what: str) -> dict[str, Any]:
+    """Repeat a request until `end_s` while no broker is available, for example because it restarts."""
+    while True:
+        try:
+            return await get()
+        except UnavailableError as failure:
+            _check_retry(failure, end_s, what)
+
+
+def _check_retry(failure: UnavailableError, end_s: float, what: str) -> None:
+    """Raise the failure if the caller must not repeat its request."""
+    if isinstance(failure, Closed) or _now_s() >= end_s:
+        raise failure
+    log.warning("cannot follow %s: %s; retrying", what, failure)
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
