@@ -22,7 +22,7 @@ from broker_node.base.intake import Usage
 from broker_node.clients.arrival import NO_HEADER, UNEXPECTED_HEADER
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.connection import Connection
-from broker_node.clients.farewell import Farewell
+from broker_node.clients.graceful_close import GracefulClose
 from broker_node.clients.session_access import SessionAccess
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.passwords import PasswordCheck
@@ -56,7 +56,7 @@ class BaseSession(ABC, Generic[F]):
     """The state of one connection, as the `ConnectionManager` sees it."""
 
     protocol: ClassVar[str] = "nats"
-    reads_replies_before_end: ClassVar[bool] = True  # if both arrive together: see farewell.py
+    reads_replies_before_end: ClassVar[bool] = True  # if both arrive together: see graceful_close.py
 
     link: Connection
     _manager: SessionHost
@@ -78,7 +78,7 @@ class BaseSession(ABC, Generic[F]):
     is_authenticating: bool = False  # a thread verifies the password
     holds: int = 0  # other reasons to process no input now
     subscriptions: dict[bytes, Subscription] = field(default_factory=dict)  # by subscription id
-    farewell: Farewell | None = None  # while the broker sends its clients away
+    graceful_close: GracefulClose | None = None  # while the broker sends its clients away
     usage: Usage = field(default_factory=Usage)
     _tokens: int = 0  # of the subjects of all subscriptions
     _broker: Commands = field(init=False)
@@ -167,8 +167,8 @@ class BaseSession(ABC, Generic[F]):
 
     def on_data(self, data: bytes) -> None:
         self._active_since_ping = True
-        if self.farewell is not None:
-            self.farewell.on_input()
+        if self.graceful_close is not None:
+            self.graceful_close.on_input()
         if self._ignores_input:
             return
         if self._pending_frames is not None:
@@ -373,40 +373,40 @@ class BaseSession(ABC, Generic[F]):
         self._ignores_input = True
         self.link.pause_reading()
 
-    def observe(self, farewell: Farewell | None) -> None:
+    def observe(self, graceful_close: GracefulClose | None) -> None:
         """Report requests and replies, because the connection ends soon. None: it stays, or ends at another time."""
-        self.farewell = farewell
-        if farewell is None and self.link.is_held:
+        self.graceful_close = graceful_close
+        if graceful_close is None and self.link.is_held:
             self.link.is_held = False
             self.link.flush()
 
-    def begin_farewell(self) -> None:
+    def begin_graceful_close(self) -> None:
         """Hold the output back until `send_away`."""
-        assert self.farewell is not None, "`observe` comes first"
-        self.farewell.begin()
+        assert self.graceful_close is not None, "`observe` comes first"
+        self.graceful_close.begin()
         self.link.is_held = self._is_open
 
-    def check_farewell(self) -> bool:
+    def check_graceful_close(self) -> bool:
         """Returns whether this is the moment for `send_away`."""
-        farewell = self.farewell
-        if farewell is None or not self._is_open:
+        graceful_close = self.graceful_close
+        if graceful_close is None or not self._is_open:
             return True
         if self._pending_frames is not None and not self._ignores_input:
-            farewell.on_input()  # it waits for its turn
-        if farewell.has_read_enough and not self._ignores_input:
+            graceful_close.on_input()  # it waits for its turn
+        if graceful_close.has_read_enough and not self._ignores_input:
             self.stop_reading()
-        if not farewell.is_due():
+        if not graceful_close.is_due():
             return False
-        is_end_safe = self.reads_replies_before_end and not farewell.has_read_enough
-        if farewell.is_released or is_end_safe or not self.link.pending_bytes:
+        is_end_safe = self.reads_replies_before_end and not graceful_close.has_read_enough
+        if graceful_close.is_released or is_end_safe or not self.link.pending_bytes:
             return True
-        self._release_replies(farewell)
+        self._release_replies(graceful_close)
         return False
 
-    def _release_replies(self, farewell: Farewell) -> None:
+    def _release_replies(self, graceful_close: GracefulClose) -> None:
         """The socket is read from now on, but only to learn that the client has continued."""
         self.stop_reading()
-        farewell.release()
+        graceful_close.release()
         self.link.is_held = False
         self.link.flush()
         self.link.resume_reading()

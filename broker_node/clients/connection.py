@@ -124,7 +124,7 @@ class Connection(asyncio.Protocol):
     pending_bytes: int = 0  # in `_out` and in the transport
     is_stopped: bool = False  # the session must stop processing frames: the connection closes, or many replies wait
     is_closing: bool = False
-    is_held: bool = False  # frames wait until the connection closes, unless there are many: see farewell.py
+    is_held: bool = False  # frames wait until the connection closes, unless there are many: see graceful_close.py
     on_sent: Callable[[bytes], None] | None = None  # gets the argument of each `send`
     framed_bytes: int = 0  # input of a WebSocket whose frame is not complete yet
     _session: SessionEvents = field(init=False)

@@ -1,7 +1,7 @@
 """Sends the clients to other servers while this one cannot serve, and accepts them again later.
 
 The server notifies its clients, stops listening, and closes those that stay, one by one. A server that stops (server.py) closes
-them in the same way, but first serves them for a while. farewell.py finds the moment for each client.
+them in the same way, but first serves them for a while. graceful_close.py finds the moment for each client.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from typing import Final, TypeVar
 
 from broker_node.clients.base_session import AnySession
-from broker_node.clients.farewell import IDLE_S, REPLY_S, WAIT_S, Farewell
+from broker_node.clients.graceful_close import IDLE_S, REPLY_S, WAIT_S, GracefulClose
 from broker_node.clients.manager import ConnectionManager
 from mq9.settings import FIELDS, Settings
 
@@ -46,8 +46,8 @@ def observe_clients(manager: ConnectionManager, reply_s: float = REPLY_S) -> Non
     """Remember the open requests of all clients from now on. The times are real, as are those of the clients."""
     now_s, idle_s = asyncio.get_running_loop().time, idle_time_s(manager.settings)
     for session in manager.sessions.values():
-        if session.farewell is None:
-            session.observe(Farewell(now_s, idle_s, reply_s))
+        if session.graceful_close is None:
+            session.observe(GracefulClose(now_s, idle_s, reply_s))
 
 
 async def close_clients(
@@ -64,7 +64,7 @@ async def close_clients(
             while waiting and (now_s() >= next_s or not is_spread()):
                 group = _connected(manager, waiting.popleft())
                 for session in group:
-                    session.begin_farewell()
+                    session.begin_graceful_close()
                 leaving += group
                 if group:  # clients that have gone by themselves need no pause
                     next_s += interval_s
@@ -82,7 +82,7 @@ def _connected(manager: ConnectionManager, sessions: list[AnySession]) -> list[A
 
 
 def _send_away_due(sessions: list[AnySession], on_due: Callable[[list[AnySession]], None] | None) -> None:
-    due = [session for session in sessions if session.check_farewell()]
+    due = [session for session in sessions if session.check_graceful_close()]
     if due and on_due is not None:
         on_due(due)
     for session in due:

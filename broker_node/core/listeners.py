@@ -11,7 +11,7 @@ from broker_node.clients.authenticator import options_of
 from broker_node.clients.base_session import BaseSession, Refusal
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.connection import Connection
-from broker_node.clients.farewell import Farewell, end_requests
+from broker_node.clients.graceful_close import GracefulClose, end_requests
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.prelude import take_socket
 from broker_node.clients.proxy_header import may_be_header
@@ -19,7 +19,7 @@ from broker_node.clients.session_access import SessionAccess
 from broker_node.clients.tls_first import TlsFirst
 
 __all__ = [
-    "Arrival", "BaseSession", "ConnectOptions", "Connection", "ConnectionManager", "Farewell", "Refusal", "SessionAccess",
+    "Arrival", "BaseSession", "ConnectOptions", "Connection", "ConnectionManager", "GracefulClose", "Refusal", "SessionAccess",
     "TlsFirst", "Usage", "available_bytes", "end_requests", "may_be_header", "options_of", "over_websocket", "take_socket",
 ]  # fmt: skip
 

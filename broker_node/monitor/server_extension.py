@@ -80,7 +80,7 @@ class ServerExtension(Extension):
         """The server stops, and closes these connections soon. `can_move`: another broker accepts their clients."""
 
     async def close_connections(self, wait_s: float) -> None:
-        """End the connections that the `ConnectionManager` does not have, with `end_requests` of farewell.py.
+        """End the connections that the `ConnectionManager` does not have, with `end_requests` of graceful_close.py.
 
         Their clients get `wait_s` to read the last replies. With 0, the broker does not wait for any reply.
         """

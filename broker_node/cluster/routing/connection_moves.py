@@ -197,7 +197,7 @@ class ConnectionMoves:
         session = departure.session
         if not self._is_running(departure):
             return
-        if session.link.is_closing or session.farewell is not None:
+        if session.link.is_closing or session.graceful_close is not None:
             self._give_up(departure)
         elif departure.path and not session.pause_between_frames():
             self._retry(departure)

@@ -21,7 +21,7 @@ from pamqp.base import Frame
 from pamqp.constants import FRAME_MIN_SIZE
 
 from broker_node.core import Broker, Port, ServerHost, Timer
-from broker_node.core.listeners import BaseSession, Connection, ConnectOptions, Farewell, Refusal, TlsFirst, options_of
+from broker_node.core.listeners import BaseSession, Connection, ConnectOptions, GracefulClose, Refusal, TlsFirst, options_of
 from broker_node.protocols.amqp.channel import Channel
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing.client import Routing
@@ -217,8 +217,8 @@ class AmqpConnection(BaseSession[Input]):
             self.release()
         elif self._waiting is not None and self._in_progress == change:
             self.holds += 1  # the method has not had its turn yet
-        if self.farewell is not None:
-            (self.farewell.on_request if self._in_progress else self.farewell.on_reply)(0)
+        if self.graceful_close is not None:
+            (self.graceful_close.on_request if self._in_progress else self.graceful_close.on_reply)(0)
 
     def release(self) -> None:
         """One reason to process no input has ended."""
@@ -314,12 +314,12 @@ class AmqpConnection(BaseSession[Input]):
     def check_subscriptions(self) -> None:
         """Each fetch of a consumer passes the gate."""
 
-    def observe(self, farewell: Farewell | None) -> None:
-        BaseSession.observe(self, farewell)
-        if farewell is None:
+    def observe(self, graceful_close: GracefulClose | None) -> None:
+        BaseSession.observe(self, graceful_close)
+        if graceful_close is None:
             self.on_writable()
         elif self._in_progress:
-            farewell.on_request(0)
+            graceful_close.on_request(0)
 
     def on_writable(self) -> None:
         for channel in self.channels.values():

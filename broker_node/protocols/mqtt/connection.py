@@ -164,8 +164,8 @@ class MqttConnection(BaseSession[_Input]):
         while burst:
             packet = burst.popleft()
             self.in_bytes += len(packet.payload)
-            if self.farewell is not None and packet.qos:
-                self.farewell.on_request(packet.packet_id)
+            if self.graceful_close is not None and packet.qos:
+                self.graceful_close.on_request(packet.packet_id)
             yield packet
             if now_s() >= end_s:
                 return
@@ -254,8 +254,8 @@ class MqttConnection(BaseSession[_Input]):
             self.count_sent(1, len(packet.payload))
         elif self._asked is not NO_PROPERTIES and not (data := self._as_asked(packet, data)):
             return
-        if self.farewell is not None and isinstance(packet, Ack) and packet.kind in _RECEIPTS:
-            self.farewell.on_reply(packet.packet_id)
+        if self.graceful_close is not None and isinstance(packet, Ack) and packet.kind in _RECEIPTS:
+            self.graceful_close.on_reply(packet.packet_id)
         was_called, self._is_called = self._is_called, True
         try:
             self.link.send(data)

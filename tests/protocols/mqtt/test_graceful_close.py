@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker_node.protocols.mqtt.wire.packets import Disconnect, Publish
 from tests.broker.conftest import Host, host
-from tests.broker.test_farewell import DEFAULTS
+from tests.broker.test_graceful_close import DEFAULTS
 from tests.protocols.mqtt.raw import RawDevice
 
 __all__ = ["host"]  # a fixture

@@ -33,7 +33,7 @@ async def end_requests(requests: Collection[asyncio.Future[Any]], idle_s: float)
     await asyncio.sleep(idle_s)
 
 
-class Farewell:
+class GracefulClose:
     """The open requests of one connection. A key is a reply subject, or the id of an MQTT packet."""
 
     __slots__ = ("_began_s", "_has_replied", "_idle_s", "_input_s", "_now_s", "_open", "_reply_s", "is_released")

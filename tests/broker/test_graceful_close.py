@@ -11,7 +11,7 @@ from typing import Any
 import nats
 import pytest
 
-from broker_node.clients.farewell import IDLE_S, PATIENCE, QUIET_S, READ_S, REPLY_S, WAIT_S, Farewell
+from broker_node.clients.graceful_close import IDLE_S, PATIENCE, QUIET_S, READ_S, REPLY_S, WAIT_S, GracefulClose
 from broker_node.clients.lame_duck import is_set
 from mq9 import limits, settings
 from mq9.testing.clock import ManualClock
@@ -23,65 +23,65 @@ DEFAULTS = {"lame_duck_grace_s": limits.LAME_DUCK_GRACE_S, "lame_duck_close_s": 
 LATER = 1.01  # times a period: just after its end
 
 
-def begun() -> tuple[ManualClock, Farewell]:
+def begun() -> tuple[ManualClock, GracefulClose]:
     clock = ManualClock()
-    farewell = Farewell(clock.monotonic_s)
-    farewell.begin()
-    return clock, farewell
+    graceful_close = GracefulClose(clock.monotonic_s)
+    graceful_close.begin()
+    return clock, graceful_close
 
 
 def test_an_idle_client_gets_time_for_a_request() -> None:
-    clock, farewell = begun()
+    clock, graceful_close = begun()
     clock.advance(QUIET_S * LATER)
-    assert not farewell.is_due()
+    assert not graceful_close.is_due()
     clock.advance(IDLE_S)
-    assert farewell.is_due()
+    assert graceful_close.is_due()
 
 
 def test_the_end_follows_the_last_reply() -> None:
-    clock, farewell = begun()
-    farewell.on_request(b"first")
-    farewell.on_request(b"slow")
-    farewell.on_reply(b"first")
+    clock, graceful_close = begun()
+    graceful_close.on_request(b"first")
+    graceful_close.on_request(b"slow")
+    graceful_close.on_reply(b"first")
     clock.advance(REPLY_S / 2)
-    assert (farewell.is_due(), farewell.has_read_enough) == (False, False)
-    farewell.on_reply(b"slow")
-    assert farewell.is_due()
+    assert (graceful_close.is_due(), graceful_close.has_read_enough) == (False, False)
+    graceful_close.on_reply(b"slow")
+    assert graceful_close.is_due()
 
 
 @pytest.mark.parametrize(("may_wait", "wait_s"), [(True, WAIT_S), (False, REPLY_S)])
 def test_a_reply_that_never_comes_has_a_limit(may_wait: bool, wait_s: float) -> None:
-    clock, farewell = begun()
+    clock, graceful_close = begun()
     clock.advance(IDLE_S)
-    farewell.on_request(b"never", may_wait=may_wait)
+    graceful_close.on_request(b"never", may_wait=may_wait)
     clock.advance(wait_s / LATER)
-    assert not farewell.is_due()
+    assert not graceful_close.is_due()
     clock.advance(wait_s / 10)
-    assert farewell.is_due()
+    assert graceful_close.is_due()
 
 
 def test_a_client_that_is_never_quiet_is_read_no_more() -> None:
-    clock, farewell = begun()
+    clock, graceful_close = begun()
     for _ in range(int(READ_S / QUIET_S) * 2 + 1):
-        assert not farewell.is_due() or farewell.has_read_enough
+        assert not graceful_close.is_due() or graceful_close.has_read_enough
         clock.advance(QUIET_S / 2)
-        farewell.on_input()
-    farewell.on_request(b"last")
-    assert (farewell.has_read_enough, farewell.is_due()) == (True, False)
-    farewell.on_reply(b"last")
-    assert farewell.is_due()
+        graceful_close.on_input()
+    graceful_close.on_request(b"last")
+    assert (graceful_close.has_read_enough, graceful_close.is_due()) == (True, False)
+    graceful_close.on_reply(b"last")
+    assert graceful_close.is_due()
 
 
 @pytest.mark.parametrize(("has_continued", "wait_s"), [(True, IDLE_S), (False, PATIENCE * IDLE_S)])
 def test_a_client_gets_time_to_read_its_last_replies(has_continued: bool, wait_s: float) -> None:
-    clock, farewell = begun()
-    farewell.release()
+    clock, graceful_close = begun()
+    graceful_close.release()
     clock.advance(wait_s / LATER)
     if has_continued:
-        farewell.on_input()
-    assert not farewell.is_due()
+        graceful_close.on_input()
+    assert not graceful_close.is_due()
     clock.advance(wait_s / 10)
-    assert farewell.is_due()
+    assert graceful_close.is_due()
 
 
 def test_a_period_is_set_also_if_it_equals_the_default() -> None:
