@@ -78,6 +78,7 @@ func (d *dialer) greet(ctx context.Context, target server, mayBeginWithTLS bool)
 	s.abort()
 	if errors.Is(err, errNotTLSFirst) && !d.mustBeginWithTLS(target) { // the server was only slow
 		d.tlsFirstAt.Delete(target.address())
+		target.dials.Add(^uint32(0)) // one less: the same IP address again
 		return d.greet(ctx, target, false)
 	}
 	return nil, err

@@ -44,8 +44,16 @@ type server struct {
 	host, port  string
 	tlsName     string // what its certificate must contain
 	needsTLS    bool
+	dials       *atomic.Uint32 // each one begins with the next IP address of the host, so that a hung one hides no other
 	isAnnounced bool
 	cluster     string // the id that an announced server must show
+}
+
+// at returns the same kind of server at this address.
+func (s server) at(host, port string) server {
+	s.host, s.port, s.dials = host, port, new(atomic.Uint32)
+	s.dials.Store(rand.Uint32())
+	return s
 }
 
 func (s server) address() string { return net.JoinHostPort(s.host, s.port) }
@@ -69,8 +77,8 @@ type entrance struct {
 // announcedAt returns the server at an announced address. It is never less secure than the configured one.
 func (e *entrance) announcedAt(address string) (server, error) {
 	host, port, err := net.SplitHostPort(strings.ToLower(address))
-	other := e.socket.server
-	other.host, other.port, other.isAnnounced = host, port, true
+	other := e.socket.server.at(host, port)
+	other.isAnnounced = true
 	other.needsTLS, other.cluster = e.socket.hasTLS, e.socket.info.Cluster
 	if net.ParseIP(host) == nil { // a certificate rarely contains an IP address
 		other.tlsName = host
@@ -120,7 +128,7 @@ func newPaths(urls []string, options ConnectOptions) (*paths, error) {
 	for _, each := range urls {
 		given, _ := url.Parse(each) // serverList has checked it
 		host, port := strings.ToLower(given.Hostname()), cmp.Or(given.Port(), defaultPorts[given.Scheme])
-		p.configured = append(p.configured, server{given: given, host: host, port: port, tlsName: host, needsTLS: needsTLS})
+		p.configured = append(p.configured, server{given: given, tlsName: host, needsTLS: needsTLS}.at(host, port))
 	}
 	return p, nil
 }

@@ -92,7 +92,8 @@ func (r *taskRun) unsent(sends []*pendingSend) (fresh []*pendingSend) {
 	calls := make([]callID, len(sends))
 	for index, send := range sends {
 		if send.row == nil {
-			calls[index] = r.history.callWithPlace(kindSend, recipientName(send.to), send.input())
+			input := append([]byte(selectionOf(send.to)), send.input()...)
+			calls[index] = r.history.callWithPlace(kindSend, recipientName(send.to), input)
 			send.row = r.history.takeEqual(kindSend, calls[index])
 		}
 	}

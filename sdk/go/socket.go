@@ -13,6 +13,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"time"
 )
@@ -46,7 +47,10 @@ type socket struct {
 func openSocket(ctx context.Context, target server) (*socket, error) {
 	hosts, err := net.DefaultResolver.LookupHost(ctx, target.host)
 	deadline, _ := ctx.Deadline()
-	for index, host := range shuffled(hosts) {
+	slices.Sort(hosts)
+	first := target.dials.Add(1)
+	for index := range hosts {
+		host := hosts[(first+uint32(index))%uint32(len(hosts))]
 		tcp := net.Dialer{Timeout: time.Until(deadline) / time.Duration(len(hosts)-index)}
 		s := &socket{server: target}
 		if s.tcp, err = tcp.DialContext(ctx, "tcp", net.JoinHostPort(host, target.port)); err == nil {

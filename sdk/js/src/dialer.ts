@@ -91,7 +91,10 @@ export class Dialer {
       return checkGreeting(link);
     }
     let socket = await openTcp(link, timeoutMs);
-    if (server.needsTls && !(await this.#tryTlsFirst(link, socket))) socket = await openTcp(link, timeoutMs);
+    if (server.needsTls && !(await this.#tryTlsFirst(link, socket))) {
+      server.dials -= 1; // the same IP address again
+      socket = await openTcp(link, timeoutMs);
+    }
     await checkGreeting(link);
     if (socket.hasTls) return;
     if (link.info.tls_required || link.info.tls_available) {
@@ -132,7 +135,7 @@ function loadTls() {
 async function openTcp(link: Link, timeoutMs: number): Promise<TcpSocket> {
   const socket = new TcpSocket(link);
   link.socket = socket;
-  await socket.connect(link.server.host, link.server.port, timeoutMs);
+  await socket.connect(link.server, timeoutMs);
   return socket;
 }
 

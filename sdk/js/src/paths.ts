@@ -4,7 +4,7 @@ import { invalidRequest } from "./errors.js";
 import { variable } from "./files.js";
 import type { Link } from "./link.js";
 import { type Server, serverAt } from "./servers.js";
-import { isIp, resolveHost, shuffled } from "./sockets.js";
+import { isIp, resolveHost } from "./sockets.js";
 
 const MODE_VARIABLE = "MQ9_ANNOUNCED_SERVERS";
 const MODES = ["auto", "follow", "ignore"];
@@ -108,4 +108,11 @@ export class Paths {
     const rank = ({ address }: Server) => Number(address === this.#latest);
     return [this.configured, others].flatMap((group) => shuffled(group).sort((one, other) => rank(one) - rank(other)));
   }
+}
+
+/** Addresses in a random order, so that many clients use them evenly. */
+function shuffled<T>(items: readonly T[]): T[] {
+  const result: T[] = [];
+  for (const item of items) result.splice(Math.floor(Math.random() * (result.length + 1)), 0, item);
+  return result;
 }

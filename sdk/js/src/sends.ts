@@ -7,9 +7,10 @@
  *     elsewhere, in a durable run       the same, or the next wait. It gets a row, because the next run calls `send` again
  */
 
+import { concatBytes, utf8ToBytes } from "@noble/hashes/utils.js";
 import { type Call, newRow, type Row } from "./history.js";
 import { type Address, Capability, type Payload } from "./message.js";
-import { capabilityHeaders, recipientName } from "./routing.js";
+import { capabilityHeaders, recipientName, selectionOf } from "./routing.js";
 import type { Run } from "./run.js";
 import { checkSealOptions, newHead, newId } from "./sealing.js";
 import type { TaskLink } from "./task-link.js";
@@ -55,7 +56,9 @@ export function newSend(link: TaskLink, to: Address | Capability, payload: Paylo
     item.catch(() => {}); // the request that contains the message reports the error
     link.hasLateSends = true;
   }
-  return { item, to: recipientName(to), input: isSealed ? "" : raw };
+  const selection = selectionOf(to);
+  const input = selection ? concatBytes(utf8ToBytes(selection), raw) : raw;
+  return { item, to: recipientName(to), input: isSealed ? "" : input };
 }
 
 export function sendItems(sends: Send[]): SendItems | undefined {

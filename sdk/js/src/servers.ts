@@ -16,6 +16,8 @@ export interface Server {
   needsTls: boolean;
   /** What its certificate must contain. */
   tlsName: string;
+  /** Each one begins with the next IP address of the host, so that a hung one hides no other. The count starts at random. */
+  dials: number;
   /** Only for an announced server: the id that it must show. */
   cluster?: string;
 }
@@ -25,7 +27,8 @@ export function serverAt(url: string, needsTls: boolean): Server {
   const { hostname } = new URL(url.replace(/^\w+/, "http")); // only known schemes normalize the host
   const host = hostname.replace(/^\[|\]$/g, "");
   const port = Number(parsed.port || (DEFAULT_PORTS[parsed.protocol] ?? 4222));
-  return { url, host, port, address: `${hostname}:${port}`, isWebSocket: url.startsWith("ws"), needsTls, tlsName: host };
+  const dials = Math.floor(Math.random() * 2 ** 30);
+  return { url, host, port, address: `${hostname}:${port}`, isWebSocket: url.startsWith("ws"), needsTls, tlsName: host, dials };
 }
 
 interface GivenUrl {

@@ -1,5 +1,7 @@
 /** The two transports of a link: TCP with optional TLS, which browsers do not have, and WebSocket. */
 
+import type { Server } from "./servers.js";
+
 const CLOSE_TIMEOUT_MS = 250; // for the last written bytes; a server that does not read must not keep the program alive
 
 export interface SocketListener {
@@ -44,13 +46,6 @@ export async function resolveHost(host: string): Promise<string[]> {
   return found.map(({ address }) => address);
 }
 
-/** Addresses in a random order, so that many clients use them evenly. */
-export function shuffled<T>(items: readonly T[]): T[] {
-  const result: T[] = [];
-  for (const item of items) result.splice(Math.floor(Math.random() * (result.length + 1)), 0, item);
-  return result;
-}
-
 export class TcpSocket implements Socket {
   hasTls = false;
   ends: Socket["ends"];
@@ -60,14 +55,15 @@ export class TcpSocket implements Socket {
   constructor(private readonly listener: SocketListener) {}
 
   /** Resolve the name, and connect. Its IP addresses share the time. */
-  async connect(host: string, port: number, timeoutMs: number): Promise<void> {
+  async connect(server: Server, timeoutMs: number): Promise<void> {
     const net = await import(/* webpackIgnore: true */ "node:net" as string).catch(() => ({}));
     if (!net.connect) throw new Error("browsers have no TCP: use ws:// or wss://");
-    const addresses = shuffled(await resolveHost(host));
+    const addresses = (await resolveHost(server.host)).sort();
+    const first = server.dials++ % addresses.length;
     let failure: unknown;
-    for (const address of addresses) {
+    for (const address of [...addresses.slice(first), ...addresses.slice(0, first)]) {
       if (this.#isAborted) break;
-      const socket: NodeSocket = net.connect({ host: address, port });
+      const socket: NodeSocket = net.connect({ host: address, port: server.port });
       const timer = setTimeout(() => socket.destroy(new Error("no answer")), timeoutMs / addresses.length);
       try {
         await this.#use(socket, "connect");
