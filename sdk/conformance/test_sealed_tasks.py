@@ -73,8 +73,6 @@ async def test_task(planner: Any, translator: Any) -> None:
 
 async def test_send_of_a_task_to_a_capability(planner: Any, translator: Any) -> None:
     """X3: the words of a capability are not sealed as an address."""
-    if translator.driver.language == "csharp":
-        pytest.skip("such a program does not compile")
     box, _ = await new_mailboxes(translator)
     await planner.send(box, "go")
     run = await (await translator.work(box)).event("run")

@@ -82,7 +82,7 @@ class SlowBroker:
             return {**OK, "messages": [self._messages.pop()]} if self._messages else NO_MESSAGES
         if command == "MAILBOX.INFO":
             return {"error": "no such mailbox", "code": "MAILBOX_NOT_FOUND"}
-        reply = {**OK, "agents": [], "total": 0, "mail_address": request["body"].get("name", ""), "is_new": True}
+        reply = {**OK, "instances": 1, "mail_address": request["body"].get("name", ""), "is_new": True}
         if command not in self.slow:
             return reply
         self.slow.remove(command)
@@ -98,12 +98,12 @@ class SlowBroker:
 async def test_inner_requests_have_the_deadline(sdk: Driver, broker: ScriptedBroker, nats_server: NatsServer) -> None:
     """T9: the start and the end of an agent, and the last acknowledgement of a worker, wait for the deadline of the client."""
     slow = SlowBroker(broker)
-    slow.slow = {"AGENT.DISCOVER", "AGENT.UNREGISTER", "MSG.ACK"}
+    slow.slow = {"AGENT.REGISTER", "AGENT.UNREGISTER", "MSG.ACK"}
     client = await sdk.connect(nats_server.url, timeout_s=DEADLINE_S)
 
     async def run_agent() -> None:
         await (await client.agent("patient", "Waits", key="a key for this test")).close()
-        assert [each for each in slow.answered if each != "MSG.ACK"] == ["AGENT.DISCOVER", "AGENT.UNREGISTER"]
+        assert [each for each in slow.answered if each != "MSG.ACK"] == ["AGENT.REGISTER", "AGENT.UNREGISTER"]
 
     async def run_worker() -> None:
         worker = await client.work("box~token")

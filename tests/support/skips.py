@@ -25,7 +25,6 @@ ALLOWED: Final = (
     ("sdk/conformance/test_protocol.py", "this client requests JSON replies"),
     ("sdk/conformance/test_scripted_questions.py", "its driver writes no log"),
     ("sdk/conformance/test_sealed.py", "this client uses a library"),
-    ("sdk/conformance/test_sealed_tasks.py", "such a program does not compile"),
     ("sdk/conformance/test_values.py", "the driver of this client has no value for bytes"),
     ("tests/integrations/frameworks/test_adapters.py", "the SDK itself refuses an id"),
 )

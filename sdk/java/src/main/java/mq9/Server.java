@@ -5,7 +5,7 @@ import java.net.URISyntaxException;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Locale;
-import java.util.Map;
+import java.util.Set;
 import java.util.regex.Pattern;
 
 /**
@@ -15,7 +15,8 @@ import java.util.regex.Pattern;
  * @param origin null for a configured address
  */
 record Server(URI url, String host, int port, Origin origin) {
-    private static final Map<String, Integer> PORTS = Map.of("nats", 4222, "tls", 4222, "ws", 80, "wss", 443);
+    private static final Set<String> SCHEMES = Set.of("nats", "tls", "ws", "wss");
+    private static final int DEFAULT_PORT = 4222; // for each scheme
     private static final int PORT_MAX = 65535;
     private static final Pattern IP = Pattern.compile("[0-9.]+|\\[.*]");
 
@@ -56,10 +57,10 @@ record Server(URI url, String host, int port, Origin origin) {
     private static Server parse(String text) {
         try {
             URI url = new URI(text);
-            if (url.getHost() == null || url.getScheme() == null || !PORTS.containsKey(url.getScheme())) {
+            if (url.getHost() == null || url.getScheme() == null || !SCHEMES.contains(url.getScheme())) {
                 return null;
             }
-            int port = url.getPort() < 0 ? PORTS.get(url.getScheme()) : url.getPort();
+            int port = url.getPort() < 0 ? DEFAULT_PORT : url.getPort();
             return port == 0 || port > PORT_MAX
                     ? null
                     : new Server(url, url.getHost().toLowerCase(Locale.ROOT), port, null);

@@ -1,0 +1,45 @@
+"""The Java client has its own NATS connection."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from sdk.conformance.driver import Driver, DriverError
+from sdk.conformance.sdks import driver_command
+from tests.conftest import MakeServer
+from tests.support.certificates import Authority
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(90, func_only=True)]
+
+
+@pytest.fixture
+def java() -> list[str]:
+    return driver_command("java")
+
+
+async def test_java_transports(java: list[str], start_server: MakeServer, tmp_path: Path) -> None:
+    """WebSocket, tokens in URLs, and certificates of both sides."""
+    authority = Authority(tmp_path)
+    own, agent = authority.issue("broker", hosts=("127.0.0.1",)), authority.issue("agent")
+    plain = start_server(ws_port=0, token="the token", embedding="none")
+    secure = start_server(ws_port=0, tls_verify=True, embedding="none", **own.settings())
+    websocket = str(plain.websocket_url)
+    variables = [f"MQ9_URL={secure.url},{secure.websocket_url}", f"MQ9_TLS_CA={authority.cert}"]
+    variables += [f"MQ9_TLS_CERT={agent.cert}", f"MQ9_TLS_KEY={agent.key}"]
+    payload = os.urandom(300_000)  # more than one WebSocket message of the server
+    with closing(Driver("java", ["env", *variables, *java])) as driver:
+        driver.attach()
+        for url in (websocket.replace("://", "://the%20token@"), secure.url, str(secure.websocket_url)):
+            client = await driver.connect(url, connect_timeout_s=20, timeout_s=20)
+            box = (await client.mailbox_create()).address
+            await client.send(box, payload)
+            assert (await client.receive(box)).payload == payload
+        with pytest.raises(DriverError, match="FORBIDDEN"):
+            await driver.connect(websocket, token="wrong")
+        with pytest.raises(DriverError, match="no TLS"):
+            await driver.connect(websocket, token="the token", tls_first=True)
+        await driver.close_clients()
