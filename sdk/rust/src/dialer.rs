@@ -3,7 +3,8 @@
 //! async-nats would reconnect to any announced address, with credentials. So each of its clients serves only one link.
 
 use std::collections::HashMap;
-use std::future::{pending, ready};
+use std::future::ready;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ pub(crate) struct Dialer {
     options: Arc<ConnectOptions>,
     credentials: Credentials,
     needs_tls: bool,
-    tls_first: Mutex<HashMap<ServerAddr, bool>>, // what probes of configured addresses have found
+    tls_first: Mutex<HashMap<SocketAddr, bool>>, // what probes of configured addresses have found
     has_greeting: Event,                         // on any socket for a login
     on_error: OnError,
 }
@@ -135,28 +136,14 @@ impl Dialer {
         let _ = timeout(HEAD_START, probing).await; // a slower probe continues in the background
     }
 
-    /// One loop for each address. It starts when the previous one has failed once, or has had its head start.
+    /// One loop for each address.
     fn start_loops(
         self: &Arc<Self>, addresses: Vec<Address>, attempts: usize, greeting_timeout: Duration,
     ) -> JoinSet<Result<Link, Failure>> {
-        let (mut loops, mut start) = (JoinSet::new(), Arc::new(Event::new()));
-        start.set();
-        for address in addresses {
-            let (dialer, own_start, next_start) = (self.clone(), start, Arc::new(Event::new()));
-            start = next_start.clone();
-            loops.spawn(async move {
-                own_start.wait().await;
-                let head_start = async {
-                    sleep(HEAD_START).await;
-                    next_start.set();
-                    pending::<()>().await;
-                };
-                let dialing = dialer.dial_repeatedly(&address, attempts, greeting_timeout, &next_start);
-                let result = either(dialing, head_start).await.expect("`head_start` never ends");
-                result.inspect_err(|_| next_start.set())
-            });
-        }
-        loops
+        staggered(addresses, |address, has_failed| {
+            let dialer = self.clone();
+            async move { dialer.dial_repeatedly(&address, attempts, greeting_timeout, &has_failed).await }
+        })
     }
 
     async fn dial_repeatedly(
@@ -185,9 +172,13 @@ impl Dialer {
     async fn dial(self: &Arc<Self>, address: &Address, greeting_timeout: Duration) -> Result<Link, Failure> {
         let needs_tls = self.needs_tls || address.announced_by.as_ref().is_some_and(|entrance| entrance.has_tls);
         let lookup = timeout(self.connect_timeout(), address.url.socket_addrs()).await;
+        let mut dials = staggered(lookup.map_err(|_| "the name lookup has timed out")??, |remote, _| {
+            let (dialer, endpoint) = (self.clone(), Endpoint { address: address.clone(), remote, needs_tls });
+            async move { dialer.dial_endpoint(endpoint, greeting_timeout).await }
+        });
         let mut reasons = Vec::new();
-        for remote in lookup.map_err(|_| "the name lookup has timed out")?? {
-            match self.dial_endpoint(Endpoint { address: address.clone(), remote, needs_tls }, greeting_timeout).await {
+        while let Some(result) = dials.join_next().await {
+            match result? {
                 Err(failure) if final_error(&failure).is_none() => reasons.push(failure.to_string()),
                 result => return result,
             }
@@ -197,16 +188,16 @@ impl Dialer {
     }
 
     async fn dial_endpoint(self: &Arc<Self>, endpoint: Endpoint, greeting_timeout: Duration) -> Result<Link, Failure> {
-        let url = endpoint.address.url.clone();
+        let remote = endpoint.remote;
         let is_configured = endpoint.address.announced_by.is_none();
-        if is_configured && (!endpoint.needs_tls || url.is_websocket()) {
+        if is_configured && (!endpoint.needs_tls || endpoint.address.url.is_websocket()) {
             return self.log_in(endpoint, false, greeting_timeout).await;
         }
         // With a probe before each login, a round-robin balancer could send all logins to its broken broker.
-        let known = self.tls_first.lock().unwrap().get(&url).copied();
+        let known = self.tls_first.lock().unwrap().get(&remote).copied().filter(|_| is_configured);
         if let Some(is_tls_first) = known {
             let result = self.log_in(endpoint, is_tls_first, greeting_timeout).await;
-            return result.inspect_err(|_| _ = self.tls_first.lock().unwrap().remove(&url));
+            return result.inspect_err(|_| _ = self.tls_first.lock().unwrap().remove(&remote));
         }
         let greeting = timeout(greeting_timeout, endpoint.probe(&self.options)).await.map_err(|_| SILENT)??;
         let has_tls = greeting.is_tls_first || greeting.info.tls_required || greeting.info.tls_available;
@@ -217,7 +208,7 @@ impl Dialer {
             return Err(STRANGER.into());
         }
         if is_configured {
-            self.tls_first.lock().unwrap().insert(url, greeting.is_tls_first);
+            self.tls_first.lock().unwrap().insert(remote, greeting.is_tls_first);
         }
         self.log_in(endpoint, greeting.is_tls_first, greeting_timeout).await
     }
@@ -286,6 +277,28 @@ impl Dialer {
         }
         settings
     }
+}
+
+/// Start each dial when the previous one has failed, has set its event, or has had its head start.
+fn staggered<T, F: Future<Output = Result<Link, Failure>> + Send + 'static>(
+    targets: impl IntoIterator<Item = T>, dial: impl Fn(T, Arc<Event>) -> F,
+) -> JoinSet<Result<Link, Failure>> {
+    let (mut dials, mut start) = (JoinSet::new(), Arc::new(Event::new()));
+    start.set();
+    for target in targets {
+        let (own_start, next_start) = (start, Arc::new(Event::new()));
+        start = next_start.clone();
+        let mut dialing = Box::pin(dial(target, next_start.clone()));
+        dials.spawn(async move {
+            own_start.wait().await;
+            if let Ok(result) = timeout(HEAD_START, &mut dialing).await {
+                return result.inspect_err(|_| next_start.set());
+            }
+            next_start.set();
+            dialing.await
+        });
+    }
+    dials
 }
 
 /// The error for wrong credentials or options, with which another address would fail too.
