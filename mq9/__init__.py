@@ -126,6 +126,7 @@ __all__ = [
 _MODULES: Final = (
     "mq9.errors",
     "mq9.protocol.routing",
+    "mq9.protocol.usage",
     "mq9.client.data.message",
     "mq9.client.client",
     "mq9.client.tasks.task",
