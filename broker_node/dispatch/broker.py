@@ -250,6 +250,7 @@ class Broker:
             access=self.access,
             histories=Histories(self.registry.background, self.hooks),
             outputs=LiveOutputs(self.hooks, self.counters),
+            fit=lambda query, done: self.agents.fit(query, done),  # noqa: PLW0108  # a cluster replaces `agents` later
         )
 
     # --- The path of a command ------------------------------------------------------------------------------------

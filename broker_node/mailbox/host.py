@@ -16,6 +16,7 @@ from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.waits import Waits
 from broker_node.mailbox.reports.flows import Flows
+from broker_node.mailbox.routing.fitness import FindFit
 from broker_node.mailbox.tasks.live_outputs import LiveOutputs
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.storage.archive import ArchiveReader, ObjectStore
@@ -85,3 +86,4 @@ class PartitionHost(NamedTuple):
     access: AccessControl
     histories: Histories  # of the sessions for which clients have requested a context
     outputs: LiveOutputs  # of tasks
+    fit: FindFit  # among the agents of all brokers

@@ -150,7 +150,7 @@ class Partition:
 
         # mailbox/tasks/ and mailbox/context/, and the changes that can concern a task.
         self.pins = Pins(self.mailboxes)
-        self.tasks = Tasks(self.writer, self.transfers, self.pins)
+        self.tasks = Tasks(self.writer, self.transfers, self.pins, fit=host.fit)
         self.contexts = Contexts(self.writer, self.transfers, host)
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
         self.answers = Answers(self.mailboxes, self.tasks, self.sends)

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from broker_node.registry.fit.query import BELOW_THRESHOLD, LESS_FIT
+from mq9.errors import error
 from mq9.features import ROUTING
 from mq9.testing.broker import header_block
 from tests.routing.fleet import MESSAGES_MAX, Fleet, header_of, item_of, verdicts
@@ -95,6 +96,39 @@ def test_rejected_task_ends_after_the_last_equal(fleet: Fleet) -> None:
     assert (status["state"], status["routing"]["reason"], fleet.counts("near")) == ("rejected", "rejected", [0])
 
 
+@pytest.mark.parametrize(
+    "change", [{"verdict": BELOW_THRESHOLD}, {"confidence": 0.6}, {"is_available": False}, {"mailbox": "new"}]
+)
+def test_task_never_moves_to_an_agent_that_has_changed(fleet: Fleet, change: dict[str, object]) -> None:
+    fleet.add("one", "two")
+    sent = fleet.submit(start_within=1, tags="eu")
+    fleet.change("two", **change)
+    fleet.poll("two")
+    fleet.advance(3)
+    fleet.reject("one")
+    assert (fleet.status(sent)["state"], fleet.counts("two")) == ("rejected", [0])
+    assert (fleet.queries[-1].text, fleet.queries[-1].tags) == ("pay an invoice", {"eu"})
+
+
+def test_move_waits_for_the_registry(fleet: Fleet) -> None:
+    fleet.add("one", "two")
+    sent = fleet.submit()
+    fleet.failure = error("UNAVAILABLE", reason="the model is loading")
+    fleet.reject("one")
+    assert fleet.counts("two") == [0]
+    fleet.failure = None
+    fleet.advance(6)
+    assert fleet.status(sent)["mail_address"] == "two"
+
+
+def test_what_cannot_move_avoids_a_crashed_agent(fleet: Fleet) -> None:
+    fleet.add("crashed", "alive")
+    fleet.client.send("alive", b"plan", task="new")
+    parent = fleet.take("alive")
+    assert fleet.route(route_id="batch")["agent"] == "alive"
+    assert fleet.on_task("SUBMIT", parent, key="k", sends=[item_of()])["mail_address"] == "alive"
+
+
 def test_task_waits_for_the_first_agent_that_returns(fleet: Fleet) -> None:
     fleet.add("one", "two")
     for name in fleet.agents:
@@ -174,6 +208,9 @@ def test_tenants_have_short_names_and_own_pins(fleet: Fleet) -> None:
     status = client.request(f"$mq9.AI.TASK.GET.one.{sent['task']}", {"why": True})
     assert verdicts(status["routing"]) == {"one": "chosen", "two": "equally_fit"}
     body = {"fence": fleet.take("acme.one")["fence"], "key": "k", "sends": [item_of()]}
+    fleet.fill("acme.one", 2)
+    fleet.fill("acme.two", 1)
+    fleet.take("acme.two")
     assert client.request(f"$mq9.AI.TASK.SUBMIT.one.{sent['task']}", body)["mail_address"] == "two"
     assert fleet.queries[-1].prefix == "acme."
     for name in fleet.agents:

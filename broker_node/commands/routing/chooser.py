@@ -48,7 +48,7 @@ class Purpose(Enum):
 class Chooser:
     """Call `choose`, again after each successful `withdraw`, and `close` when the message is stored or rejected."""
 
-    def __init__(self, request: Request, need: Need, purpose: Purpose = Purpose.MESSAGE) -> None:
+    def __init__(self, request: Request, need: Need, purpose: Purpose = Purpose.MESSAGE, *, can_move: bool = False) -> None:
         """Raises FORBIDDEN if the client may find no agents, and UNAVAILABLE for what older brokers cannot do."""
         broker = self._broker = request.broker
         self.access = request.access
@@ -56,6 +56,7 @@ class Chooser:
         if need.route_id and not self.has_pins:
             raise error("UNAVAILABLE", reason="files and batches for a capability need the newest release on all brokers")
         self._need, self._purpose = need, purpose
+        self._can_move = can_move or purpose is Purpose.DRY_RUN
         self._query = replace(
             need.query,
             visibility=visibility_of(self.access),
@@ -206,7 +207,9 @@ class Chooser:
         obstacles = (load.refusal is not None, not candidate.is_available)
         if fit.is_ordered:
             return obstacles
-        return (*obstacles, backlog is None, backlog or 0, -candidate.confidence, load.newest)
+        # A crashed agent is online until its heartbeats are missed. Only what can move later may wait there.
+        may_be_stranded = not (load.has_workers or self._can_move)
+        return (*obstacles, may_be_stranded, backlog is None, backlog or 0, -candidate.confidence, load.newest)
 
     # --- The explanation ------------------------------------------------------------------------------------------
 

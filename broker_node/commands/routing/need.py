@@ -6,6 +6,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
+from broker_node.mailbox.model import Requirement
 from broker_node.mailbox.routing.pins import digest
 from broker_node.registry.fit.query import FitQuery
 from broker_node.registry.requests import parse_discover
@@ -42,6 +43,13 @@ class Need(NamedTuple):
     names: Names
     options: SendOptions
     size_bytes: int
+
+    @property
+    def requirement(self) -> Requirement:
+        query = self.query
+        return Requirement(
+            query.text, owner=query.owner, verified=query.verified, tags=query.tags, may_be_offline=self.waits_for_offline
+        )
 
     @property
     def digest(self) -> bytes:

@@ -2,7 +2,7 @@
 
 A task can name alternatives: mailboxes of other agents. The next one gets the task if the first one rejects it, or does
 not start it in time. The record then stays as a reference to the new place. If a broker has chosen the alternatives, their
-load decides.
+load and their present cards decide.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.base.coroutines import gather, spawn
 from broker_node.mailbox.model import Choice, Mailbox, TaskOpening
 from broker_node.mailbox.routing import next_agent
+from broker_node.mailbox.routing.fitness import FindFit, still_fit
 from broker_node.mailbox.routing.load import Load, ask_load
 from broker_node.mailbox.routing.pins import Follow, Pins
 from broker_node.mailbox.tasks.notes import MovedSignal, Signal
@@ -40,7 +41,8 @@ _RECHECK_MS_MAX: Final = 600_000
 class Moves:
     """The tasks that leave one partition."""
 
-    def __init__(self, writer: MessageWriter, store: TaskStore, transfers: Transfers, pins: Pins) -> None:
+    def __init__(self, writer: MessageWriter, store: TaskStore, transfers: Transfers, pins: Pins, fit: FindFit) -> None:
+        self._fit = fit
         self._pins = pins
         self._writer = writer
         self._store = store
@@ -68,21 +70,37 @@ class Moves:
 
     async def _move_by_load(self, mailbox: Mailbox, due: Task, choice: Choice) -> None:
         opening, generation = due.head.opening, due.head.generation
-        starts = [partial(ask_load, self._writer, each) for each in (mailbox.address, *opening.alternatives)]
-        here, *others = await gather(starts)
+        ranked = await self._next_agents(mailbox, opening.alternatives, choice, is_rejected=due.head.is_rejected)
         task = self._if_unchanged(mailbox, due.id, generation, opening)
         if task is None:
             return
-        loads: dict[bytes, Load] = dict(zip(opening.alternatives, others, strict=True))
-        ranked = sorted(loads, key=lambda each: next_agent.rank(loads[each]))
         head, now_ms = task.head, self._clock.wall_ms()
-        if head.is_rejected or next_agent.should_leave(choice, here, loads[ranked[0]]):
+        if ranked:
             head.opening = msgspec.structs.replace(opening, alternatives=tuple(ranked))
             self._store.change(mailbox, task, None)
             self._move(mailbox, task)
+        elif head.is_rejected:
+            self._stay(mailbox, task)
         else:  # with a backoff, because each task of a long backlog does this
             head.start_by_ms = now_ms + max(opening.start_within_ms, min((now_ms - head.created_ms) // 2, _RECHECK_MS_MAX))
             self._store.change(mailbox, task, None)
+
+    async def _next_agents(
+        self, mailbox: Mailbox, alternatives: tuple[bytes, ...], choice: Choice, *, is_rejected: bool
+    ) -> list[bytes]:
+        """The best first; none if the task should stay. After an error of the registry, `on_due` tries again."""
+        here, *others = await gather([partial(ask_load, self._writer, each) for each in (mailbox.address, *alternatives)])
+        loads: dict[bytes, Load] = dict(zip(alternatives, others, strict=True))
+
+        def if_better(addresses: list[bytes]) -> list[bytes]:
+            should_leave = addresses and (is_rejected or next_agent.should_leave(choice, here, loads[addresses[0]]))
+            return addresses if should_leave else []
+
+        ranked = if_better(sorted(loads, key=lambda each: next_agent.rank(loads[each])))
+        if not ranked or choice.requirement is None:
+            return ranked
+        fitting = await still_fit(self._fit, choice.routing, choice.requirement)
+        return if_better([each for each in ranked if each in fitting])
 
     def _if_unchanged(self, mailbox: Mailbox, task_id: bytes, generation: int, opening: TaskOpening) -> Task | None:
         """The task after a request to another broker."""

@@ -29,6 +29,7 @@ from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, Receipt, StorageBack
 from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delivery, Lease, StoredDelivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.routing.fitness import FindFit
 from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.tasks.attempt_log import put_traceback
 from broker_node.mailbox.tasks.cleanups import Cleanups
@@ -68,7 +69,7 @@ _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r
 class Tasks:
     """The tasks of one partition."""
 
-    def __init__(self, writer: MessageWriter, transfers: Transfers, pins: Pins) -> None:
+    def __init__(self, writer: MessageWriter, transfers: Transfers, pins: Pins, fit: FindFit) -> None:
         self.store = TaskStore(writer.mailboxes, self)
         self.ranking = Ranking(writer.mailboxes, self.store)
         self.watches = TaskWatches(writer.mailboxes, self.store)
@@ -81,7 +82,7 @@ class Tasks:
         self.signals = Signals(self.store, self._waits)
         self.reruns = Reruns(writer, self.store, transfers)
         self.sessions = SessionCopies(writer.mailboxes, transfers)
-        self._moves = Moves(writer, self.store, transfers, pins=pins)
+        self._moves = Moves(writer, self.store, transfers, pins=pins, fit=fit)
         self._writer = writer
         self._fetcher = writer.fetcher
         self._clock = writer.mailboxes.clock
