@@ -105,7 +105,7 @@ func describe(err error) map[string]any {
 	case errors.As(err, &failure):
 		return map[string]any{
 			"kind": failure.Kind.name, "code": failure.Code, "text": failure.Text, "retryable": failure.Retryable(),
-			"candidates": toJSON(reflect.ValueOf(failure.Candidates)),
+			"candidates": toJSON(reflect.ValueOf(failure.Candidates())),
 		}
 	}
 	return map[string]any{"kind": "CancelledError", "text": err.Error()}

@@ -63,8 +63,16 @@ type Error struct {
 	Text string
 	// Cause is the reason, if the client knows more about it.
 	Cause error
-	// Candidates, for the code NO_AGENT, are the nearest agents, and why the broker has passed over each one.
-	Candidates []RoutingCandidate
+
+	candidates *[]RoutingCandidate // a pointer keeps the struct comparable
+}
+
+// Candidates returns, for the code NO_AGENT, the nearest agents, and why the broker has passed over each one.
+func (e *Error) Candidates() []RoutingCandidate {
+	if e.candidates == nil {
+		return nil
+	}
+	return *e.candidates
 }
 
 // Error returns the text and the code.

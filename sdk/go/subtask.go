@@ -95,7 +95,7 @@ func (s *subtask) recordRefusal(err error) error {
 	if failure == nil || s.call.Name == "" {
 		return err
 	}
-	outcome := rowValue{ID: Ptr(""), State: "failed", Reason: &failure.Text, Candidates: failure.Candidates}
+	outcome := rowValue{ID: Ptr(""), State: "failed", Reason: &failure.Text, Candidates: failure.Candidates()}
 	added := s.call.newRow(kindResult, outcome)
 	added.Error = noAgent
 	return orDefault(s.run.record(added, rowExtras{}), s.refusal(outcome))
@@ -103,7 +103,7 @@ func (s *subtask) recordRefusal(err error) error {
 
 func (s *subtask) refusal(outcome rowValue) error {
 	failure := errorFromReply(noAgent, *outcome.Reason)
-	failure.Candidates = outcome.Candidates
+	failure.candidates = &outcome.Candidates
 	s.run.task.makeFinal(failure)
 	return failure
 }

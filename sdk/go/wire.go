@@ -372,7 +372,7 @@ func decode(data []byte, into any) error {
 		Code      any    `json:"code"`
 		ErrorCode string `json:"error_code"`
 
-		Candidates []RoutingCandidate `json:"candidates"`
+		Candidates *[]RoutingCandidate `json:"candidates"`
 	}
 	if err := json.Unmarshal(data, &reply); err != nil || bytes.Equal(bytes.TrimSpace(data), []byte("null")) {
 		return invalidRequest("the reply is not a JSON object; is this an mq9 broker?")
@@ -382,7 +382,7 @@ func decode(data []byte, into any) error {
 			reply.Code = reply.ErrorCode
 		}
 		failure := errorFromReply(reply.Code, reply.Error)
-		failure.Candidates = reply.Candidates
+		failure.candidates = reply.Candidates
 		return failure
 	}
 	if err := json.Unmarshal(data, into); err != nil {

@@ -49,3 +49,6 @@ func TestFormsOfReplies(t *testing.T) {
 		}
 	}
 }
+
+// Programs compare these types, and use them as keys.
+var _ = []any{map[Error]bool{}, map[Receipt]bool{}, map[AgentFilter]bool{}, map[ConnectOptions]bool{}}
