@@ -74,8 +74,7 @@ broker:
   replicas: 3
   # The addresses that brokers tell NATS clients, also over WebSocket. pods: those of the pods, for clients in this Kubernetes
   # cluster. none: clients use only the address that they were given. HOST:PORT: the address of a load balancer.
-  # auto: pods with a Service of type ClusterIP, otherwise none, because clients outside cannot reach the pods.
-  advertise: auto
+  advertise: pods
   # The settings of docs/reference/settings.md by their names, for example ack_wait_ms: 60000, except those that the
   # chart sets itself. Webhooks call only public addresses, and those in webhook_networks: "10.0.0.0/8"; they also need a
   # rule in networkPolicy.extraEgress.

@@ -42,7 +42,8 @@ def test_secret_with_a_line_break_admits_clients(new_release: NewRelease) -> Non
 
 def test_clients_outside_survive_killed_pods(new_release: NewRelease, image: Image) -> None:
     release = new_release("outside")
-    release.apply({"service": {"type": "NodePort", "nodePort": 30422, "externalTrafficPolicy": "Local"}})
+    service = {"type": "NodePort", "nodePort": 30422, "externalTrafficPolicy": "Local"}
+    release.apply({"service": service, "broker": {"advertise": "none"}})
     node = release.pods()[BROKERS[0]]["status"]["hostIP"]
     outside = replace(release.clients(), python=python_in("host", image.name), url=f"nats://{node}:30422")
     with outside.load("Kubernetes: killed brokers, NodePort", KILLED_S):

@@ -7,7 +7,19 @@ from typing import Any
 import pytest
 
 from mq9.settings import Settings, resolve
-from tests.deploy.rendering import BUILDS_TOOLS, POD_IP, Manifest, environment, of_kind, rendered, selects
+from tests.deploy.kube import kubernetes
+from tests.deploy.rendering import (
+    BUILDS_TOOLS,
+    CHART,
+    HELMS,
+    POD_IP,
+    Manifest,
+    environment,
+    of_kind,
+    rendered,
+    run,
+    selects,
+)
 
 pytestmark = BUILDS_TOOLS
 KINDS = ("StatefulSet", "Deployment")
@@ -65,21 +77,6 @@ def test_brokers_advertise_the_address_of_the_values(broker: Manifest, address: 
     assert _settings(manifests, "StatefulSet").kafka_advertise == "pod.example.com:9092"
 
 
-@pytest.mark.parametrize(
-    ("kind", "broker", "host"),
-    [
-        ("ClusterIP", {}, "pod"),
-        ("NodePort", {}, "none"),
-        ("LoadBalancer", {}, "none"),
-        ("LoadBalancer", {"advertise": "pods"}, "pod"),
-        ("LoadBalancer", {"extraEnv": [{"name": "MQ9_CLIENT_ADVERTISE", "value": "own.example.com:1"}]}, "own"),
-    ],
-)
-def test_clients_outside_get_no_addresses_of_pods(kind: str, broker: Manifest, host: str) -> None:
-    manifests = rendered({"service": {"type": kind}, "broker": broker})
-    assert _settings(manifests, "StatefulSet").client_advertise.startswith(f"{host}.")
-
-
 @pytest.mark.parametrize("tag", [20261228, 1.5, "1.10"])
 def test_pod_of_the_test_runs_where_the_brokers_run(tag: Any) -> None:
     secrets, tolerations = [{"name": "registry"}], [{"operator": "Exists"}]
@@ -93,3 +90,14 @@ def test_pod_of_the_test_runs_where_the_brokers_run(tag: Any) -> None:
 def test_all_brokers_can_advertise_one_kafka_address() -> None:
     manifests = rendered({"broker": {"kafka": {"enabled": True, "advertise": "mq9:9092"}}, "stateless": {"replicas": 1}})
     assert {_settings(manifests, kind).kafka_advertise for kind in ("StatefulSet", "Deployment")} == {"mq9:9092"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "advertise", "warns"), [("ClusterIP", "pods", False), ("LoadBalancer", "pods", True), ("NodePort", "none", False)]
+)
+def test_notes_warn_of_pods_that_clients_cannot_reach(kind: str, advertise: str, warns: bool) -> None:
+    values = f"service.type={kind},broker.advertise={advertise},auth.existingSecret=auth,cluster.existingSecret=cluster"
+    command = ("install", "box", str(CHART), "--dry-run=server", "--disable-openapi-validation", "--set", values)
+    with kubernetes([]) as address:
+        output = run(HELMS[0], *command, "--kube-apiserver", address)
+    assert ("Set broker.advertise=none" in output) is warns

@@ -192,10 +192,7 @@ spec:
 {{- with .root }}
 {{- $podName := printf "$(POD_NAME).%s" (include "mq9.brokerDomain" .) }}
 {{- $host := ternary "$(POD_IP)" $podName $isStateless }}
-{{- $advertise := default "auto" .Values.broker.advertise }}
-{{- if eq $advertise "auto" }}
-{{- $advertise = ternary "pods" "none" (eq .Values.service.type "ClusterIP") }}
-{{- end }}
+{{- $advertise := default "pods" .Values.broker.advertise }}
 {{- $kafkaAdvertise := default "pods" .Values.broker.kafka.advertise }}
 - name: POD_NAME
   valueFrom:

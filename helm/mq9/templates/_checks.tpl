@@ -27,7 +27,7 @@
 {{- $values := dict "MQ9_CLIENT_ADVERTISE" (list "broker.advertise" $broker.advertise) "MQ9_KAFKA_ADVERTISE" (list "broker.kafka.advertise" $broker.kafka.advertise) }}
 {{- range $variable := $env }}
 {{- with get $values $variable.name }}
-{{- if not (has (default "pods" (last .)) (list "auto" "pods")) }}
+{{- if ne (default "pods" (last .)) "pods" }}
 {{- fail (printf "%s and %s in extraEnv set the same address. Remove one of them" (first .) $variable.name) }}
 {{- end }}
 {{- end }}
