@@ -46,7 +46,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()]
 
 
-def fleets(requests_path: Path = DATA / "held_out.jsonl") -> Iterator[Fleet]:
+def fleets(requests_path: Path = DATA / "requests.jsonl") -> Iterator[Fleet]:
     skills, requests = lines(DATA / "skills.jsonl"), lines(requests_path)
     for title, key in (("10 agents with 15 skills", "domain"), ("150 agents with one skill", "skill")):
         cards: dict[str, dict[str, Any]] = {}
@@ -110,7 +110,7 @@ def with_semantic_router(fleet: Fleet, embedder: Embedder, *, is_calibrated: boo
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--requests", type=Path, default=DATA / "held_out.jsonl")
+    parser.add_argument("--requests", type=Path, default=DATA / "requests.jsonl")
     parser.add_argument("--embedding", default="minilm", choices=("minilm", "wordllama", "blend", "none"))
     parser.add_argument("--min-confidence", type=float)
     parser.add_argument("--json", action="store_true")
@@ -128,7 +128,8 @@ def main() -> None:
         if has_library and embedder is not None:
             rows["semantic-router"] = with_semantic_router(fleet, embedder, is_calibrated=False)
             rows["semantic-router, calibrated"] = with_semantic_router(fleet, embedder, is_calibrated=True)
-    report["mean"] = {way: {column: fmean(each[way][column] for each in report.values()) for column in COLUMNS} for way in rows}
+    tables = list(report.values())
+    report["mean"] = {way: {column: fmean(each[way][column] for each in tables) for column in COLUMNS} for way in tables[0]}
     if options.json:
         print(json.dumps(report, indent=2))
         return

@@ -436,8 +436,9 @@ class AgentTable:
             return False
         if agent.is_stopped and not with_stopped:
             return False
-        if not params.has_filter:
-            return agent.is_available(now_ms)
+        return self._passes_filters(agent, params, now_ms) if params.has_filter else agent.is_available(now_ms)
+
+    def _passes_filters(self, agent: Agent, params: DiscoverParams, now_ms: int) -> bool:
         if (params.name and agent.name != params.name) or not agent.name.startswith(params.prefix):
             return False
         is_trusted = not params.verified or (agent.signing_keys and self.signer_of(agent.signing_keys))

@@ -206,17 +206,21 @@ class Background:
         if not (searches or fits):
             return
         is_loading = not self._loads.wait(self.loading_wait_s)
-        loading = FitResult(obstacle="the registry is loading its agents")
-        judged = [(job.done, loading if is_loading else engine.judge.judge(job.search)) for job in fits]
+        judged = [(job.done, self._judge(engine, job, is_loading=is_loading)) for job in fits]
         results = engine.search([job.query for job in searches])
         for result in results:
             result.loading = is_loading
-        has_fallback = any(result.mode != job.query.mode for result, job in zip(results, searches, strict=True))
-        if has_fallback or any(result.vectors is None for _, result in judged):
+        if any(result.mode != job.query.mode for result, job in zip(results, searches, strict=True)):
             self.jobs.wake()  # the agents have no vectors of the current model; the indexer must embed them
+        self._complete([(job.done, result) for job, result in zip(searches, results, strict=True)])
         if judged:
             self._complete(judged)
-        self._complete([(job.done, result) for job, result in zip(searches, results, strict=True)])
+
+    def _judge(self, engine: SearchEngine, job: FitJob, *, is_loading: bool) -> FitResult:
+        result = FitResult(obstacle="the registry is loading its agents") if is_loading else engine.judge.judge(job.search)
+        if result.vectors is None:
+            self.jobs.wake()  # see `_search`
+        return result
 
     def _search_failed(self, jobs: list[RankJob]) -> None:
         self._fail([job.done for job in jobs])

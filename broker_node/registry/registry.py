@@ -396,18 +396,18 @@ class Registry:
         """
         body = parse_agent(payload, name_only=True, names=client.names)
         now_ms = self.expire()
+        by_mailbox = not name and not body.has_name
+        name = name or body.name
         is_release = not body.mailbox or body.fields.get("release") is True
-        if is_release and (hold := self.hold_of(name or body.name)) is not None and self._current(hold.name) is None:
-            if not is_owner(hold, body, client):
-                raise refusal(hold)
-            self.release(hold, done)
+        if is_release and (hold := self.hold_of(name)) is not None and self._current(hold.name) is None:
+            self._release_as_owner(hold, body, client, done)
             return
-        if "instance" not in body.fields and (stopped := self._stopped(name or body.name)) is not None:
+        if "instance" not in body.fields and (stopped := self._stopped(name)) is not None:
             if not client.has_grant(stopped.mailbox):
                 self._check_owner(body, stopped, client)
             self._remove(stopped, self._commit_for(stopped.key), done)
             return
-        agent, pending = self._find(name or body.name, by_mailbox=not name and not body.has_name)
+        agent, pending = self._find(name, by_mailbox=by_mailbox)
         previous = agent if pending is None else pending.registration
         if not (is_release and client.has_grant(previous.mailbox)):
             self._check_owner(body, previous, client)
@@ -426,6 +426,11 @@ class Registry:
             return
         last = Report(now_ms, ttl_s=current.ttl_s, heartbeat_s=0, state=state, status=OFFLINE, body=b"{}", is_stopped=True)
         self._stage_report(change, last, done)
+
+    def _release_as_owner(self, hold: Hold, body: AgentBody, client: Registrant, done: Done) -> None:
+        if not is_owner(hold, body, client):
+            raise refusal(hold)
+        self.release(hold, done)
 
     def _remove(self, agent: Agent, commit: Commit, done: Done) -> None:
         agent.is_unregistering = True  # its pending registrations receive a reply, but do not become active

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from mq9.errors import error
 from mq9.limits import CAPABILITY_BYTES_MAX
@@ -51,7 +51,7 @@ def read(file: str) -> list[Labelled]:
 
 def parse(text: str) -> list[Labelled]:
     """The content tells the format. Raises ValueError."""
-    lines = [f"{line}\n" for line in lines_of(text)]
+    lines = ["\n" if line.startswith("```") else f"{line}\n" for line in lines_of(text)]
     text = "".join(lines)
     is_json = text.startswith(("{", "["), _next_value(text, 0))
     rows = list(_from_json(text) if is_json else _from_table(lines))
@@ -133,7 +133,7 @@ def _labelled(line: int, request: object, expected: object) -> Labelled:
     text = " ".join(request.split()) if isinstance(request, str) else ""
     if not 0 < len(text.encode(errors="replace")) <= CAPABILITY_BYTES_MAX:
         raise ValueError(f"line {line} needs a request: a text of up to {CAPABILITY_BYTES_MAX} bytes")
-    names = expected if isinstance(expected, list) else [] if expected is None else [expected]
+    names: list[Any] = expected if isinstance(expected, list) else [] if expected is None else [expected]
     if not all(isinstance(name, str) for name in names):
         raise ValueError(f"the agent in line {line} must be a name, a list of names, or null")
     return Labelled(line, text, tuple(name.strip() for name in names if name.strip()))

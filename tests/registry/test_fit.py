@@ -6,7 +6,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+from aiohttp import web
 
+import mq9
 from broker_node.registry.clients import Registrant
 from broker_node.registry.embedding import NotReady, Vectors, unit
 from broker_node.registry.fit.query import FITTING_MAX, Fit, FitQuery
@@ -17,8 +19,10 @@ from broker_node.registry.visibility import PUBLIC, Patterns, Rule
 from broker_node.storage.interface import Batch, Table
 from mq9.access.tenants import Names
 from mq9.errors import Mq9Error
+from tests.conftest import MakeServer
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker
+from tests.support.http_service import serving
 
 pytestmark = pytest.mark.slow
 
@@ -101,9 +105,9 @@ def test_usable_agent_survives_among_many_equal_ones(shop: RegistryBroker) -> No
     results = [shop.send("register", {"name": f"r{number}", "description": REFUND}) for number in range(100)]
     shop.loop.run_until(lambda: all(results))
     recipients = PUBLIC.within(Rule(Patterns.of(["r77"]), Patterns(), is_for_mailboxes=True))
-    answers = [fitting(shop, REFUND, recipients=recipients, preferred="r13", seed=str(seed)) for seed in range(15)]
+    answers = [fitting(shop, REFUND, recipients=recipients, seed=str(seed)) for seed in range(15)]
     assert {len(names) for names in answers} == {FITTING_MAX}
-    assert set.intersection(*answers) >= {"r77", "r13"}
+    assert set.intersection(*answers) >= {"r77"}
     assert len(set.union(*answers)) == 101
 
 
@@ -138,6 +142,26 @@ def test_prefix_of_a_tenant_is_not_embedded(make_broker: MakeBroker, model: Word
     broker.restart()
     broker.run_until_indexed()
     assert (results, model.texts) == ([None], ["anna: refunds"])
+
+
+@pytest.mark.anyio
+async def test_routed_send_embeds_its_description_once(start_server: MakeServer) -> None:
+    model = WordModel(256)
+
+    async def answer(request: web.Request) -> web.Response:
+        vectors = model.embed((await request.json())["input"]).tolist()
+        return web.json_response({"data": [{"index": index, "embedding": each} for index, each in enumerate(vectors)]})
+
+    with serving(answer) as port:
+        server = start_server(embedding="http", embedding_url=f"http://127.0.0.1:{port}/v1")
+        async with mq9.connect(server.url, timeout_s=60) as client:
+            await client.agent_register({"name": "anna", "description": REFUND})
+            await client.agent_route(REFUND)  # now the broker has embedded its reference texts
+            model.texts.clear()
+            text = f"{REFUND}, and refunds them soon"
+            for _ in range(3):
+                assert (await client.send(mq9.Capability(text), "x")).mail_address == "anna"
+            assert model.texts == [text]
 
 
 def many_skills(count: int) -> list[dict[str, Any]]:

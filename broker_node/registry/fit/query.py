@@ -34,7 +34,6 @@ class FitQuery(msgspec.Struct, frozen=True):
     tags: frozenset[str] = frozenset()
     visibility: Visibility = PUBLIC
     recipients: Visibility = PUBLIC  # the agents to which the client may send
-    preferred: str = ""  # the name or mailbox of an agent that is in the answer if it fits
     seed: str = ""  # selects the agents of the answer if more than FITTING_MAX fit
     user: str = ""  # whose searches take turns with those of others
 

@@ -2,7 +2,7 @@
 
     meaning(q, s) = max(cosine(q, mean of the vectors of s), cosine(q, nearest outlier of s) - 0.1)     s: an ability
     words(q, s)   = 0.4 w / (w + 2.5)                                                     w: the weight of the common words
-    score(q, a)   = max over the abilities s of a of (meaning(q, s) + words(q, s)) - handicap for examples
+    score(q, a)   = max over the abilities s of a of (meaning(q, s) + words(q, s)) + offset(q, a)
 
 `python -m bench.routing` measures it.
 """
@@ -28,8 +28,10 @@ OUTLIER_COSINE: Final = 0.55  # the mean would drown an example that is less sim
 OUTLIER_HANDICAP: Final = 0.1
 WORDS_BONUS_MAX: Final = 0.4
 WORDS_HALF_WEIGHT: Final = 2.5
-EXAMPLES_HANDICAP: Final = 0.095  # examples are requests, so they are nearer to any request than a description is
+EXAMPLES_HANDICAP: Final = 0.105  # examples are requests, so they are nearer to any request than a description is
 EXAMPLES_FOR_HANDICAP: Final = 5  # a card with fewer gets a part of it
+LONG_REQUEST_BONUS: Final = 0.015  # details move a request away from a description
+LONG_REQUEST_TERMS: Final = (3, 6)  # the bonus grows between these
 OTHER_VERB_HANDICAP: Final = 0.06  # in place of the bonus for words
 NAMED_BONUS: Final = 0.5  # the request is the name of a skill, or one of its examples
 
@@ -70,10 +72,8 @@ def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: 
     meanings = calibration.scale * np.maximum(means @ vector, nearest - OUTLIER_HANDICAP)
     scores = meanings + [_bonus(wanted, each) for each in abilities]
     best = int(np.argmax(scores))
-    examples = sum(sizes) - len(sizes)
-    score = float(scores[best]) - EXAMPLES_HANDICAP * min(1, examples / EXAMPLES_FOR_HANDICAP)
     return Evidence(
-        score=score,
+        score=float(scores[best]) + _offset(wanted, examples=sum(sizes) - len(sizes)),
         skill=abilities[best].skill,
         words=_common(wanted, abilities[best], abilities[0]),
         wording=abilities[best].wording,
@@ -92,6 +92,12 @@ def by_words(wanted: Wanted, abilities: list[Ability]) -> Evidence:
         return Evidence(score=score, skill=ability.skill, words=common, wording=ability.wording)
 
     return max(map(evidence, abilities), key=lambda each: each.score)
+
+
+def _offset(wanted: Wanted, examples: int) -> float:
+    """Lets cards with and without examples have the same threshold."""
+    without_examples = np.interp(len(wanted.terms), LONG_REQUEST_TERMS, (0, LONG_REQUEST_BONUS)) if wanted.is_english else 0
+    return float(np.interp(examples, (0, EXAMPLES_FOR_HANDICAP), (without_examples, -EXAMPLES_HANDICAP)))
 
 
 def _common(wanted: Wanted, ability: Ability, description: Ability) -> frozenset[str]:

@@ -23,7 +23,7 @@ LIKENESS_MIN: Final = 0.8  # the cosine of two abilities that say the same in ot
 
 
 def confidence(score: float) -> float:
-    """About the share of requests with this best score that belong to the agent."""
+    """From 0 to 1. For a fleet that serves most requests, this is about the probability that the best agent is right."""
     return round(1 / (1 + math.exp((EVEN_SCORE - score) / SCORE_PER_LOGIT)), 3)
 
 
@@ -65,7 +65,7 @@ def contenders(query: FitQuery, matches: list[Match]) -> list[Match]:
     equal = fitting(query, matches)
     others = _without(matches, equal)
     confident = [each for each in others[NEAREST_MAX:] if each.candidate.confidence >= query.threshold]
-    confident.sort(key=lambda each: _usefulness(query, each.candidate))
+    confident.sort(key=lambda each: _usefulness(each.candidate))
     return [*_cut(query, equal), *others[:NEAREST_MAX], *confident[:FITTING_MAX]]
 
 
@@ -91,13 +91,13 @@ def _cut(query: FitQuery, equal: list[Match]) -> list[Match]:
 
     def place(match: Match) -> tuple[tuple[bool, ...], bytes]:
         lot = blake2b(f"{query.seed} {match.candidate.name}".encode(), digest_size=8).digest()
-        return _usefulness(query, match.candidate), lot
+        return _usefulness(match.candidate), lot
 
     return [equal[0], *ranked(sorted(equal[1:], key=place)[: FITTING_MAX - 1])]
 
 
-def _usefulness(query: FitQuery, agent: Candidate) -> tuple[bool, ...]:
-    return query.preferred not in (agent.name, agent.mailbox), not agent.is_permitted, not agent.is_available
+def _usefulness(agent: Candidate) -> tuple[bool, ...]:
+    return not agent.is_permitted, not agent.is_available
 
 
 @lru_cache(maxsize=1024)
