@@ -149,6 +149,13 @@ async def test_first_connection_dials_again(new_server: NewServer, sdk: Driver) 
     await connecting
 
 
+async def test_plain_path_beside_tls_termination(new_server: NewServer, sdk: Driver) -> None:
+    """C14: with --tls-terminated, a broker offers TLS also on paths that have none."""
+    server = await new_server(tls_available=True)
+    await connected(sdk, server.address, connect_timeout_s=20)
+    assert server.logins
+
+
 async def test_rejections_end_no_reconnect(new_server: NewServer, sdk: Driver) -> None:
     """C13, C14: a load balancer can select a broker that cannot serve several times. A new client gets the reason."""
     server = await new_server()

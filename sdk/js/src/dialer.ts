@@ -97,7 +97,7 @@ export class Dialer {
     }
     await checkGreeting(link);
     if (socket.hasTls) return;
-    if (link.info.tls_required || link.info.tls_available) {
+    if (link.info.tls_required || (link.info.tls_available && server.needsTls)) {
       const tls = await link.unlessLost(loadTls());
       link.discardInput();
       await socket.startTls(tls, server.tlsName, this.#tls);
