@@ -29,6 +29,18 @@ VECTORS_MAX: Final = 1 + SKILL_TEXTS_MAX  # of one agent: first the agent itself
 QUERY_CHARS_MAX: Final = 8192  # characters of a query that are embedded; the model reads 128 tokens of each clause
 
 _CLAUSE_END: Final = re.compile(r"(?<=[.!?;؟؛।])\s+|(?<=[。！？；，])|[,،]\s+|\n+|\s(?:and|then|also|but)\s+")
+_DENIAL: Final = re.compile(
+    r"(?:^|(?<=[.!?;,(\n])|\bbut\b) ?(?:(?:but|and|it|I|this agent) ){0,2}"
+    r"(?:does not|doesn['\u2019]t|(?<=I )do not|do not use|cannot|can['\u2019]t|will not"
+    r"|never(?= \w+[^\Ws]s\b)|not(?! only| just)|except)"
+    r"\b(?:(?!\bbut\b)[^.!?;)\n])*[.!?]?",
+    re.IGNORECASE,
+)
+
+
+def affirmed(text: str) -> str:
+    """A description without clauses such as "Does not refund orders", which a model takes for the opposite."""
+    return _DENIAL.sub("", text).strip()
 
 
 class Source(NamedTuple):
@@ -46,7 +58,7 @@ def meaning_texts(card: CardText) -> dict[str, Source]:
     arguments. Examples are requests in the words of a user, so they are embedded without additions.
     """
     name = split_camel_case(card.title or card.name)
-    about = " ".join(part for part in (card.description, ", ".join(card.tags)) if part) or card.other
+    about = " ".join(part for part in (affirmed(card.description), ", ".join(card.tags)) if part) or card.other
     texts = {f"{name}: {about}" if about else name: Source("", about or name)}
     for skill in card.skills:
         texts.setdefault(skill_text(card, skill), Source(skill.name, first_sentence(skill.description) or skill.name))
@@ -59,7 +71,7 @@ def meaning_texts(card: CardText) -> dict[str, Source]:
 def skill_text(card: CardText, skill: SkillText) -> str:
     """The embedded text of a skill."""
     names = map(split_camel_case, (card.title or card.name, skill.name))
-    return ": ".join(filter(None, (*names, first_sentence(skill.description))))
+    return ": ".join(filter(None, (*names, affirmed(first_sentence(skill.description)))))
 
 
 def query_texts(query: str) -> list[str]:

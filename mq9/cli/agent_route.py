@@ -24,6 +24,7 @@ WINDOW: Final = 8  # dry runs at the same time; the broker embeds one after anot
 NOBODY: Final = frozenset(("-", "none", "null", "n/a", "#n/a", "na", "nan", "no_agent", "no agent", "nobody"))
 _OUTCOMES: Final = {
     "right": "right agent",
+    "equally_fit": "another, equally fit agent",
     "wrong": "wrong agent",
     "refused": "refused",
     "unfit_refused": "refused, as expected",
@@ -44,7 +45,10 @@ class Decision(NamedTuple):
             return "unfit_refused" if self.agent is None else "unfit_delivered"
         if self.agent is None:
             return "refused"
-        return "right" if self.agent in self.row.agents else "wrong"
+        if self.agent in self.row.agents:
+            return "right"
+        is_equal = any(each.agent in self.row.agents and each.verdict == Verdict.EQUALLY_FIT for each in self.candidates)
+        return "equally_fit" if is_equal else "wrong"
 
 
 async def show(session: Session, capability: str) -> None:
@@ -89,6 +93,8 @@ async def evaluate(session: Session, rows: list[Labelled], choice: Choice, min_a
         _print(report)
     if any(each.agent is None and other.verdict == Verdict.OFFLINE for each in decisions for other in each.candidates):
         output.note("some requests were refused because their agents are offline; add --wait-for-offline to count these agents")
+    if report["equally_fit"]:
+        output.note("equally fit agents share the work, so they count as right; if they must not, describe how they differ")
     if report["accuracy"] < min_accuracy:
         output.note(f"the accuracy is below {min_accuracy:.1%}")
         sys.exit(exits.FAILED)
@@ -147,7 +153,7 @@ def _report(decisions: list[Decision]) -> dict[str, Any]:
     ]
     return {
         "requests": len(decisions),
-        "accuracy": (counts["right"] + counts["unfit_refused"]) / len(decisions),
+        "accuracy": (counts["right"] + counts["equally_fit"] + counts["unfit_refused"]) / len(decisions),
         **{outcome: counts[outcome] for outcome in _OUTCOMES},
         "confusions": confusions,
     }

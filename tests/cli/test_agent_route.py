@@ -8,7 +8,9 @@ from secrets import token_hex
 
 import pytest
 
-from mq9.cli.labelled_requests import is_file, parse
+from mq9.cli.agent_route import Decision
+from mq9.cli.labelled_requests import Labelled, is_file, parse
+from mq9.protocol.routing import RoutingCandidate
 from tests.cli.conftest import Cli
 
 
@@ -48,6 +50,11 @@ def test_wrong_file_names_line_and_cause(text: str, reason: str) -> None:
 
 def test_missing_file_is_not_taken_for_a_task() -> None:
     assert [is_file(text) for text in ("missing.CSV", "convert sales.csv", "tests", "x" * 999)] == [True, False, False, False]
+
+
+@pytest.mark.parametrize(("verdict", "outcome"), [("equally_fit", "equally_fit"), ("less_fit", "wrong")])
+def test_equally_fit_agent_is_not_a_wrong_one(verdict: str, outcome: str) -> None:
+    assert Decision(Labelled(2, "pay", ("a",)), "b", (RoutingCandidate("a", "a", 0.9, verdict),)).outcome == outcome
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from broker_node.registry.clients import Registrant
 from broker_node.registry.embedding import NotReady, Vectors, unit
 from broker_node.registry.fit.query import FITTING_MAX, Fit, FitQuery
 from broker_node.registry.flatten import SKILL_TEXTS_MAX, flatten
+from broker_node.registry.ranking import affirmed
 from broker_node.registry.records import pack
 from broker_node.registry.vector_records import SpaceVectors, VectorRecord, unpack_vectors
 from broker_node.registry.visibility import PUBLIC, Patterns, Rule
@@ -162,6 +163,20 @@ async def test_routed_send_embeds_its_description_once(start_server: MakeServer)
             for _ in range(3):
                 assert (await client.send(mq9.Capability(text), "x")).mail_address == "anna"
             assert model.texts == [text]
+
+
+@pytest.mark.parametrize(
+    ("text", "rest"),
+    [
+        ("Ships orders. It doesn't refund, or bill. Prints labels.", "Ships orders. Prints labels."),
+        ("Ships orders but never refunds them", "Ships orders"),
+        ("Cannot refund but ships", "but ships"),
+        ("Finds code that does not compile", "Finds code that does not compile"),
+        ("Never miss a deadline", "Never miss a deadline"),
+    ],
+)
+def test_what_an_agent_does_not_do_is_not_embedded(text: str, rest: str) -> None:
+    assert affirmed(text) == rest
 
 
 def many_skills(count: int) -> list[dict[str, Any]]:

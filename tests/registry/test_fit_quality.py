@@ -19,7 +19,22 @@ from mq9.settings import Settings
 pytestmark = pytest.mark.slow
 
 FRENCH = "Translates French contracts into English"
+SHIPS = "Ships customer orders. Does not refund orders."
 SMALL_FLEETS = [
+    ({"shipping": SHIPS, "money": "Refunds customer orders"}, {"refund an order": "money", "ship an order": "shipping"}),
+    ({"shipping": SHIPS}, {"refund customer orders": ""}),
+    (
+        {"hr-bot": "HR assistant. Handles vacation requests, sick leave, payslips, onboarding and reference letters."},
+        {"onboarding": "hr-bot", "send me my payslip": "hr-bot", "write a reference letter": "hr-bot", "write a poem": ""},
+    ),
+    (
+        {"deploy-staging": "Deploys the application", "deploy-prod": "Deploys the application"},
+        {"deploy to production": "deploy-prod", "deploy to staging": "deploy-staging"},
+    ),
+    (
+        {"approver-1": "Approves expenses under 1000 euros", "approver-2": "Approves expenses over 1000 euros"},
+        {"approve an expense over 1000 euros": "approver-2", "approve an expense under 1000 euros": "approver-1"},
+    ),
     ({"weather": "Forecasts rain and temperature"}, {"will it snow tomorrow": "weather", "book a flight to Rome": ""}),
     ({"refunds": "Refunds an order"}, {"order a pizza": "", "reimburse an order": "refunds"}),
     ({"translator": FRENCH}, {"sign a contract": "", "translate a letter": "translator"}),

@@ -7,9 +7,9 @@ from typing import Final
 import msgspec
 
 from broker_node.registry.analysis import widen_name
-from broker_node.registry.fit.words import pairs, phrase, terms
+from broker_node.registry.fit.words import conditions, listed, pairs, phrase, stems, terms
 from broker_node.registry.flatten import CardText, first_sentence
-from broker_node.registry.ranking import meaning_texts, skill_text
+from broker_node.registry.ranking import affirmed, meaning_texts, skill_text
 
 SKILL_NAME_CHARS_MAX: Final = 128
 DESCRIPTION_CHARS_MAX: Final = 2000
@@ -24,6 +24,10 @@ class Ability(msgspec.Struct, array_like=True, frozen=True):
     pairs: set[int]
     phrases: list[int]  # of its name and its examples
     wording: int  # equal for cards that describe it in the same words, whatever their names are
+    conditions: int
+    denied: set[str]  # words that the text has only in what the agent does not do
+    items: list[set[str]] = []  # of a description that is a list
+    names: set[str] = set()  # the words in the name of the agent
 
 
 _decoder: Final = msgspec.msgpack.Decoder(list[Ability])
@@ -34,13 +38,27 @@ def pack_outline(card: CardText) -> bytes:
     sources = meaning_texts(card)
     row_of = {text: row for row, text in enumerate(sources)}
     name = widen_name(card.title or card.name)
-    whole = f"{name}\n{next(iter(sources.values())).sentence[:DESCRIPTION_CHARS_MAX]}"
+    about = next(iter(sources.values())).sentence[:DESCRIPTION_CHARS_MAX]
+    whole = f"{name}\n{about}"
     purpose = card.description or name
-    abilities = [Ability(skill="", rows=[0], terms=terms(whole), pairs=pairs(whole), phrases=[], wording=phrase(purpose))]
+    description = Ability(
+        skill="",
+        rows=[0],
+        terms=terms(whole),
+        pairs=pairs(whole),
+        phrases=[],
+        wording=phrase(purpose),
+        conditions=conditions(about),
+        denied=_denied(card.description),
+        items=listed(about),
+        names=stems(name),
+    )
+    abilities = [description]
     for skill in card.skills:
         rows = [row_of[text] for text in (skill_text(card, skill), *skill.examples) if text in row_of]
         title = skill.name or skill.description
-        text = "\n".join((skill.name, first_sentence(skill.description), *skill.examples))
+        sentence = affirmed(first_sentence(skill.description))
+        text = "\n".join((skill.name, sentence, *skill.examples))
         if rows:
             ability = Ability(
                 skill=title[:SKILL_NAME_CHARS_MAX],
@@ -49,9 +67,16 @@ def pack_outline(card: CardText) -> bytes:
                 pairs=pairs(text),
                 phrases=list(filter(None, map(phrase, (title, *skill.examples)))),
                 wording=phrase(f"{purpose}\n{text}"),
+                conditions=description.conditions + conditions(f"{skill.name}\n{sentence}"),
+                denied=_denied(skill.description),
             )
             abilities.append(ability)
     return msgspec.msgpack.encode(abilities)
+
+
+def _denied(text: str) -> set[str]:
+    rest = affirmed(text)
+    return set() if rest == text else stems(text) - stems(rest)
 
 
 def unpack_outline(packed: bytes) -> list[Ability]:

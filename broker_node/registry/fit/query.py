@@ -62,6 +62,7 @@ class Evidence(msgspec.Struct, frozen=True):
     skill: str
     words: frozenset[str]  # that both have
     wording: int  # see Ability
+    conditions: int = 0
     space: str = ""
     vector: bytes = b""  # of the ability without its examples, in half precision
 

@@ -33,6 +33,9 @@ EXAMPLES_FOR_HANDICAP: Final = 5  # a card with fewer gets a part of it
 LONG_REQUEST_BONUS: Final = 0.015  # details move a request away from a description
 LONG_REQUEST_TERMS: Final = (3, 6)  # the bonus grows between these
 OTHER_VERB_HANDICAP: Final = 0.06  # in place of the bonus for words
+DENIED_HANDICAP: Final = 0.2
+ITEM_SCORE: Final = 0.55  # for a request that is one item of a list
+ABBREVIATION_CHARS_MIN: Final = 4
 NAMED_BONUS: Final = 0.5  # the request is the name of a skill, or one of its examples
 
 
@@ -71,12 +74,15 @@ def by_meaning(wanted: Wanted, vector: Vectors, abilities: list[Ability], rows: 
     nearest = np.maximum.reduceat(np.where(is_outlier, grouped @ vector, -1), starts)
     meanings = calibration.scale * np.maximum(means @ vector, nearest - OUTLIER_HANDICAP)
     scores = meanings + [_bonus(wanted, each) for each in abilities]
+    scores[0] = max([scores[0], *(_item_score(wanted, each) for each in abilities[0].items if each & wanted.terms)])
+    scores -= [_denial(wanted, each, abilities[0]) for each in abilities]
     best = int(np.argmax(scores))
     return Evidence(
         score=float(scores[best]) + _offset(wanted, examples=sum(sizes) - len(sizes)),
         skill=abilities[best].skill,
         words=_common(wanted, abilities[best], abilities[0]),
         wording=abilities[best].wording,
+        conditions=abilities[best].conditions,
         space=calibration.space,
         vector=(grouped[starts[best]] * math.sqrt(calibration.scale)).astype("<f2").tobytes(),
     )
@@ -89,7 +95,8 @@ def by_words(wanted: Wanted, abilities: list[Ability]) -> Evidence:
         common = _common(wanted, ability, abilities[0])
         is_named = wanted.phrase in ability.phrases
         score = score_of_coverage(1) + NAMED_BONUS if is_named else score_of_coverage(coverage(wanted.terms, common))
-        return Evidence(score=score, skill=ability.skill, words=common, wording=ability.wording)
+        score -= _denial(wanted, ability, abilities[0])
+        return Evidence(score=score, skill=ability.skill, words=common, wording=ability.wording, conditions=ability.conditions)
 
     return max(map(evidence, abilities), key=lambda each: each.score)
 
@@ -101,7 +108,21 @@ def _offset(wanted: Wanted, examples: int) -> float:
 
 
 def _common(wanted: Wanted, ability: Ability, description: Ability) -> frozenset[str]:
-    return frozenset((wanted.terms & ability.terms) | (wanted.terms & description.terms))
+    """A name can abbreviate a word, as in `deploy-prod`."""
+    beginnings = tuple(each for each in description.names if len(each) >= ABBREVIATION_CHARS_MIN)
+    return frozenset(
+        each for each in wanted.terms if each in ability.terms or each in description.terms or each.startswith(beginnings)
+    )
+
+
+def _item_score(wanted: Wanted, item: set[str]) -> float:
+    """The vector of a list is near to none of its items, so their words stand for them."""
+    return ITEM_SCORE * weight(wanted.terms & item) / (math.sqrt(weight(wanted.terms) * weight(item)) or 1)
+
+
+def _denial(wanted: Wanted, ability: Ability, description: Ability) -> float:
+    denied = (wanted.terms & (ability.denied | description.denied)) - ability.terms
+    return DENIED_HANDICAP if weight(denied) else 0
 
 
 def _shares_only_the_object(wanted: Wanted, ability: Ability) -> bool:

@@ -34,6 +34,11 @@ def score_of_coverage(share: float) -> float:
 
 def is_equal(best: Evidence, other: Evidence) -> bool:
     """Whether an agent can replace the best one. Near scores are not enough: an ambiguous request is near to unlike agents."""
+    has_same_conditions = best.wording == other.wording or best.conditions == other.conditions
+    return has_same_conditions and _is_near(best, other)
+
+
+def _is_near(best: Evidence, other: Evidence) -> bool:
     gap = best.score - other.score
     if not best.words <= other.words:
         return False
@@ -45,11 +50,12 @@ def is_equal(best: Evidence, other: Evidence) -> bool:
 
 
 def ranked(matches: Iterable[Match]) -> list[Match]:
-    """Best first. Among equal agents, one that has the direction of the request ("into French") is the best."""
+    """Best first. Among near agents, one is the best that has the direction of the request ("into French"), or that it names."""
     result = sorted(matches, key=lambda each: (-each.evidence.score, -len(each.evidence.words), each.candidate.name))
     for place, (_, other) in enumerate(result):
         best = result[0].evidence
-        if any(">" in word for word in other.words - best.words) and is_equal(best, other):
+        is_meant = any(">" in word or best.wording == other.wording for word in other.words - best.words)
+        if is_meant and _is_near(best, other):
             return [result.pop(place), *result]
     return result
 

@@ -20,15 +20,18 @@ from broker_node.registry.tokenizer import VOCABULARY_PATH
 
 COMMON_RANK: Final = 30  # more frequent words have no weight
 RARE_RANK: Final = 30_000  # of a word that the vocabulary lacks; it has the weight 1
+ITEM_WORDS_MAX: Final = 3
 PAIR_WEIGHT: Final = 0.25  # of two words in the same order, and of a direction
 _SHORT_ORDER: Final = re.compile(r"(?:please )?(\w+) (?:an?|the|this|these|my|our)(?: \S+){1,3}", re.IGNORECASE)
 _FIRST_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
-_DIRECTION: Final = re.compile(r"\b(?:in)?(to|from) (\w+)", re.IGNORECASE)
+_DIRECTION: Final = re.compile(r"\b(?:in)?(to|from|over|under|above|below|before|after|without) \W?(\w+)", re.IGNORECASE)
+_CONDITION: Final = re.compile(r"\d+|[<>]|\b(?:more|less|most|least|off|up|down|only|no|not)\b")
+_ITEM_END: Final = re.compile(r"[,;:.\n]| and | or ")
 _WORD: Final = re.compile(r"[^\W_]+")
 # Frequent in requests and cards, but not in the books from which the vocabulary is.
 _REQUEST_WORDS: Final = """
-    agent assistant check detail find get give help information know let like look make need please plugin provide recommend
-    request show specific suggest tell tool use user want
+    agent assistant check detail find get give handle help information know let like look make need please plugin provide
+    recommend request show specific suggest tell tool use user want
 """
 _POLITE_WORDS: Final = "please need want like help"
 
@@ -59,6 +62,18 @@ def verb_of(text: str) -> str:
     """The first word of a short order such as "sign a contract"; empty for other texts, and for a verb such as "get"."""
     order = _SHORT_ORDER.fullmatch(text)
     return order[1] if order and weight(stems(order[1])) else ""
+
+
+def conditions(text: str) -> int:
+    """A hash of the numbers, comparisons and directions in a text. Models hardly notice them."""
+    found = {*_CONDITION.findall(text.lower()), *(each for each in terms(text) if ">" in each)}
+    return crc32(" ".join(sorted(found)).encode())
+
+
+def listed(text: str) -> list[set[str]]:
+    """The stems of each short item, if a text is a list."""
+    items = map(stems, _ITEM_END.split(text)) if text.count(",") + text.count("\n") > 1 else ()
+    return [each for each in items if len(each) <= ITEM_WORDS_MAX and weight(each)]
 
 
 def weight(words: Iterable[str]) -> float:
