@@ -108,6 +108,14 @@ class NullClient:
         """There is no socket."""
 
 
+class ClosedClient(NullClient):
+    """Replaces a client whose connection has closed. The audit log and the quotas still need to know who it was."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__()
+        self.actor, self.account = client.actor, client.account
+
+
 class InternalRequest:
     """A request of this broker itself. `done` gets an error or the payload of the reply."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import unpack_audit_key
@@ -126,4 +127,21 @@ def test_each_slot_keeps_its_log_across_merges_and_splits() -> None:
     cluster.advance(2)
     newest = [unpack_audit_key(key) for key in cluster.store.keys(Table.AUDIT, b"", b"\xff" * 9, 99)]
     assert newest == [(slot, 6) for slot in range(SLOTS)]
+    cluster.close()
+
+
+@pytest.mark.parametrize("leader", "ab")
+def test_event_names_a_client_that_has_gone(leader: str) -> None:
+    cluster = InProcessCluster("ab", audit_retention_s=DAY_S)
+    box = cluster.address_at("b")
+    slot, client = cluster.slot(box), cluster["a"].client("anna")
+    client.command("MAILBOX.CREATE", {"name": box})
+    cluster.remove_leader(slot)
+    client.publish(f"MSG.SEND.{box}", b"hello")
+    cluster.run()
+    client.close()
+    cluster.elect(slot, leader)
+    cluster.announce(slot)
+    cluster.advance(2)
+    assert [each.get("user") for each in events(cluster[leader], slot) if each["command"] == "MSG.SEND"] == ["anna"]
     cluster.close()

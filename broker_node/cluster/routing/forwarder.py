@@ -56,7 +56,7 @@ from broker_node.cluster.routing.relayed_windows import RelayedWindow
 from broker_node.cluster.routing.send_rows import Origin, SendRow, origin_of, size_of
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.feeds import FEED_FETCH
-from broker_node.commands.forwardable import NO_SLOT, Forwardable, InternalRequest, NullClient
+from broker_node.commands.forwardable import NO_SLOT, ClosedClient, Forwardable, InternalRequest
 from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.request import Request
 from broker_node.pubsub.client import Client
@@ -196,7 +196,7 @@ class Forwarder:
         if _has_closed(request.client):
             if request.is_long_poll:
                 return
-            request.client = NullClient()  # the next leader would remember the client for ever
+            request.client = ClosedClient(request.client)  # the next leader would remember the client for ever
         if request.client.id in self.parked and request.is_long_poll:
             assert isinstance(request, Request), "only clients wait"
             self.parked[request.client.id].append(request)
@@ -327,7 +327,7 @@ class Forwarder:
 
     def _send_over(self, link: PeerLink, request: Forwardable) -> int:
         if _has_closed(request.client):
-            request.client = NullClient()  # both brokers would remember the client for ever
+            request.client = ClosedClient(request.client)  # both brokers would remember the client for ever
         is_of_feed = _is_of_feed(request)
         is_waiting = request.is_long_poll and request.client.id and not is_of_feed
         if self.in_flight >= FORWARDS_MAX or (is_waiting and not self.long_polls.has_room(request.client.account.name)):
@@ -530,7 +530,7 @@ class Forwarder:
             if forwards.long_polls.pop(number, None) is not None:
                 self.long_polls.add(forwards.account, -1)
         elif request.client.id:
-            request.client = NullClient()  # the connection has closed, so no broker may remember it from now on
+            request.client = ClosedClient(request.client)  # the connection has closed, so no broker may remember it from now on
 
     def _uncount(self, request: Forwardable) -> None:
         self.in_flight -= 1

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Container
 
 from broker_node.base.holdings import holds
-from broker_node.commands.forwardable import Forwardable, NullClient
+from broker_node.commands.forwardable import ClosedClient, Forwardable
 from mq9.limits import FORWARD_WAITING_BYTES_MAX, FORWARD_WAITING_MAX
 from mq9.shares import Shares
 
@@ -92,7 +92,7 @@ class PendingRequests:
         for queue in self._queues.values():
             for request in queue:
                 if request.client.id == client_id:
-                    request.client = NullClient()
+                    request.client = ClosedClient(request.client)
 
     def _pop_if(self, condition: Callable[[Forwardable], bool]) -> list[Forwardable]:
         removed: list[Forwardable] = []
