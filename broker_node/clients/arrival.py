@@ -19,6 +19,7 @@ log = logging.getLogger("mq9.clients")
 # Clients get these texts too.
 NO_HEADER: Final = "no PROXY header from an address in --proxy-networks: turn on the PROXY protocol in the load balancer"
 UNEXPECTED_HEADER: Final = "a PROXY header from an address that is not in --proxy-networks"
+SECOND_HEADER: Final = "two PROXY headers: each load balancer after the first must accept the header that it gets"
 
 WITHOUT_TLS: Final = "TLS handshake failed: the client does not use TLS"
 TLS_HELLO: Final = b"\x16\x03"  # the start of a handshake record
@@ -46,7 +47,7 @@ class Arrival:
     """All layers of a connection share one."""
 
     proxied: Peer | None = None  # the client, after a PROXY header
-    refusal: str = ""  # NO_HEADER or UNEXPECTED_HEADER: the login must fail with this text
+    refusal: str = ""  # about a PROXY header: the login must fail with this text
 
     def peer(self, transport: asyncio.BaseTransport) -> Peer:
         """The address and the port of the client."""
@@ -58,8 +59,8 @@ class Arrival:
         if not has_signature(data):
             return 0
         if not self.refusal:  # otherwise it is the expected one, but too late
-            self.refusal = UNEXPECTED_HEADER
-            mismatches.report(address, UNEXPECTED_HEADER)
+            self.refusal = SECOND_HEADER if self.proxied else UNEXPECTED_HEADER
+            mismatches.report(address, self.refusal)
         header = None
         with suppress(ValueError):  # the protocol of the port rejects these bytes
             header = parse_header(data)

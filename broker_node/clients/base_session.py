@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from broker_node.access.control import ClientAccess
 from broker_node.base.intake import Usage
-from broker_node.clients.arrival import NO_HEADER, UNEXPECTED_HEADER
+from broker_node.clients.arrival import NO_HEADER, SECOND_HEADER, UNEXPECTED_HEADER
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.connection import Connection
 from broker_node.clients.graceful_close import GracefulClose
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.clients")
 F = TypeVar("F")  # a frame, or a burst of them
 
+LIFE_SIGN_S: Final = 1.0  # between two signs of life to a client that is slowed down; less than the patience of any client
 _VERIFICATION_S: Final = 0.1  # of a password, on a busy processor
 
 
@@ -48,6 +49,7 @@ class Refusal(Enum):
     EXPIRED = "User Authentication Expired"
     TOO_MANY_CONNECTIONS = "maximum account active connections exceeded"
     NO_PROXY_HEADER = NO_HEADER
+    SECOND_PROXY_HEADER = SECOND_HEADER
     UNEXPECTED_PROXY_HEADER = UNEXPECTED_HEADER
 
 
@@ -92,6 +94,7 @@ class BaseSession(ABC, Generic[F]):
     _pending_bytes: int = 0  # the input among these frames of which the intake does not know yet
     _backlog: bytes = b""  # bytes that the transport delivered although reading was paused
     _active_since_ping: bool = False  # whether bytes arrived since the last ping round
+    _upload: tuple[float, int] | None = None  # since when input arrives in parts, and the bytes of output until then
     _last_active_s: float = field(init=False)
     _deadline_s: float = field(init=False)  # for CONNECT
 
@@ -158,7 +161,7 @@ class BaseSession(ABC, Generic[F]):
         """INFO has changed."""
 
     def show_life(self) -> None:  # only NATS clients take a delay of seconds for a dead broker
-        """The input of the client waits for the intake, and so do its pings."""
+        """The input of the client waits for the intake or the network, and so do its pings."""
 
     def on_tls_established(self) -> None:  # only NATS begins without TLS
         """The TLS handshake after INFO is done."""
@@ -174,7 +177,11 @@ class BaseSession(ABC, Generic[F]):
         if self._pending_frames is not None:
             self._backlog += data  # reading is paused, but the TLS layer still delivers what it has decrypted
             return
-        size_bytes = len(data) + self.incomplete_bytes
+        if incomplete_bytes := self.incomplete_bytes:
+            self.on_partial_input()
+        else:
+            self._upload = None
+        size_bytes = len(data) + incomplete_bytes
         if not self._manager.turns.may_begin(self.account.name):
             self._pending_bytes = size_bytes
             self._wait_for_turn()
@@ -183,6 +190,17 @@ class BaseSession(ABC, Generic[F]):
             return
         self._pending_frames = self._feed(data)
         self.link.pause_reading()
+
+    def on_partial_input(self) -> None:
+        """More of an incomplete frame has arrived. On a slow network, the pings of the client wait behind it."""
+        now_s = self._manager.clock.monotonic_s()
+        if self._upload is not None:
+            since_s, queued_bytes = self._upload
+            if now_s < since_s + LIFE_SIGN_S:
+                return
+            if queued_bytes == self.link.queued_bytes:  # any other output is a sign of life too
+                self.show_life()
+        self._upload = now_s, self.link.queued_bytes
 
     def _take_turn(self, size_bytes: int) -> bool:
         """Whether the intake permits a turn now. Otherwise it calls `_on_admitted` later. A login never waits there."""

@@ -84,6 +84,8 @@ class SessionEvents(Protocol):
 
     def on_data(self, data: bytes) -> None: ...
 
+    def on_partial_input(self) -> None: ...
+
     def on_writable(self) -> None: ...
 
     def resume(self) -> None: ...
@@ -200,6 +202,8 @@ class Connection(asyncio.Protocol):
         self._manager.flusher.on_input(size)
         if self.framed_bytes > self.login_bytes_max and not self.is_closing and not self._session.is_open:
             self.abort()  # the first frame contains only a CONNECT
+        elif size and not self.is_closing:
+            self._session.on_partial_input()
 
     def eof_received(self) -> bool:
         self.is_held = False

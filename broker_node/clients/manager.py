@@ -21,7 +21,7 @@ from broker_node.base.memory import available_bytes
 from broker_node.base.timers import TimerHeap
 from broker_node.clients.arrival import Mismatches
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
-from broker_node.clients.base_session import AnySession, Refusal
+from broker_node.clients.base_session import LIFE_SIGN_S, AnySession, Refusal
 from broker_node.clients.connection import Connection, LingeringSocket, ServerEvents, Timing
 from broker_node.clients.flusher import Flusher
 from broker_node.clients.host import Commands
@@ -42,7 +42,6 @@ __all__ = ["ConnectionManager", "Timing"]  # `Timing` is a parameter of the mana
 PINGS_PER_TICK: Final = 100  # or more, if there are more than 24,000 clients
 WRITES_AT_ONCE: Final = 20  # to all clients: in one iteration of the event loop, which they delay by half a millisecond
 EXAMINED_AT_ONCE: Final = 1000  # the same for examining them
-LIFE_SIGN_S: Final = 1.0  # between two signs of life to a client that is slowed down; less than the patience of any client
 
 
 class Handshake(Protocol):

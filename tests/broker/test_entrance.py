@@ -115,7 +115,7 @@ def test_header_precedes_websocket(
 def test_second_header_cannot_replace_the_first(host: Host, dial: Dial) -> None:
     client = dial(host(timing=PATIENT, proxy_networks=HOST).port, "plain", V1 + V1.replace(b".7", b".8") + b"CONNECT {}\r\n")
     assert client.info["client_ip"] == "192.0.2.7"
-    assert UNEXPECTED_HEADER in str(client.expect_closed())
+    assert "two PROXY headers" in str(client.expect_closed())
 
 
 def test_malformed_header_is_logged_and_a_check_is_not(host: Host, dial: Dial, caplog: pytest.LogCaptureFixture) -> None:

@@ -11,7 +11,7 @@ import pytest
 from anyio.lowlevel import checkpoint
 
 from broker_node.base.intake import POLL_S, STALL_S, Intake, Usage
-from broker_node.clients.manager import LIFE_SIGN_S
+from broker_node.clients.base_session import LIFE_SIGN_S
 from broker_node.dispatch.extension import Extension
 from mq9.limits import INTAKE_BYTES_MAX, INTAKE_BYTES_MIN, INTAKE_ITERATION_S, STAGED_BYTES_MAX
 from mq9.testing.clock import ManualClock, ManualLoop
@@ -189,6 +189,25 @@ def test_slowed_client_learns_that_the_broker_lives() -> None:
         rig.manager.sweep()
     next(iter(rig.manager.sessions.values())).close()
     assert rig.finish().count(b"PING\r\n") == 3
+
+
+@pytest.mark.parametrize("is_websocket", [False, True])
+def test_client_with_a_slow_upload_gets_signs_of_life(is_websocket: bool) -> None:
+    rig, _ = overloaded(0)
+    rig.feed(b"" if is_websocket else b"PUB subject 1000\r\nx")
+    for _step in range(7):
+        rig.connection.on_framed(1) if is_websocket else rig.feed(b"x")
+        rig.clock.advance(LIFE_SIGN_S / 2)
+    assert rig.finish().count(b"PING\r\n") == 3
+
+
+def test_split_frames_with_pauses_get_no_sign_of_life() -> None:
+    rig, _ = overloaded(0)
+    for _frame in range(3):
+        rig.feed(b"PUB subject 2\r\nx")
+        rig.feed(b"x\r\n")
+        rig.clock.advance(2 * LIFE_SIGN_S)
+    assert b"PING" not in rig.finish()
 
 
 def test_waiting_input_of_a_closed_client_is_processed() -> None:

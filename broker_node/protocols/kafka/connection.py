@@ -111,7 +111,7 @@ class Connection:
         async with asyncio.timeout(KAFKA_IDLE_S):
             start = await self._reader.readexactly(_SIZE_BYTES)
         if may_be_header(start):  # as a size, it would be above 200 MB
-            raise ProtocolError(Refusal.UNEXPECTED_PROXY_HEADER.value)
+            raise ProtocolError(f"{Refusal.UNEXPECTED_PROXY_HEADER.value}, or a second one")
         size = int.from_bytes(start, "big", signed=True)
         if size < 0 or (size > KAFKA_LOGIN_BYTES_MAX and not self.is_open):
             raise ProtocolError(f"a request of {size} bytes")

@@ -60,6 +60,7 @@ _REFUSALS: Final = {
     Refusal.EXPIRED: (Reason.NOT_AUTHORIZED, "the credentials have expired"),
     Refusal.TOO_MANY_CONNECTIONS: (Reason.QUOTA_EXCEEDED, "this account has too many connections"),
     Refusal.NO_PROXY_HEADER: (Reason.NOT_AUTHORIZED, Refusal.NO_PROXY_HEADER.value),
+    Refusal.SECOND_PROXY_HEADER: (Reason.NOT_AUTHORIZED, Refusal.SECOND_PROXY_HEADER.value),
     Refusal.UNEXPECTED_PROXY_HEADER: (Reason.NOT_AUTHORIZED, Refusal.UNEXPECTED_PROXY_HEADER.value),
 }
 
