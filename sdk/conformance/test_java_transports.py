@@ -8,12 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from sdk.conformance import path_server
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sdks import driver_command
 from tests.conftest import MakeServer
 from tests.support.certificates import Authority
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(90, func_only=True)]
+
+new_server = path_server.new_server
 
 
 @pytest.fixture
@@ -43,3 +46,17 @@ async def test_java_transports(java: list[str], start_server: MakeServer, tmp_pa
         with pytest.raises(DriverError, match="no TLS"):
             await driver.connect(websocket, token="the token", tls_first=True)
         await driver.close_clients()
+
+
+async def test_java_sends_a_server_name_without_a_dot(java: list[str], new_server: path_server.NewServer, tmp_path: Path) -> None:
+    """A load balancer can select its certificate by SNI."""
+    authority = Authority(tmp_path)
+    context = authority.issue("balancer", hosts=("localhost",)).server_context()
+    names: set[str | None] = set()
+    context.sni_callback = lambda _socket, name, _context: names.add(name)
+    url = f"tls://localhost:{(await new_server(context, is_tls_first=True)).port}"
+    with closing(Driver("java", ["env", f"MQ9_URL={url}", f"MQ9_TLS_CA={authority.cert}", *java])) as driver:
+        driver.attach()
+        await driver.connect(url, connect_timeout_s=20)
+        await driver.close_clients()
+    assert names == {"localhost"}

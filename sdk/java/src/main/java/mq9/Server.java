@@ -88,7 +88,11 @@ record Server(URI url, String host, int port, Origin origin) {
 
     /** The name in the certificate, which rarely contains an announced IP address. */
     String tlsName() {
-        return IP.matcher(host).matches() ? url.getHost() : host;
+        return isIp(host) ? url.getHost() : host;
+    }
+
+    static boolean isIp(String host) {
+        return IP.matcher(host).matches();
     }
 
     /** Without the credentials. */

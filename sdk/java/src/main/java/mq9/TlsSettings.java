@@ -6,6 +6,7 @@ import java.security.NoSuchAlgorithmException;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import javax.net.ssl.SNIHostName;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLParameters;
 import javax.net.ssl.SSLSocket;
@@ -59,6 +60,10 @@ final class TlsSettings {
                 (SSLSocket) context().getSocketFactory().createSocket(socket, server.tlsName(), server.port(), true);
         SSLParameters parameters = secure.getSSLParameters();
         parameters.setEndpointIdentificationAlgorithm("HTTPS");
+        if (!Server.isIp(server.tlsName())) { // by itself, the JDK omits a name without a dot
+            String name = server.tlsName().replaceAll("\\.$", "");
+            parameters.setServerNames(List.of(new SNIHostName(name)));
+        }
         secure.setSSLParameters(parameters);
         secure.startHandshake();
         return secure;
