@@ -64,6 +64,10 @@ class ClusterSession:
             return files.meta_addresses
         if self.meta:
             return [each.strip() for each in self.meta.split(",") if each.strip()]
+        is_token_exposed = self.server and self.cluster_token and not self.cluster_tls_ca
+        if is_token_exposed and any(each.needs_tls for each in self._brokers()):
+            reason = "the server has TLS, but the cluster token would travel in clear text: set --cluster-tls-ca, or --meta"
+            raise error("INVALID_REQUEST", reason=reason)
         return list(dict.fromkeys(each.at(META_PORT) for each in self._brokers()))
 
     def _brokers(self) -> list[Endpoint]:

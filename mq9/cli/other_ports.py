@@ -6,12 +6,16 @@ They connect only to the hosts in this URL, and send none of its credentials.
 from __future__ import annotations
 
 import json
+import os
 import socket
+import ssl
+from contextlib import suppress
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from mq9.client.transport.servers import DEFAULT_PORTS, server_list
 from mq9.errors import error
+from mq9.nats.tls_first import GREETING_WAIT_S, is_clear_text
 
 _MONITOR_PORT: Final = 8222
 _INFO_BYTES_MAX: Final = 65_536
@@ -26,6 +30,11 @@ class Endpoint(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.at(self.port)}"
+
+    @property
+    def needs_tls(self) -> bool:
+        """Whether a client with this URL and this environment sends nothing in clear text."""
+        return self.scheme in ("tls", "wss") or bool(os.environ.get("MQ9_TLS_CA"))
 
     def at(self, port: int) -> str:
         """`host:port` for another port of the same machine."""
@@ -43,7 +52,25 @@ class Endpoint(NamedTuple):
         return f"http://{self.at(port)}"
 
     def _monitor_port(self, timeout_s: float) -> int:
-        with socket.create_connection((self.host, self.port), timeout_s) as connection, connection.makefile("rb") as lines:
+        if not self.needs_tls:
+            return self._read_port(timeout_s)
+        with suppress(TimeoutError):
+            return self._read_port(GREETING_WAIT_S)
+        try:
+            return self._read_port(timeout_s, is_tls_first=True)
+        except ssl.SSLError as failure:
+            if not is_clear_text(failure):
+                raise
+        return self._read_port(timeout_s)  # the broker was only slow
+
+    def _read_port(self, timeout_s: float, *, is_tls_first: bool = False) -> int:
+        connection = socket.create_connection((self.host, self.port), timeout_s)
+        if is_tls_first:
+            # These commands have no trusted certificates. They send nothing, and other brokers name the port in clear text.
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            connection = context.wrap_socket(connection, server_hostname=self.host)
+        with connection, connection.makefile("rb") as lines:
             return int(json.loads(lines.readline(_INFO_BYTES_MAX).removeprefix(b"INFO"))["monitor_port"])
 
 

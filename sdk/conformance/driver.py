@@ -76,6 +76,7 @@ class Driver:
 
     def __init__(self, language: str, command: list[str]) -> None:
         self.language = language
+        self.deadline_s = DEADLINE_S
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self._ids = count(1)
         self._answers: dict[str, asyncio.Future[Any]] = {}
@@ -150,14 +151,14 @@ class Driver:
     async def call(self, on: str, name: str, /, *arguments: Any, **options: Any) -> Any:
         """Call a method of an object in the driver, and return its result. Cancelling this cancels the call in the driver."""
         if name == "event":  # wait for the next event of this object
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(self.deadline_s):
                 return await self._events[on, arguments[0]].get()
         call_id = str(next(self._ids))
         values = [{"$capability": str(each)} if isinstance(each, mq9.Capability) else each for each in arguments]
         future = self._answers[call_id] = asyncio.get_running_loop().create_future()
         self._send(id=call_id, on=on, call=name, args=values, options=options)
         try:
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(self.deadline_s):
                 return await future
         except asyncio.CancelledError:
             self._send(cancel=call_id)

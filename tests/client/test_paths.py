@@ -11,11 +11,15 @@ from typing import Any
 import pytest
 
 import mq9
+from mq9.cli.cluster_session import ClusterSession
+from mq9.cli.other_ports import endpoints
 from mq9.client.transport.direct import OPEN_AFTER, Direct
 from sdk.conformance import path_server
 from sdk.conformance.path_server import NewServer
 from tests.cli.conftest import Cli
+from tests.client.proxy import Proxy
 from tests.client.server import MESSAGE, REPLY, ScriptedServer
+from tests.conftest import MakeServer
 from tests.support.certificates import Authority
 
 pytestmark = pytest.mark.anyio
@@ -116,3 +120,30 @@ async def test_command_line_with_tls_first(new_server: NewServer, tmp_path: Path
     assert "does not expect TLS first" in (await run("-s", plain.address, "--tls-first")).err
     assert "does not expect TLS first" in (await run("--context", "plain")).err
     assert "auto, follow or ignore" in (await run("--announced-servers", "no")).err
+
+
+def test_cluster_token_takes_no_weaker_path() -> None:
+    options: Any = {"server": "tls://a.invalid", "cluster_token": "secret"}
+    with pytest.raises(mq9.RequestError, match="clear text"):
+        ClusterSession(**options).client()
+    assert ClusterSession(**options, cluster_tls_ca="ca.pem").addresses == ["a.invalid:9323"]
+    assert ClusterSession(**options, meta="b.invalid:1").addresses == ["b.invalid:1"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_tls_first", [True, False])
+async def test_monitor_port_of_a_silent_server(new_server: NewServer, tmp_path: Path, is_tls_first: bool) -> None:
+    server = await new_server(Authority(tmp_path).issue("a").server_context(), is_tls_first=is_tls_first, monitor_port=7)
+    server.delay_s = 0 if is_tls_first else 0.35
+    assert await asyncio.to_thread(endpoints(f"tls://{server.address}")[0].monitor, 20) == "http://127.0.0.1:7"
+
+
+@pytest.mark.slow
+async def test_errors_name_a_wrong_termination(start_server: MakeServer, tmp_path: Path) -> None:
+    pair = Authority(tmp_path).issue("balancer")
+    with pytest.raises(mq9.UnavailableError, match="the server has no TLS"):
+        await mq9.connect(start_server(tls_terminated=True).url, tls_ca=str(pair.ca))
+    secure = start_server(tls_cert=str(pair.cert), tls_key=str(pair.key))
+    async with Proxy(secure.port, tls=pair.server_context()) as balancer:
+        with pytest.raises(mq9.UnavailableError, match="must not require TLS again"):
+            await mq9.connect(balancer.url, tls_ca=str(pair.ca))

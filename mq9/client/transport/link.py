@@ -85,6 +85,7 @@ class Link(asyncio.BufferedProtocol):
         self.server = server
         self.info: dict[str, Any] = {}
         self.received = 0  # how often data has arrived
+        self.received_s = 0.0  # when it did last, in the time of the event loop
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.last_error = ""  # why the link is lost, for example the text of the last -ERR
         self.server_errors = 0  # how many -ERR the server has sent
@@ -155,9 +156,23 @@ class Link(asyncio.BufferedProtocol):
             if tls is not None and not is_offered:
                 raise TlsMissing
             if tls is not None or self.info.get("tls_required"):
-                await self._start_tls(tls, tls_name)
+                await self._upgrade(tls, tls_name)
         self.write(replies.connect(fields), PING)
-        await self._until(self._next_pong())
+        try:
+            await self._until(self._next_pong())
+        except Rejected as failure:
+            if self.is_tls_first and self.info.get("tls_required") and not self.server_errors:
+                raise Rejected(f"{failure}; if a load balancer terminates TLS, the broker must not require TLS again") from None
+            raise
+
+    async def _upgrade(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
+        """TLS after INFO. A broker behind TLS termination offers it also on a path that has none."""
+        try:
+            await self._start_tls(tls, tls_name)
+        except ssl.SSLError as failure:
+            if is_clear_text(failure):
+                raise TlsMissing from failure
+            raise
 
     async def _start_tls(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
         if self._transport is None or self._transport.is_closing():  # uvloop would raise RuntimeError
@@ -224,6 +239,7 @@ class Link(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         data = _read_buffer.view[:nbytes].tobytes()
         self.received += 1
+        self.received_s = self._loop.time()
         try:
             if self._websocket is not None:
                 data = self._websocket.receive(data)

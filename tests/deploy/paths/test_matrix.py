@@ -104,6 +104,7 @@ async def stock_client(command: list[str], scene: Scene, stack: AsyncExitStack) 
 
 async def own_client(language: str, scene: Scene, stack: AsyncExitStack) -> Any:
     driver = stack.enter_context(closing(await trusting_driver(language, scene.authority.cert, scene.cluster.directory)))
+    driver.deadline_s = 3 * PATIENCE_S  # the call of a step lasts for the whole test
     stack.push_async_callback(driver.close_clients)
     return await driver.connect(scene.url, timeout_s=PATIENCE_S)
 
