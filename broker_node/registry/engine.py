@@ -16,7 +16,7 @@ import numpy as np
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import EmbeddingFailed, Vectors
 from broker_node.registry.fit.judge import Judge
-from broker_node.registry.fit.outline import pack_outline
+from broker_node.registry.fit.outline import Outline
 from broker_node.registry.flatten import CardText
 from broker_node.registry.jobs import QueryVectors, SearchQuery, SearchResult
 from broker_node.registry.ranking import MEANING_SHARE, QUERY_CHARS_MAX, meaning, meaning_texts, query_texts
@@ -48,7 +48,7 @@ class SearchEngine:
 
     def change(self, cards: list[tuple[int, CardText]], removed: Collection[int]) -> None:
         """Add the texts of some documents, and remove other documents completely."""
-        self.judge.outlines.update({doc: pack_outline(card) for doc, card in cards})
+        self.judge.outlines.update({doc: Outline(card) for doc, card in cards})
         for doc in removed:
             self.judge.outlines.pop(doc, None)
         self.text.change(cards, removed)

@@ -8,10 +8,15 @@ from secrets import token_hex
 
 import pytest
 
+import mq9
 from mq9.cli.agent_route import Decision
 from mq9.cli.labelled_requests import Labelled, is_file, parse
 from mq9.protocol.routing import RoutingCandidate
 from tests.cli.conftest import Cli
+from tests.support.server import ServerProcess
+
+TOKEN = "the token of the operator"
+DOCUMENT = "user anna certificate=anna.example.org\n"
 
 
 @pytest.mark.parametrize(
@@ -80,6 +85,21 @@ def test_dry_run_and_sending_agree(cli: Cli, team: str) -> None:
         assert cli.ok("task", verb, *options, stdin="x").out.startswith(f"{agent}/")
     assert cli("send", *options, "--min-confidence", "100%", stdin="x").code == 5
     assert "need --capability" in cli("send", agent, "x", "--min-confidence", "0").err
+
+
+@pytest.mark.slow
+@pytest.mark.server(token=TOKEN)
+def test_name_of_a_tenant_does_not_change_routing(server: ServerProcess) -> None:
+    cli = Cli(server.url)
+    cli.env["MQ9_TOKEN"] = TOKEN
+    replies = []
+    for tenant in ("acme", "payroll"):
+        with mq9.connect_sync(server.url, token=cli.ok("tenant", "add", tenant).out.strip(), tenant=tenant) as client:
+            client.agent_register({"name": "helpdesk", "description": "First-level IT support"})
+            with pytest.raises(mq9.NotFound) as raised:
+                client.agent_route("run payroll", timeout_s=60)
+            replies.append(raised.value.candidates)
+    assert replies[0] == replies[1] != ()
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import numpy as np
 
 from broker_node.registry.embedding import EmbeddingFailed, NotReady, Vectors
 from broker_node.registry.fit.calibration import Calibration, calibrate
-from broker_node.registry.fit.outline import Ability, unpack_outline
+from broker_node.registry.fit.outline import Ability, Outline
 from broker_node.registry.fit.query import KEYWORD, SEMANTIC, Evidence
 from broker_node.registry.fit.scoring import Wanted, by_meaning, by_words
 from broker_node.registry.jobs import FitResult, FitSearch, QueryVectors
@@ -26,7 +26,7 @@ class Judge:
     """The indexing thread changes `outlines`, and may call `calibration`."""
 
     def __init__(self, engine: SearchEngine) -> None:
-        self.outlines: dict[int, bytes] = {}  # by document
+        self.outlines: dict[int, Outline] = {}  # by document
         self._engine = engine
         self._calibration: Calibration | None = None
         self._kept: dict[tuple[str, str, int], Evidence] = {}
@@ -110,7 +110,7 @@ class Judge:
             key = (space, search.text, doc)
             evidence = self._kept.get(key)
             if evidence is None and (outline := self.outlines.get(doc)):
-                evidence = score(doc, unpack_outline(outline))
+                evidence = score(doc, outline.abilities())
             if evidence is not None:
                 found[doc] = self._kept[key] = evidence
         missing = set(docs).difference(found).union(doc for doc in search.only or () if doc not in self.outlines)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 import msgspec
@@ -33,8 +34,24 @@ class Ability(msgspec.Struct, array_like=True, frozen=True):
 _decoder: Final = msgspec.msgpack.Decoder(list[Ability])
 
 
-def pack_outline(card: CardText) -> bytes:
-    """The abilities of a card, its description first; about 200 bytes for each."""
+class Outline:
+    """About 200 bytes for each ability. The first query that comes near a card analyses it, so that loading stays fast."""
+
+    __slots__ = ("_is_analysed", "_packed")
+
+    def __init__(self, card: CardText) -> None:
+        self._packed = msgspec.msgpack.encode(replace(card, other="") if card.description else card)
+        self._is_analysed = False
+
+    def abilities(self) -> list[Ability]:
+        """The description is the first. Only the ranking thread calls this."""
+        if not self._is_analysed:
+            self._packed = msgspec.msgpack.encode(_abilities(msgspec.msgpack.decode(self._packed, type=CardText)))
+            self._is_analysed = True
+        return _decoder.decode(self._packed)
+
+
+def _abilities(card: CardText) -> list[Ability]:
     sources = meaning_texts(card)
     row_of = {text: row for row, text in enumerate(sources)}
     name = widen_name(card.title or card.name)
@@ -71,14 +88,9 @@ def pack_outline(card: CardText) -> bytes:
                 denied=_denied(skill.description),
             )
             abilities.append(ability)
-    return msgspec.msgpack.encode(abilities)
+    return abilities
 
 
 def _denied(text: str) -> set[str]:
     rest = affirmed(text)
     return set() if rest == text else stems(text) - stems(rest)
-
-
-def unpack_outline(packed: bytes) -> list[Ability]:
-    """The inverse."""
-    return _decoder.decode(packed)
