@@ -302,8 +302,7 @@ class Connection:
             if link is None:
                 return
             received = link.received
-            left_s = link.received_s + silence_s - asyncio.get_running_loop().time()
-            await asyncio.sleep(left_s if left_s > 0 else silence_s)
+            await asyncio.sleep(silence_s)
             if link.received != received or link.lost.done() or not self.exchange.is_waiting:
                 continue
             link.ping()

@@ -85,7 +85,6 @@ class Link(asyncio.BufferedProtocol):
         self.server = server
         self.info: dict[str, Any] = {}
         self.received = 0  # how often data has arrived
-        self.received_s = 0.0  # when it did last, in the time of the event loop
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.last_error = ""  # why the link is lost, for example the text of the last -ERR
         self.server_errors = 0  # how many -ERR the server has sent
@@ -239,7 +238,6 @@ class Link(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         data = _read_buffer.view[:nbytes].tobytes()
         self.received += 1
-        self.received_s = self._loop.time()
         try:
             if self._websocket is not None:
                 data = self._websocket.receive(data)
