@@ -110,7 +110,7 @@ impl Dialer {
 
     /// `None` after the last attempt. No error ends the attempts earlier.
     pub async fn reconnect(self: &Arc<Self>, addresses: Vec<Address>) -> Option<Link> {
-        let attempts = self.options.reconnect_attempts.unwrap_or(usize::MAX);
+        let attempts = self.options.reconnect_attempts.filter(|count| *count > 0).unwrap_or(usize::MAX);
         let mut loops = self.start_loops(addresses, attempts, self.greeting_timeout());
         loop {
             if let Ok(Ok(link)) = loops.join_next().await? {

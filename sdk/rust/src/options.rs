@@ -109,7 +109,7 @@ calls! {
         timeout: Duration,
         /// The deadline for the first connection: 5 s.
         connect_timeout: Duration,
-        /// The number of attempts for each address after the connection is lost; unlimited by default.
+        /// The number of attempts for each address after the connection is lost; unlimited by default, and with 0.
         reconnect_attempts: usize,
         /// The pause between attempts: 250 ms.
         reconnect_delay: Duration,
