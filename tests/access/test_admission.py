@@ -44,6 +44,7 @@ CALLS: Final[dict[str, dict[str, str]]] = {
     "NewMessage|cleaned|tagged|quarantine_header": {},
     "parse_send_headers": {
         "commands/request.py": "the idempotency id of any request",
+        "commands/routing/need.py": "to choose the mailbox; the SEND to it passes `admit`",
     },
     "Transfer|without_object": {"mailbox/writing/transfers.py": "holds of files, which other clusters cannot read"},
     "check_later": {"access/control.py": "the parts of a file"},

@@ -161,7 +161,7 @@ def test_best_agent_gets_the_message(broker: InProcessBroker) -> None:
 def test_next_agent_gets_a_task_that_is_not_started(broker: InProcessBroker, is_rejected: bool) -> None:
     client = broker.client()
     register(broker, client, "first", "Translates French texts")
-    register(broker, client, "second", "Translates French texts into many other languages, and paints")
+    register(broker, client, "second", "Translates French texts, and paints")
     header = header_block(capability="translates French texts", task="new", start_within=5)
     sent = request(broker, client, "AGENT.SEND", b"bonjour", header)
     boxes = ["first", "second"]
@@ -172,7 +172,9 @@ def test_next_agent_gets_a_task_that_is_not_started(broker: InProcessBroker, is_
         broker.advance(1)
     else:
         broker.advance(6)
-    moved = client.command(f"TASK.GET.{sent['mail_address']}.{sent['task']}")
+    status = f"TASK.GET.{sent['mail_address']}.{sent['task']}"
+    broker.loop.run_until(lambda: "moved_to" in client.command(status))  # the thread of the registry confirms the next agent
+    moved = client.command(status)
     assert (moved["state"], moved["moved_to"]) == ("rejected", boxes[0])
     message = fetch(client, boxes[0])
     assert (message["payload"], message["task"]) == ("bonjour", sent["task"])
