@@ -9,13 +9,14 @@ import ssl
 import sys
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from os import PathLike
 from typing import Any, Final, TypedDict
 from weakref import WeakValueDictionary
 
 from mq9.certificates import Files, Renewed, client_tls
 from mq9.client.transport.credentials import signed_fields
-from mq9.client.transport.link import Link, LinkEvents, NotTlsFirst, Unauthorized
+from mq9.client.transport.link import Link, LinkEvents, NotTlsFirst, Rejected, Unauthorized
 from mq9.client.transport.paths import Servers
 from mq9.client.transport.race import Race
 from mq9.client.transport.servers import Server, redacted
@@ -82,6 +83,10 @@ class CredentialsRejected(Forbidden):
     """The server has refused the login."""
 
 
+class _ClosedBeforeGreeting(Rejected):
+    """A load balancer does this when it gives up the broker that it has selected."""
+
+
 class Dialer:
     """See the module."""
 
@@ -127,6 +132,8 @@ class Dialer:
 
     async def _try_first(self, server: Server, login: asyncio.Lock) -> Link | None:
         try:
+            with suppress(_ClosedBeforeGreeting):
+                return await self._open(server, login, greeting_s=None)
             return await self._open(server, login, greeting_s=None)
         except OSError as failure:
             self._on_failure(server, failure)
@@ -183,6 +190,10 @@ class Dialer:
         self._dials[server] += 1
         try:
             await link.greet(tls, self._tls_name(server), tls_after_s)
+        except Rejected as failure:
+            if not link.received:
+                raise _ClosedBeforeGreeting(*failure.args) from failure
+            raise
         except asyncio.CancelledError:  # the time is over
             if link.local_port and not link.received:
                 may_need_tls = tls is None and not server.is_websocket
