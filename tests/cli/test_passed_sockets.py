@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import re
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -13,6 +15,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.cli.conftest import COMMAND, environment
+from tests.meta.cluster import until
 from tests.support.ports import free_ports, prepare_cluster
 from tests.support.process import Process
 from tests.support.raw import RawClient
@@ -24,6 +27,10 @@ def cluster_page(port: int) -> dict[str, Any]:
     with urlopen(f"http://127.0.0.1:{port}/varz", timeout=20) as page:
         cluster: dict[str, Any] = json.load(page)["cluster"]
         return cluster
+
+
+async def all_lead(monitors: list[int]) -> bool:
+    return all(cluster_page(port)["slots_served"] for port in monitors)
 
 
 def proxied(port: int) -> RawClient:
@@ -55,6 +62,7 @@ def test_no_request_is_forwarded_in_the_end(tmp_path: Path) -> None:
         assert ready is not None, server.log
         server.drain_output()
         monitors = [int(flags[5]), json.loads((data / "cluster.json").read_text())["brokers"]["broker2"]["monitor"]]
+        asyncio.run(until("both workers to lead", partial(all_lead, monitors), 60))  # earlier clients would move much later
         clients = {b"box%d" % number: stack.enter_context(proxied(int(ready[2]))) for number in range(CLIENTS)}
         for box, client in clients.items():
             client.connect(auth_token="s3cret", verbose=False)
