@@ -22,6 +22,7 @@ AGENT_COLUMNS: Final = ("expectedagent", "expected", "agent", "agentname", "rout
 SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".txt", ".xlsx")
 DELIMITERS: Final = ",;\t|"
 TITLE_LINES_MAX: Final = 20  # above the header
+_PUNCTUATION: Final = re.compile(r"[\W_]")
 _BETWEEN_VALUES: Final = re.compile(r"(?:\s|,|#.*|//.*)*")
 
 
@@ -119,7 +120,7 @@ def _find_header(lines: list[str]) -> tuple[int, str, tuple[int, int]]:
 
 def _columns(names: Sequence[str], line: int) -> tuple[int, int] | None:
     """The positions of the request and of the agent."""
-    keys = [re.sub(r"[\W_]", "", name.casefold()).removesuffix("s") for name in names]
+    keys = [_PUNCTUATION.sub("", name.casefold()).removesuffix("s") for name in names]
     request, agent = (next((each for each in known if each in keys), None) for known in (REQUEST_COLUMNS, AGENT_COLUMNS))
     if request is None or agent is None:
         return None

@@ -33,6 +33,8 @@ NO_CONSTANTS = {
     "mq9.protocol.broker_headers.other_own_lines",
     # A fixed text, with the prefix of a tenant.
     "broker_node.commands.tenants._TenantRequest",
+    # Contains the delimiter of a file that the user of the command has chosen.
+    "mq9.cli.labelled_requests._from_table",
     # These read the access document, which only an operator writes.
     "mq9.access.lines._VALUES",
     "mq9.access.lines._has_open_bracket",
