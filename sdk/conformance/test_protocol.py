@@ -39,6 +39,10 @@ WITHOUT_VECTOR = {
     "post",
     "next_id",
     "send_run",
+    "agent_route",  # test_routing.py
+    # Interfaces between the layers of the Python client, which send no request.
+    "on_loop",
+    "reading",
 }
 # `stream` selects the form of a reply, which only the Python client needs to know (python_driver.py).
 # With `seal_for`, the request is random: see test_sealed.py.
