@@ -51,13 +51,15 @@ def routed(scene: Scene, **headers: str) -> set[str]:
         assert reply["code"] in ("NO_AGENT", "FORBIDDEN")
         return set()
     names = set()
-    for _ in range(2 * len(OWNERS)):
+    for _ in range(5 * len(OWNERS)):
         for name in OWNERS:
             stored = str(boss.command(f"MSG.QUERY.box.{name}"))
             assert "mq9-agent-filter" not in stored
             if reply["task"].rpartition(".")[2] in stored:
                 names.add(name)
-        scene.host.advance(0.7)
+        scene.host.advance(0.5)
+        for _ in range(2):  # a move searches again, in a thread; the first of these searches can overtake it
+            discovered(scene, text="translates")
     return names
 
 
