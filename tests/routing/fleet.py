@@ -33,7 +33,7 @@ class Fleet:
         self.client, self.worker = self.clients[0], self.scene.host.client()
         self.find_mailbox_owner = self.scene.host.broker.registry.find_mailbox_owner
         for host in self.scene.brokers:
-            host.broker.agents = self  # type: ignore[assignment]
+            host.broker.agents = self  # type: ignore[assignment]  # stands in for the registry
 
     def fit(self, query: FitQuery, done: OnFit) -> None:
         self.queries.append(query)

@@ -228,7 +228,7 @@ def test_tenants_have_short_names_and_own_pins(fleet: Fleet) -> None:
 def test_older_brokers_get_nothing_new(fleet: Fleet) -> None:
     fleet.add("one", "two")
     for host in fleet.scene.brokers:
-        host.feature_level = ROUTING - 1  # type: ignore[attr-defined]
+        host.feature_level = ROUTING - 1  # type: ignore[attr-defined]  # only a host in a cluster has it
     replies = fleet.submit_together(list("abab"))
     assert (fleet.counts("one", "two"), fleet.pins()) == ([2, 0], [])
     assert "routing" not in fleet.status(replies[0])

@@ -72,7 +72,7 @@ def test_refused_retry_goes_to_no_other_agent(fleet: Fleet) -> None:
 @pytest.mark.parametrize("fleet", ["a", "b"], indirect=True)
 @pytest.mark.parametrize("outage_s", [0, 12])
 def test_failover_at_each_moment_stores_one_task(fleet: Fleet, outage_s: int) -> None:
-    cluster: InProcessCluster = fleet.scene.host.cluster  # type: ignore[attr-defined]
+    cluster: InProcessCluster = fleet.scene.host.cluster  # type: ignore[attr-defined]  # this scene is a cluster
     for turns in count():
         names = [f"{each}{turns}" for each in ("one", "two", "better")]
         fleet.agents.clear()
