@@ -44,6 +44,8 @@ class ModelServer(ThreadingHTTPServer):
         self.spans: list[dict[str, Any]] = []
         self.outcomes: dict[str, list[Any]] = {}  # by label: the next statuses of HTTP for a model, or replies for a tool
         self.held: set[str] = set()  # the next request with such a label gets no end
+        self.truncated: set[str] = set()  # the next stream with such a label ends in its middle, without an error
+        self.error_headers: dict[str, str] = {}
         self.has_equal_ids = False  # as some providers do, each response counts its calls from 0
         self.default_plan = plan()  # for a message that is no plan
         self.changed = threading.Condition()
@@ -68,6 +70,10 @@ class ModelServer(ThreadingHTTPServer):
     def wait_for(self, condition: Any) -> None:
         with self.changed:
             assert self.changed.wait_for(condition, TIMEOUT_S), self.calls
+
+    def turn_of(self, request: dict[str, Any]) -> Turn:
+        messages = request.get("messages") or request["input"]
+        return self.turn_for([{"role": "user", "content": messages}] if isinstance(messages, str) else messages)
 
     def turn_for(self, messages: list[dict[str, Any]]) -> Turn:
         start = max(index for index, each in enumerate(messages) if each.get("role") == "user")
@@ -115,10 +121,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._reply(200, (server.outcomes.get(label) or [f"{label} {secrets.token_hex(3)}"]).pop(0))
         else:
             server.requests.append(body)
-            messages = body.get("messages") or body["input"]
-            self._respond(
-                body, server.turn_for([{"role": "user", "content": messages}] if isinstance(messages, str) else messages)
-            )
+            self._respond(body, server.turn_of(body))
 
     def _count(self, label: str) -> None:
         is_held = label in self.server.held
@@ -134,6 +137,8 @@ class _Handler(BaseHTTPRequestHandler):
     def _reply(self, status: int, text: str, kind: str = "application/json") -> None:
         self.send_response(status)
         self.send_header("Content-Type", kind)
+        for name, value in self.server.error_headers.items() if status != 200 else ():
+            self.send_header(name, value)
         self.end_headers()
         self.wfile.write(text.encode())
 
@@ -152,6 +157,9 @@ class _Handler(BaseHTTPRequestHandler):
         for number, event in enumerate(_chunks(turn, has_usage=has_usage) if is_chat else _events(turn)):
             if number == 2:  # the client has a part of the text
                 self._count(turn.label)
+            if number == 3 and turn.label in self.server.truncated:
+                self.server.truncated.remove(turn.label)
+                return
             self.wfile.write(f"data: {json.dumps(event)}\n\n".encode())
         self.wfile.write(b"data: [DONE]\n\n" if is_chat else b"")
 

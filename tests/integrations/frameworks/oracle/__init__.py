@@ -1,0 +1,1 @@
+"""Generated chats run with and without mq9, and must be equal."""
