@@ -297,6 +297,11 @@ async function answer({ id, on, call, args, options: given }, target) {
     } else if (call === "schedule") {
       const [address, when, payload] = args;
       value = await target.schedule(address, typeof when === "number" ? when * 1000 : when, payload, options);
+    } else if (call === "signal_or_submit") {
+      value = await target.signalOrSubmit(...args, { ...options, signalName: given.signal, value: given.value });
+    } else if (call === "task_bulk" && given.on_progress) {
+      const progress = [];
+      value = { ...(await target.taskBulk(...args, { ...options, onProgress: ({ done }) => progress.push(done) })), progress };
     } else if (call === "command") {
       const [name, ...tokens] = args;
       value = await target.command(name, tokens, given.fields, options);

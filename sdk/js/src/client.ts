@@ -8,36 +8,37 @@ import { type ConsumeOptions, Consumer, type WorkOptions } from "./consumer.js";
 import { Attachment, type FileSource } from "./content.js";
 import { isInFunction, runOutside } from "./context.js";
 import { withEnvironment } from "./environment.js";
-import { invalidRequest } from "./errors.js";
+import { brokerTooOld, invalidRequest } from "./errors.js";
 import { variable } from "./files.js";
 import { LeaseKeeper } from "./leases.js";
-import { type Address, type Capability, type Message, type Payload, publicAddress } from "./message.js";
+import type { Address, Capability, Message, Payload } from "./message.js";
 import { Inboxes, type ReceiveOptions } from "./receive.js";
 import { receiveLoops } from "./receive-loops.js";
 import type { CallOptions } from "./retry.js";
 import { NAME_DEFAULT, type Schedule, type ScheduleOptions, scheduleFields, scheduleFrom } from "./schedules.js";
 import { DEFAULT_URL } from "./servers.js";
 import { type WatchOptions, watch } from "./tail.js";
-import { submitted, Task, type TaskPage, type TaskState, taskStatus } from "./task.js";
+import { submitted, Task, type TaskPage } from "./task.js";
 import { submitGroup, TaskGroup } from "./task-group.js";
+import { type FindOptions, findTask, type SignalOrSubmitOptions, signalHeader } from "./task-identity.js";
+import {
+  type BulkAction,
+  type BulkOptions,
+  type BulkResult,
+  changeTasks,
+  countTasks,
+  listTasks,
+  type TaskCount,
+  type TaskFilter,
+  type TaskListOptions,
+} from "./task-search.js";
 import { type Webhook, webhookFrom } from "./webhooks.js";
-import { checkMailbox, type SendOptions } from "./wire.js";
+import { checkMailbox, type Fields, type SendOptions } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
 const DRAIN_TIMEOUT_MS = 30_000;
 const CLOSE_TIMEOUT_MS = 4000; // a broker that does not respond must not delay `close` until the deadlines of the requests
 const NEW_TASK = { "mq9-task": "new" };
-
-export interface TaskListOptions extends CallOptions {
-  /** One or several states, or `open` for all tasks that have not ended. */
-  state?: TaskState | "open" | TaskState[];
-  session?: Address;
-  /** In milliseconds since 1970. */
-  since?: number;
-  limit?: number;
-  /** The `next` of the previous page. */
-  after?: string;
-}
 
 /**
  * Connect to a broker.
@@ -91,15 +92,37 @@ export class Client extends CommandClient {
   /**
    * Send a message that opens a task: `const task = await client.submit("translator", "bonjour"); await task.result()`
    *
-   * `ttlMs` is the deadline of the task. With the same `msgId`, a caller that was restarted gets its task again, for one day.
+   * `ttlMs` is the deadline of the task. The same `msgId` returns the same task while it is open, and for a day after.
    * The fields of the payload can contain files: an Attachment, a File or a Blob.
    */
   async submit(mailAddress: Address | Capability, payload: Payload, options: SendOptions = {}): Promise<Task> {
-    const parcel = new Parcel(payload, "payload");
-    const reply = parcel.hasFiles
-      ? await this.postFiles(mailAddress, parcel, options, NEW_TASK)
-      : await this.post(mailAddress, parcel.value, options, NEW_TASK).catch(recommend("submitFile"));
+    const reply = await this.#postTask(mailAddress, payload, options, NEW_TASK);
     return submitted(this, this.names.known(String(mailAddress)), reply, options.sealFor);
+  }
+
+  /** Signal the task with this `msgId`, and submit it in the same commit if it does not exist. Throws TaskEnded. */
+  async signalOrSubmit(mailAddress: Address, payload: Payload, options: SignalOrSubmitOptions): Promise<Task> {
+    const address = checkMailbox(mailAddress, "signalOrSubmit");
+    const headers = { ...NEW_TASK, "mq9-signal": await signalHeader(this, address, options) };
+    const reply = await this.#postTask(address, payload, options, headers);
+    if (!reply.signal) throw brokerTooOld("`signalOrSubmit`, and has stored the task without the signal");
+    return submitted(this, this.names.known(address), reply, options.sealFor);
+  }
+
+  #postTask(
+    to: Address | Capability,
+    payload: Payload,
+    options: SendOptions,
+    headers: Record<string, string>,
+  ): Promise<Fields> {
+    const parcel = new Parcel(payload, "payload");
+    if (parcel.hasFiles) return this.postFiles(to, parcel, options, headers);
+    return this.post(to, parcel.value, options, headers).catch(recommend("submitFile"));
+  }
+
+  /** The task that was submitted with this `msgId`. Only its user and readers of the mailbox find it. Throws NotFound. */
+  async findTask(mailAddress: Address, msgId: string, options: FindOptions = {}): Promise<Task> {
+    return findTask(this, checkMailbox(mailAddress, "findTask"), msgId, options);
   }
 
   /** Open a task whose input is a file; see `sendFile` and `submit`. */
@@ -133,20 +156,17 @@ export class Client extends CommandClient {
 
   /** The tasks of a mailbox, the latest change first, without their results. */
   async taskList(mailAddress: Address, options: TaskListOptions = {}): Promise<TaskPage> {
-    const { state, session, since, limit, after } = options;
-    const reply = await this.names.use(String(session ?? ""), options, (session) =>
-      this.command(
-        "TASK.LIST",
-        [String(mailAddress)],
-        { state, session: session || undefined, since, limit, after, why: true },
-        options,
-      ),
-    );
-    const address = publicAddress(this.names.known(String(mailAddress)));
-    return {
-      tasks: reply.tasks.map((task: { task: string }) => taskStatus(`${address}/${task.task}`, task)),
-      next: reply.next ?? undefined,
-    };
+    return listTasks(this, String(mailAddress), options);
+  }
+
+  /** How many tasks match a filter, by state and by error. */
+  async taskCount(mailAddress: Address, options: TaskFilter & CallOptions = {}): Promise<TaskCount> {
+    return countTasks(this, String(mailAddress), options);
+  }
+
+  /** Retry, cancel, resume or delete all tasks that match a filter. After an interruption, the same call does the rest. */
+  async taskBulk(mailAddress: Address, action: BulkAction, options: BulkOptions = {}): Promise<BulkResult> {
+    return changeTasks(this, String(mailAddress), action, options);
   }
 
   /**

@@ -1,7 +1,7 @@
 /** The client for mq9, a durable mailbox broker for AI agents. */
 
 export type { Agent, AgentOptions } from "./agent.js";
-export { type Client, connect, type TaskListOptions } from "./client.js";
+export { type Client, connect } from "./client.js";
 export type {
   AckOptions,
   CommandClient,
@@ -46,6 +46,8 @@ export type { SubtaskOptions } from "./subtasks.js";
 export type { WatchOptions } from "./tail.js";
 export type { Attempt, Part, StoredStep, Task, TaskEvent, TaskNode, TaskPage, TaskState, TaskStatus } from "./task.js";
 export type { GroupTask, TaskGroup, TaskGroupStatus } from "./task-group.js";
+export type { FindOptions, SignalOrSubmitOptions } from "./task-identity.js";
+export type { BulkAction, BulkOptions, BulkResult, TaskCount, TaskFilter, TaskListOptions } from "./task-search.js";
 export type { WaitForOptions } from "./task-signals.js";
 export type { DueOptions, Moment } from "./times.js";
 export type { Tokens, Usage } from "./usage.js";

@@ -18,6 +18,8 @@ export interface MailboxSettings extends CallOptions {
   attemptTimeoutMs?: number;
   /** How many messages with one fair key a group processes at the same time. With 1, they stay in order. */
   keyLimit?: number;
+  /** A task keeps its place of `keyLimit` through all waits and questions. */
+  holdKey?: boolean;
   /** The deliveries per second to each group. It can be below 1. */
   rateLimit?: number;
   /** After this many more urgent messages, the broker delivers a less urgent one that waits. */
@@ -55,6 +57,7 @@ export function settingsFields(settings: MailboxSettings): object {
     retry_delay: settings.retryDelayMs && [settings.retryDelayMs].flat().map(toSeconds),
     attempt_timeout: toSeconds(settings.attemptTimeoutMs),
     key_limit: settings.keyLimit,
+    hold_key: settings.holdKey,
     rate_limit: settings.rateLimit,
     overtake_limit: settings.overtakeLimit,
     task_keep: settings.taskKeepMs === 0 ? -1 : settings.taskKeepMs && Math.ceil(settings.taskKeepMs / 1000),
@@ -88,6 +91,7 @@ export function mailboxInfo(fields: Fields): MailboxInfo {
     groupKeepMs: (fields.group_keep ?? 0) * 1000,
     agent: fields.agent ?? "",
     keyLimit: fields.key_limit ?? 0,
+    holdKey: fields.hold_key ?? false,
     rateLimit: fields.rate_limit ?? 0,
     overtakeLimit: fields.overtake_limit ?? 0,
     attemptTimeoutMs: fromSeconds(fields.attempt_timeout),

@@ -316,6 +316,7 @@ export interface MailboxInfo {
   agent: string;
   /** This and the following fields are as in `MailboxSettings`. */
   keyLimit: number;
+  holdKey: boolean;
   rateLimit: number;
   overtakeLimit: number;
   /** 0 is the default. */

@@ -60,7 +60,9 @@ export interface TaskStatus {
   hasEnded: boolean;
   /** The number of the latest event. */
   generation: number;
+  /** Counts all runs, also those after a wait. */
   attempt: number;
+  failedAttempts: number;
   createdMs: number;
   updatedMs: number;
   /** 0: none. */
@@ -72,6 +74,15 @@ export interface TaskStatus {
   /** Why the task waits: a sentence, and a code such as `no_worker`. Both are empty if it runs or has ended. */
   waiting: string;
   waitingCode: string;
+  /** As the caller has submitted them. */
+  msgId: string;
+  tags: string[];
+  /** The steps that have been running for more than a second. */
+  running: string[];
+  /** In lists: the start of the input. */
+  inputPreview: string;
+  /** Of an ended task: signals that it has accepted, and that its function has not read. */
+  unreadSignals: { number: number; name: string; timeMs: number }[];
   /** Present if the task was sent to a Capability: why this agent has it. */
   routing?: Routing;
   /** Present if the task or its subtasks have called language models. */
@@ -474,18 +485,23 @@ export class Task {
    */
   async answer(payload: Payload, { question: given, ...options }: CallOptions & { question?: string } = {}): Promise<boolean> {
     if (!this.#seal) checkSealOptions(options);
-    const { state, generation } = await this.#get({ limit: 0 }, options);
+    const { state, generation, question_id: openSince } = await this.#get({ limit: 0 }, options);
     let id = given || this.#subtaskQuestion;
-    if (!id && state === "working" && !this.#knowsOwnQuestion) id = await this.#onlyQuestionOfSubtask(options);
+    if (!id && state === "working" && !openSince && !this.#knowsOwnQuestion) id = await this.#onlyQuestionOfSubtask(options);
     if (id && !OWN_QUESTION.test(id)) {
       if (this.#seal) throw invalidRequest("the caller of a sealed task can answer only the questions of this task");
       return isAccepted(this.#change("TASK.ANSWER", { id, answer: payload ?? null }, options));
     }
-    if (!isAsking(state) || (id ? Number(id.slice(1)) : this.#lastEvent || generation) !== generation) return false;
+    const seen = id ? Number(id.slice(1)) : this.#lastEvent || generation;
+    if (openSince && seen >= openSince) return this.#postAnswer(payload, openSince, options); // other branches may have continued
+    if (!isAsking(state) || seen !== generation) return false;
     let question = this.#question;
     if (this.#lastEvent !== generation)
       question = (await this.#get({ after: generation - 1, limit: 1 }, options)).events?.[0]?.event;
-    const head = await this.#answerHead(question);
+    return this.#postAnswer(payload, generation, options, await this.#answerHead(question));
+  }
+
+  #postAnswer(payload: Payload, generation: number, options: CallOptions, head?: Head): Promise<boolean> {
     const headers = { "mq9-task": this.#task, "mq9-if-generation": String(generation) };
     return isAccepted(this.client.post(this.#address, payload, { ...options, sealFor: this.#seal?.agent }, headers, head));
   }
@@ -506,25 +522,33 @@ export class Task {
    * Signals with the same `msgId` count once. Returns false if the task has ended.
    */
   async signal(name: string, value?: unknown, options: CallOptions & { msgId?: string } = {}): Promise<boolean> {
-    checkName(name, "signal");
-    const fields = { name: this.#storedName(name), value: jsonCopy(value === undefined ? true : value, "value") };
+    const fields = await signalFields(this.client, { name, value }, this.#seal);
     await this.#get({ limit: 0 }, options); // finds the current address
-    if (this.#seal) {
-      const head = newHead("signal", this.#seal.address, newId(), this.#seal.id);
-      fields.value = await this.client.sealer.sealValue(this.#seal.agent, head, encodeJson(fields, "value"));
-    }
     return isAccepted(this.#change("TASK.SIGNAL", fields, options, options.msgId));
   }
 
   /**
    * Run a task again under its id, if it has ended without a result. Throws TaskChanged if it is open, and TaskEnded.
    *
-   * The task keeps its steps. With `fromStep`, it forgets the first one with this name and all later ones; with "", all.
+   * The task keeps its steps. With `fromStep`, it forgets the first one with this name or number and all later ones; with "", all.
    */
-  async retry({ fromStep, ...options }: CallOptions & { fromStep?: string } = {}): Promise<void> {
+  async retry({ fromStep, ...options }: CallOptions & { fromStep?: string | number } = {}): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.#change("TASK.RETRY", { from_step: fromStep && this.#storedName(fromStep) }, options);
+    const isName = fromStep && typeof fromStep === "string";
+    await this.#change("TASK.RETRY", { from_step: isName ? this.#storedName(fromStep) : fromStep }, options);
     this.#lastEvent = 0;
+  }
+
+  /** Let all worker versions try a paused task again. Returns false if it was not paused. */
+  async resume(options: CallOptions = {}): Promise<boolean> {
+    await this.#get({ limit: 0 }, options); // finds the current address
+    return Boolean((await this.#change("TASK.RESUME", {}, options)).resumed);
+  }
+
+  /** Delete an ended task with its subtasks, steps, files, dead letter and copies in its session. */
+  async delete(options: CallOptions = {}): Promise<void> {
+    await this.#get({ limit: 0 }, options); // finds the current address
+    await this.#change("TASK.DELETE", {}, options);
   }
 
   /**
@@ -595,6 +619,19 @@ export class Task {
 export function submitted(client: CommandClient, address: string, reply: Fields, sealFor?: string): Task {
   if (typeof sealFor !== "string") return new Task(client, `${publicAddress(reply.mail_address || address)}/${reply.task}`);
   return new Task(client, `${publicAddress(address)}/${reply.task}.${client.sealer.recipient(sealFor).id}.${reply.sealed_id}`);
+}
+
+/** A signal as the broker gets it. */
+export async function signalFields(
+  client: CommandClient,
+  { name, value = true }: { name: string; value: unknown },
+  seal?: TaskSeal,
+): Promise<Fields> {
+  checkName(name, "signal");
+  const fields = { name: storedName(seal?.id ?? "", name), value: jsonCopy(value, "value") };
+  if (!seal) return fields;
+  const head = newHead("signal", seal.address, newId(), seal.id);
+  return { ...fields, value: await client.sealer.sealValue(seal.agent, head, encodeJson(fields, "value")) };
 }
 
 async function isAccepted(answer: Promise<unknown>): Promise<boolean> {
@@ -690,6 +727,12 @@ export function taskStatus(id: string, fields: Fields): TaskStatus {
     session: fields.session ?? "",
     waiting: fields.waiting?.text ?? "",
     waitingCode: fields.waiting?.code ?? "",
+    failedAttempts: fields.failed_attempts ?? 0,
+    msgId: fields.msg_id ?? "",
+    tags: fields.tags ?? [],
+    running: fields.running ?? [],
+    inputPreview: fields.input_preview ?? "",
+    unreadSignals: (fields.unread_signals ?? []).map(({ number, name, time_ms: timeMs }: Fields) => ({ number, name, timeMs })),
     result: fields.result ?? null,
     ...usageIn(fields),
     ...(fields.routing ? { routing: routingFrom(fields.routing) } : {}),
