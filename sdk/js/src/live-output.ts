@@ -9,6 +9,7 @@
 
 import type { CommandClient } from "./commands.js";
 import { DeliveryLost, RequestError, TaskEnded, UnavailableError } from "./errors.js";
+import { forRequest } from "./labels.js";
 import type { Lease } from "./leases.js";
 import { Closed, Event, TIMER_MAX_MS } from "./retry.js";
 import { type Head, newHead, newId, sealedValueBytes, type TaskSeal } from "./sealing.js";
@@ -23,8 +24,14 @@ const encoder = new TextEncoder();
 
 interface Unsent {
   json: string;
+  label?: string;
   /** In a request: a sealed part is larger than its JSON. */
   sizeBytes: number;
+}
+
+interface Content {
+  parts: unknown[];
+  labels?: unknown[];
 }
 
 /** Sends the parts of one attempt in their order. */
@@ -50,10 +57,10 @@ export class PartSender {
     this.#idle.set();
   }
 
-  /** Send a part. Throws PAYLOAD_TOO_LARGE. */
-  add(json: string): void {
-    const jsonBytes = encoder.encode(json).length;
-    const sizeBytes = this.seal ? sealedValueBytes(partHead(this.seal), jsonBytes) : jsonBytes;
+  /** Send a part, which is the result of `withLabel`. Throws PAYLOAD_TOO_LARGE. */
+  add(part: string): void {
+    const { json, label } = forRequest(part);
+    const sizeBytes = this.#sentBytes(json) + (label ? this.#sentBytes(label) : 0);
     if (sizeBytes > PART_BYTES_MAX) {
       throw new RequestError(
         "PAYLOAD_TOO_LARGE",
@@ -61,13 +68,18 @@ export class PartSender {
       );
     }
     if (this.#isClosed) return;
-    this.#unsent.set(this.#number + this.#unsent.size, { json, sizeBytes });
+    this.#unsent.set(this.#number + this.#unsent.size, { json, label, sizeBytes });
     this.#unsentBytes += sizeBytes;
     while (this.#unsentBytes > UNSENT_BYTES_MAX) {
       this.#takeOldest();
       this.#warn("the function emits them faster than the broker takes them");
     }
     this.#start();
+  }
+
+  #sentBytes(json: string): number {
+    const jsonBytes = encoder.encode(json).length;
+    return this.seal ? sealedValueBytes(partHead(this.seal), jsonBytes) : jsonBytes;
   }
 
   /** Make all earlier parts void. */
@@ -106,7 +118,7 @@ export class PartSender {
       const numbers = { number: this.#number, first: this.#first };
       this.#isRestartUnsent = false;
       try {
-        await this.#send(numbers, await Promise.all(this.#takeBatch().map((part) => this.#valueOf(part))));
+        await this.#send(numbers, await this.#contentOf(this.#takeBatch()));
       } catch (failure) {
         this.#warn(failure); // the next parts may be accepted
       }
@@ -133,12 +145,18 @@ export class PartSender {
     return part;
   }
 
-  async #valueOf({ json }: Unsent): Promise<unknown> {
+  async #contentOf(batch: Unsent[]): Promise<Content> {
+    const parts = await Promise.all(batch.map(({ json }) => this.#valueOf(json)));
+    if (!batch.some(({ label }) => label)) return { parts };
+    return { parts, labels: await Promise.all(batch.map(({ label }) => (label ? this.#valueOf(label) : null))) };
+  }
+
+  async #valueOf(json: string): Promise<unknown> {
     return this.seal ? this.client.sealer.sealValue(this.seal.agent, partHead(this.seal), json) : parseJson(json);
   }
 
   /** Send one request. Repeat it while the function runs and no broker is available: the broker ignores known numbers. */
-  async #send(numbers: { number: number; first?: number }, parts: unknown[]): Promise<void> {
+  async #send(numbers: { number: number; first?: number }, content: Content): Promise<void> {
     if (this.#isClosed) return;
     this.#closing ??= new AbortController();
     const { signal } = this.#closing;
@@ -147,7 +165,7 @@ export class PartSender {
         await this.client.command(
           "TASK.EMIT",
           [lease.mailAddress, this.task],
-          { fence: lease.fence, ...numbers, parts },
+          { fence: lease.fence, ...numbers, ...content },
           { signal },
         );
         return;

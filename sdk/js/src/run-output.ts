@@ -5,14 +5,20 @@
  * live-output.ts sends them.
  */
 
+import { joinedTokens } from "./labels.js";
 import { type PartSender, UNSENT_BYTES_MAX } from "./live-output.js";
 import { Json } from "./values.js";
 
 const KEPT_PARTS_MAX = 65_536; // the broker joins no more than these
+const KEPT_CHARS_MAX = 8 * UNSENT_BYTES_MAX; // most of it is labels, and joined tokens share theirs
 
 interface Emitted {
   json: string;
   isVoid: boolean;
+}
+
+function joined(parts: Emitted[]): string[] {
+  return joinedTokens(parts.filter((part) => !part.isVoid).map((part) => part.json));
 }
 
 export class Source {
@@ -20,7 +26,7 @@ export class Source {
 
   /** Those that are not void. */
   parts(): Json[] {
-    return this.emitted.filter((part) => !part.isVoid).map((part) => new Json(part.json));
+    return joined(this.emitted).map((json) => new Json(json));
   }
 }
 
@@ -38,7 +44,7 @@ export class RunOutput {
     for (const source of sources) source?.emitted.push(part);
     this.#kept.set(this.#oldest + this.#kept.size, part);
     this.#keptChars += json.length;
-    while (this.#keptChars > UNSENT_BYTES_MAX || this.#kept.size > KEPT_PARTS_MAX) {
+    while (this.#keptChars > KEPT_CHARS_MAX || this.#kept.size > KEPT_PARTS_MAX) {
       this.#keptChars -= (this.#kept.get(this.#oldest) as Emitted).json.length;
       this.#kept.delete(this.#oldest++);
     }
@@ -50,6 +56,6 @@ export class RunOutput {
     if (!parts.length) return;
     for (const part of parts) part.isVoid = true;
     this.sender.restart();
-    for (const part of this.#kept.values()) if (!part.isVoid) this.sender.add(part.json);
+    for (const json of joined([...this.#kept.values()])) this.sender.add(json);
   }
 }
