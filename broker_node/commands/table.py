@@ -50,6 +50,7 @@ from broker_node.commands.handlers import (
     task_get,
     task_list,
     task_move,
+    task_resume,
     task_retry,
     task_signal,
     task_signals,
@@ -114,6 +115,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         task_signals.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True, is_long_poll=True
     ),
     (b"TASK", b"RETRY"): Command(task_retry.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID),
+    (b"TASK", b"RESUME"): Command(task_resume.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
     (b"TASK", b"MOVE"): Command(task_move.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
     (b"TASK", b"LIST"): Command(task_list.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),
     (b"TASK", b"FIND"): Command(task_find.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),

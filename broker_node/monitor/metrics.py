@@ -190,6 +190,7 @@ class BrokerCollector(Collector):
             "mq9_messages_ready", "Messages that wait for a group; at most 10,000 of each group count.", backlog.ready
         )
         yield GaugeMetricFamily("mq9_messages_leased", "Messages that clients of groups process now.", backlog.leased)
+        yield GaugeMetricFamily("mq9_tasks_paused", "Tasks whose replay does not match their journal.", backlog.paused)
         yield GaugeMetricFamily(
             "mq9_oldest_message_age_seconds", "Age of the oldest message that a group has not acknowledged.", age_ms / 1000
         )

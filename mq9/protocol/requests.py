@@ -83,6 +83,8 @@ class FetchConfig(msgspec.Struct):
     fence: bool | None = None  # mq9 extension: return a fencing token with each message
     window: int | None = None  # mq9 extension: the request stays open for so many unacknowledged messages; 0: end it
     worker: str | None = None  # mq9 extension: the name of the client in the attempts of tasks
+    version: str | None = None  # mq9 extension: of the worker's code
+    journal: int | None = None  # mq9 extension: the journal format that the worker reads and writes
     lasting: bool | None = None  # mq9 extension: the lease continues without a connection until it expires
 
 
@@ -183,6 +185,7 @@ class StepItem(msgspec.Struct, gc=False):
     at_ms: int | None = None
     model: str | None = None
     usage: StepUsage | None = None
+    order: msgspec.Raw = msgspec.Raw()
 
 
 class WaitRequest(msgspec.Struct):
@@ -193,6 +196,22 @@ class WaitRequest(msgspec.Struct):
     signals: list[str] | None = None
     signals_after: Count | None = None
     name: str | None = None
+
+
+class PauseRequest(msgspec.Struct):
+    """`pause` of TASK.UPDATE."""
+
+    reason: str
+    expected: str | None = None
+    actual: str | None = None
+
+
+class FreeRequest(msgspec.Struct):
+    """`free` of TASK.UPDATE."""
+
+    steps: list[tuple[int, int]] | None = None
+    signals: list[int] | None = None
+    children: list[str] | None = None
 
 
 class TaskUpdateRequest(msgspec.Struct):
@@ -209,6 +228,10 @@ class TaskUpdateRequest(msgspec.Struct):
     ask: AskRequest | None = None
     steps: list[StepItem] | None = None
     wait: WaitRequest | None = None
+    pause: PauseRequest | None = None
+    free: FreeRequest | None = None
+    question_key: str | None = None
+    stopping: bool | None = None
     traceback: str | None = None
     sends: list[SendItem] | None = None
     ack_wait_ms: int | None = None

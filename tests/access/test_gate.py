@@ -58,6 +58,7 @@ GRANTS: Final = {
     "TASK.SIGNAL": "send ADDRESS",
     "TASK.SIGNALS": "send or receive ADDRESS",
     "TASK.RETRY": "send ADDRESS",
+    "TASK.RESUME": "send ADDRESS",
     "TASK.EMIT": "receive ADDRESS",
     "TASK.STREAM": "send or receive ADDRESS",
     "TASK.LIST": "receive ADDRESS",

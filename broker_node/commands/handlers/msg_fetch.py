@@ -10,8 +10,10 @@ from broker_node.commands.handlers.msg_ack import lease_ms
 from broker_node.commands.request import Request
 from broker_node.commands.windows import check_windows, end_window, open_window
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery import NO_RELEASE, Release
 from broker_node.mailbox.reading.group_store import EARLIEST, FROM_ID, FROM_TIME, LATEST, FetchParams
 from broker_node.mailbox.reading.repeated_fetches import request_key
+from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import DISCONNECTED
 from mq9 import limits
@@ -115,7 +117,17 @@ def _params(partition: Partition, request: Request, body: FetchRequest, mailbox:
         presence=request.client.presence if group else DISCONNECTED,
         worker=(config.worker or "")[: limits.WORKER_NAME_CHARS_MAX],
         is_lasting=config.lasting is True,
+        release=_release(config),
     )
+
+
+def _release(config: FetchConfig) -> Release:
+    if config.journal is None and config.version is None:
+        return NO_RELEASE
+    version = config.version or ""
+    if len(version) > limits.WORKER_NAME_CHARS_MAX:
+        raise error("INVALID_REQUEST", reason=f"version is longer than {limits.WORKER_NAME_CHARS_MAX} characters")
+    return Release(version, bounded("journal", config.journal, 0, 0, JOURNAL_FORMAT))
 
 
 def _deliver(body: FetchRequest) -> tuple[str, int]:

@@ -47,9 +47,9 @@ def handle(request: Request) -> None:
     if node is None:
         raise error("INVALID_REQUEST", reason="the task has no question with this id")
     # No task has the generation 0. So for a question that is not open, only a repeated request succeeds.
-    is_open = node_id in open_questions(task.head) and generation in (None, node.generation)
+    is_open = node_id in open_questions(task.head) and generation in (None, node.asked_at)
     name = blake2b(node.task + request_id, digest_size=12).hexdigest().encode() if request_id else new_secret()
-    header = _HEADER % (node.task, node.generation if is_open else 0, name.translate(_NO_DIGITS))
+    header = _HEADER % (node.task, node.asked_at if is_open else 0, name.translate(_NO_DIGITS))
     payload = msgspec.json.encode(body.answer)
     for address in dict.fromkeys((mailbox.address, node.address)):
         offer = Offer(_ORIGIN, mailbox, address, header, b"", payload, author=request.author, request=request)

@@ -15,6 +15,7 @@ from broker_node.commands.visibility import visible_routing
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.crowding import has_backlog, is_blocked
 from broker_node.mailbox.reports.open_questions import oldest_questions, questions_mark
+from broker_node.mailbox.reports.unread_signals import unread_signals
 from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
@@ -119,9 +120,13 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
             break  # the client gets the rest with `after`
     nodes = head.family.descendants if body.queue and head.family is not None else 0
     yield len(found) + nodes + len(fields.get("questions", ()))
+    wants_signals = body.details or (body.why and head.has_ended)
+    if wants_signals and head.log is not None and head.log.signals:
+        unread = yield from unread_signals(store, mailbox, task, request.partition.clock)
+        fields |= {"unread_signals": unread} if unread else {}
     if body.fence:
         request.partition.tasks.check_fence(mailbox, task, parse_fence(body.fence))
-        fields |= _snapshot(request.partition, mailbox, task, reads_objects=bool(body.objects))
+        fields |= snapshot_fields(request.partition, mailbox, task, reads_objects=bool(body.objects))
         head = store.get_durable(mailbox, task)
         fields |= _counts(head)
         if not head.has_new_keys:
@@ -188,7 +193,7 @@ def _can_store(partition: Partition, mailbox: Mailbox) -> bool:
     return has_space and not (mailboxes.storage_failure or partition.has_moved())
 
 
-def _snapshot(partition: Partition, mailbox: Mailbox, task: bytes, *, reads_objects: bool) -> dict[str, Any]:
+def snapshot_fields(partition: Partition, mailbox: Mailbox, task: bytes, *, reads_objects: bool) -> dict[str, Any]:
     """The fields for the worker. One that reads no objects, for example of an earlier release, gets the content."""
     objects = partition.mailboxes.large_objects
     snapshot = TaskStore.read_json(mailbox, task, TaskRow.SNAPSHOT)
@@ -235,6 +240,10 @@ def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
     }
     if head.reason:
         fields["reason"] = head.reason
+    if head.failed_attempts:
+        fields["failed_attempts"] = head.failed_attempts
+    if head.keyed_question is not None and head.question_id:
+        fields["question_id"] = head.question_id
     if head.opening.session:
         fields["session"] = head.opening.session.decode("utf-8", "replace")
     if head.deadline_ms:

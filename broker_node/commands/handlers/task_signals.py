@@ -62,7 +62,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
     for number, signal in found:
         value = {"value": msgspec.Raw(signal.value)} if is_receiver else {}
         signals.append({"number": number, "name": signal.name, **value, "time_ms": shown_ms(clock, signal.time_ms)})
-    last = found[-1][0] if found else after
+    last = found[-1][0] if found else max(after, log.signals)  # the latest ones may be freed
     more = {"more": True} if found and last < log.signals else {}
     request.respond(success(signals=signals, next=last, now_ms=shown_ms(clock, clock.wall_ms()), **more))
     yield len(found) + sum([len(signal.value) for _, signal in found]) // SCAN_ROW_BYTES

@@ -8,12 +8,13 @@ from typing import Final
 import msgspec
 
 from broker_node.base.scans import Scan
+from broker_node.commands.handlers.task_get import snapshot_fields
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.step_log import NUMBER_MAX
+from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT, NUMBER_MAX
 from broker_node.mailbox.tasks.steps import read_steps, shown_steps
 from mq9.clock import shown_ms
-from mq9.features import STEPS
+from mq9.features import JOURNALS, STEPS
 from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
@@ -25,6 +26,7 @@ class TaskStepsRequest(msgspec.Struct):
     after: int | None = None
     limit: int | None = None
     values: bool | None = None
+    snapshot: bool | None = None
 
 
 _decoder: Final = msgspec.json.Decoder(TaskStepsRequest)
@@ -47,6 +49,10 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskStepsReque
     rows, following = read_steps(mailbox, log, after, limit)
     steps = shown_steps(rows, clock, has_values=bool(body.values) and request.is_receiver(mailbox))
     fields = {"count": log.count, "now_ms": shown_ms(clock, clock.wall_ms()), "round": log.round, "retried_at": log.retried_at}
+    if request.partition.feature_level >= JOURNALS:
+        fields["journal"] = JOURNAL_FORMAT
+    if body.snapshot and request.is_receiver(mailbox):
+        fields |= snapshot_fields(request.partition, mailbox, task, reads_objects=True)
     if following:
         fields["next"] = following
     request.respond(success(steps=msgspec.Raw(steps), **fields))

@@ -12,14 +12,16 @@ from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.attempt_log import short_traceback
+from broker_node.mailbox.tasks.freeing import parse_free
 from broker_node.mailbox.tasks.questions import parse_ask
+from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT
 from broker_node.mailbox.tasks.steps import parse_step
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
-from broker_node.mailbox.tasks.wait_terms import parse_wait
+from broker_node.mailbox.tasks.wait_terms import Pause, check_name, parse_wait
 from broker_node.storage.object_rows import Link
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
-from mq9.features import STEPS, SUBTASKS
+from mq9.features import JOURNALS, STEPS, SUBTASKS
 from mq9.limits import STEPS_MAX, TASK_EVENT_BYTES_MAX
 from mq9.protocol.options import is_task_id
 from mq9.protocol.reason import short_reason
@@ -39,10 +41,22 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason="the id of a task has 1 to 64 letters, digits, '-' and '_'")
     mailbox = request.mailbox()
     partition.check_tasks()
-    if request.header and may_name_files(request.header):
+    if body.stopping is not None:
+        _hold_cleanup(request, body, mailbox, task)
+    elif request.header and may_name_files(request.header):
         find_result_files(request, mailbox, task, bytes(body.result), partial(_commit, request, body, mailbox, task))
     else:
         _commit(request, body, mailbox, task, (), ())
+
+
+def _hold_cleanup(request: Request, body: TaskUpdateRequest, mailbox: Mailbox, task: bytes) -> None:
+    tasks, fence = request.partition.tasks, parse_fence(body.fence)
+    if not fence:
+        raise error("INVALID_REQUEST", reason="stopping needs the fence of a worker")
+    ended = tasks.get(mailbox, task)
+    with mailbox.backend.commit.atomic():
+        tasks.cleanups.hold(mailbox, ended, fence, is_stopping=bool(body.stopping))
+        mailbox.after_ack_commit(request.finish)
 
 
 def _link_of(request: Request, mailbox: Mailbox, task: bytes, update: TaskUpdate) -> tuple[Link | None, bytes]:
@@ -76,12 +90,14 @@ def _commit(
         update.traceback = screen_reason(request, mailbox, short_traceback(body.traceback))
     if body.steps is not None or body.wait is not None:
         _add_steps_and_wait(request, body, update)
+    if (body.pause or body.free or body.question_key) and partition.feature_level >= JOURNALS:
+        _add_journal_fields(request, body, mailbox, update)
     update.link, beginning = _link_of(request, mailbox, task, update)
     if request.broker.access.checks is not None:
         screen_with_files(request, mailbox, update, beginning, beginnings)
         _screen(request, mailbox, update)
     change = partial(partition.tasks.stage_update, mailbox, task, update)
-    reply = _reply_with_steps if update.steps or update.wait else reply_with_state
+    reply = _reply_with_steps if update.steps or update.wait or update.pause or update.free else reply_with_state
     commit_with_sends(request, mailbox, body.sends, change, partial(reply, request, mailbox, task))
 
 
@@ -98,6 +114,24 @@ def _add_steps_and_wait(request: Request, body: TaskUpdateRequest, update: TaskU
     if update.state in ENDED:
         raise error("INVALID_REQUEST", reason=f"a task cannot wait in the state {update.state}")
     update.wait, update.signals_after = parse_wait(body.wait, clock), body.wait.signals_after or 0
+
+
+def _add_journal_fields(request: Request, body: TaskUpdateRequest, mailbox: Mailbox, update: TaskUpdate) -> None:
+    if not update.fence:
+        raise error("INVALID_REQUEST", reason="pause, free and question_key need the fence of a worker")
+    if body.question_key and update.state in ASKING:
+        check_name(body.question_key, "question_key")
+        update.question_key = body.question_key
+    if body.free is not None:
+        if not update.snapshot or update.state in ENDED:
+            raise error("INVALID_REQUEST", reason="free needs a snapshot, and a task that continues")
+        update.free = parse_free(body.free)
+    if body.pause is not None:
+        if update.state or update.wait:
+            raise error("INVALID_REQUEST", reason="pause excludes state and wait")
+        texts = (body.pause.reason, body.pause.expected or "", body.pause.actual or "")
+        update.pause = Pause(*[screen_reason(request, mailbox, short_reason(text)) for text in texts])
+        update.reason = f"paused: {update.pause.reason}"
 
 
 def _screen(request: Request, mailbox: Mailbox, update: TaskUpdate) -> None:
@@ -158,4 +192,6 @@ def _reply_with_steps(request: Request, mailbox: Mailbox, task: bytes, tasks: li
         return
     clock = request.partition.clock
     fields = {"last_step": head.log.last, "now_ms": shown_ms(clock, clock.wall_ms())} | ({"tasks": tasks} if tasks else {})
+    if request.partition.feature_level >= JOURNALS:
+        fields["journal"] = JOURNAL_FORMAT
     request.respond(success(state=head.state, generation=head.generation, **fields))

@@ -14,6 +14,7 @@ from mq9.protocol.attempts import ATTEMPT_HEADERS, NO_ATTEMPTS, Attempts, parse_
 from mq9.protocol.headers import has, lines, values, with_lines, without
 from mq9.protocol.message import Fetched
 
+OVERDUE: Final = "the attempt took longer than"
 _LIMITS: Final = tuple(name.decode() for name in sorted(ATTEMPT_HEADERS))
 _find_limit: Final = lines(*_LIMITS).search
 _find_timeout: Final = lines("mq9-attempt-timeout").search
@@ -86,7 +87,7 @@ def overdue_reason(group: Group, msg_id: int) -> str:
     """Why the latest attempt has failed, which had a time limit."""
     limits = group.stored[msg_id].limits
     assert limits is not None
-    return f"the attempt took longer than {_seconds(limits.timeout_ms)} s"
+    return f"{OVERDUE} {_seconds(limits.timeout_ms)} s"
 
 
 def _smaller(first: int, second: int) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -59,6 +59,16 @@ class StoredDelivery(msgspec.Struct, array_like=True):
     is_ahead: bool = False  # the message of a task has passed others: see continued.py
 
 
+class Release(NamedTuple):
+    """What a worker says about its code."""
+
+    version: str = ""
+    journal: int = 0  # the format that it reads and writes
+
+
+NO_RELEASE: Final = Release()
+
+
 class Lease(msgspec.Struct, eq=False, weakref=True):
     """The messages that one FETCH returned to one connection."""
 
@@ -79,6 +89,7 @@ class Lease(msgspec.Struct, eq=False, weakref=True):
     lasting: StoredLease | None = None  # only its client can end it early; see leases.py
     reply_to: bytes = b""  # of its FETCH. An ordinary lease gets its `request` only for a hand-over, because that takes time
     worker: str = ""  # the name of its client, for the attempts of tasks
+    release: Release = NO_RELEASE
 
 
 def ranges_of(deliveries: Iterable[Delivery]) -> list[tuple[int, int, int]]:

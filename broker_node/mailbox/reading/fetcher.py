@@ -185,7 +185,7 @@ class Fetcher:
             self._search(poll)
             return True
         self._on_found(group, poll, batch)
-        return bool(batch.messages) or not batch.room or params.tiers != ALL_TIERS
+        return bool(batch.messages or group.reserved) or not batch.room or params.tiers != ALL_TIERS
 
     def _on_found(self, group: Group, poll: LongPoll, batch: FetchBatch) -> None:
         """An attempt has ended: reply with its messages. If there are none, the request waits."""

@@ -86,6 +86,7 @@ from broker_node.mailbox.reading.delivery import (
     StoredDelivery,
     ranges_of,
 )
+from broker_node.mailbox.reading.reserved import Reserved, Terms
 from mq9.errors import error
 from mq9.protocol.message import Fetched
 
@@ -187,8 +188,8 @@ class Group:
 
     __slots__ = (
         "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "group_id", "is_loaded", "is_start_durable", "leases",
-        "name", "pace", "paced_ms", "pauses", "read_id", "read_returned", "reader", "returned", "saved_ms", "stored", "tiers",
-        "used_ms",
+        "name", "pace", "paced_ms", "pauses", "read_id", "read_returned", "reader", "reserved", "returned", "saved_ms",
+        "stored", "tiers", "used_ms",
     )  # fmt: skip
 
     def __init__(self, name: str, group_id: int, floors: tuple[int, ...], maybe_delivered: tuple[int, ...] = ()) -> None:
@@ -198,6 +199,7 @@ class Group:
         self.is_loaded = False  # from the store: an earlier leader may have used the group
         self.fair: Fairness | None = None  # with fair keys or limits
         self.pace: Pace | None = None  # with `rate_limit`
+        self.reserved: Reserved | None = None  # with tasks that only some workers may get
         self.paced_ms = 0  # see GroupRow
         self.tiers = [TierCursor(floor, msg_id) for floor, msg_id in zip_longest(floors, maybe_delivered, fillvalue=0)]
         self._by_id: dict[int, Delivery] = {}  # the unacknowledged deliveries
@@ -411,6 +413,20 @@ class Group:
             if delivery.state == DELAYED:
                 self.make_ready(delivery)
 
+    def reserve(self, delivery: Delivery, terms: Terms) -> None:
+        """Let a DELAYED delivery wait for a worker that meets the terms."""
+        self.reserved = self.reserved or Reserved()
+        self.reserved.add(delivery, terms)
+
+    def is_reserved(self, msg_id: int) -> bool:
+        return self.reserved is not None and msg_id in self.reserved
+
+    def unreserve(self, deliveries: list[Delivery]) -> None:
+        """Make reserved deliveries READY."""
+        assert self.reserved is not None
+        self.reserved.discard([each.msg_id for each in deliveries])
+        self.end_delay(deliveries)
+
     def _release(self, delivery: Delivery) -> None:
         """Remove the delivery from its lease or from the claimed ones. The caller sets its new state."""
         if delivery.state == CLAIMED:
@@ -529,8 +545,8 @@ class Group:
             needs_ranges |= msg_id > self.tiers[tier].floor
         if needs_ranges:
             self._add_ranges(deliveries, changes)
-        if self.fair is not None:
-            self.fair.on_ended([delivery.msg_id for delivery in deliveries])
+        if self.fair is not None or self.reserved:
+            self.on_ended([delivery.msg_id for delivery in deliveries])
         return changes
 
     def _add_ranges(self, deliveries: list[Delivery], changes: AckChanges) -> None:
@@ -569,7 +585,9 @@ class Group:
         return changes
 
     def on_ended(self, msg_ids: list[int]) -> None:
-        """These messages do not count for `key_limit` any more."""
+        """These messages do not count for `key_limit` any more, and need no worker."""
+        if self.reserved:
+            self.reserved.discard(msg_ids)
         if self.fair is not None:
             self.fair.on_ended(msg_ids)
 
@@ -618,7 +636,7 @@ class Group:
 
     def has_read(self, msg_id: int) -> bool:
         """Whether it is certain that the next FETCH finds no message up to this id."""
-        return self.read_id >= msg_id and self.read_returned == self.returned
+        return self.read_id >= msg_id and self.read_returned == self.returned and not self.reserved
 
     def has_reached(self, tier: int, msg_id: int) -> bool:
         """Whether the group has a delivery for a message, or has acknowledged it."""

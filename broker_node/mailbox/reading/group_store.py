@@ -14,6 +14,7 @@ import msgspec
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import GROUP_ROW_BYTES, ConnectionId, GroupRow, Mailbox, StorageBackend
+from broker_node.mailbox.reading.delivery import NO_RELEASE, Release
 from broker_node.mailbox.reading.group import AckChanges, Group
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.registry.clients import DISCONNECTED, Presence
@@ -74,6 +75,7 @@ class FetchParams(NamedTuple):
     worker: str = ""  # the name that the client has given itself
     is_lasting: bool = False  # with `fence`: the lease does not depend on a connection
     shares: bool = False  # it leaves equal parts of the messages to other such requests that wait
+    release: Release = NO_RELEASE
 
 
 class GroupSummary(msgspec.Struct):

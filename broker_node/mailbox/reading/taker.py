@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final, Protocol
 
 from broker_node.base.loops import read_messages
@@ -65,10 +66,15 @@ class Taker:
     def take(self, mailbox: Mailbox, group: Group, params: FetchParams, examined: list[int] | None = None) -> FetchBatch:
         """By tier, returned messages and continued tasks before new ones, by id. `examined`: see `LongPoll`."""
         lease = Lease(params.owner, params.fence, worker=params.worker or params.account)
+        lease.length_ms, lease.release = params.lease_ms, params.release
         batch = FetchBatch(params, lease, self.mailboxes.clock.wall_ms())
         if params.is_lasting:
             lease.lasting = StoredLease(batch.now_ms + params.lease_ms, params.fence)
         self.groups.on_used(mailbox, group, batch.now_ms)
+        if group.reserved:
+            reserved = group.reserved.open_to(lease.worker, params.release)
+            wanted = (each for each in reserved if self._is_wanted(mailbox, each, batch))
+            group.unreserve(list(islice(wanted, batch.limit)))
         if mailbox.hints.continued_id != 0 and not params.tags:
             reach_continued(mailbox, group, batch)
         if mailbox.definition.rate_limit or mailbox.definition.overtake_limit or last_fair_ids(mailbox):
@@ -79,6 +85,11 @@ class Taker:
         if has_read_all and not has_filter and group.unacked_count < UNACKED_PER_GROUP_MAX:
             group.on_read(mailbox.visible_id)  # until the next message, a FETCH needs no search
         return batch
+
+    def _is_wanted(self, mailbox: Mailbox, delivery: Delivery, batch: FetchBatch) -> bool:
+        """False if the message lacks a tag of the request."""
+        message = self.reader.read(mailbox, delivery.tier, delivery.msg_id, batch.now_ms) if batch.params.tags else None
+        return message is None or has_tags(message, batch.params.tags)
 
     def _take_tiers(self, mailbox: Mailbox, group: Group, batch: FetchBatch, examined: list[int] | None) -> bool:
         """Returns whether it has reached the end of the last tier."""
@@ -175,7 +186,8 @@ class Taker:
             found = self.events.on_task_reached(mailbox, group, delivery, message, batch.lease)
             if found is None:
                 batch.rows_skipped += 1
-                group.on_ended([delivery.msg_id])  # an earlier message of its task may need its place
+                if not group.is_reserved(delivery.msg_id):
+                    group.on_ended([delivery.msg_id])  # an earlier message of its task may need its place
                 return
             message = found
             batch.needs_commit = True

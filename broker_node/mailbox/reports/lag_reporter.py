@@ -29,6 +29,7 @@ from broker_node.mailbox.reports.fullness import ALERT_PERCENT, Fullness, QuotaN
 from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
 from broker_node.mailbox.tasks.task_store import TaskHead
+from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.archive import ArchiveReader
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
@@ -66,7 +67,7 @@ MAILBOXES_MAX: Final = 1000  # with dead letters, or with tasks that wait for an
 LISTED_MAILBOXES_MAX: Final = 100  # in each list of /backlogz
 ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")  # fields that the broker sets
 # How the fields of several brokers combine.
-_SUMS: Final = ("lag", "leased", "tasks", "questions", *ACTIVITY)
+_SUMS: Final = ("lag", "leased", "tasks", "questions", "paused", *ACTIVITY)
 _BY_MAILBOX: Final = (
     "asking",
     "dead_letters",
@@ -117,6 +118,7 @@ class Backlog(msgspec.Struct):
     oldest_ms: int = 0  # when the oldest message was created that is not acknowledged; 0: there is none
     tasks: int = 0  # that have not ended
     questions: int = 0  # tasks that wait for their caller
+    paused: int = 0  # tasks whose replay does not match their journal
     asking: dict[int, int] = {}  # by mailbox id: these tasks; of MAILBOXES_MAX mailboxes
     dead_letters: dict[int, int] = {}  # by mailbox id: the messages in dead-letter mailboxes, as above
     held: dict[int, int] = {}  # by mailbox id: messages that wait for a review, as far as the walk of unread.py has found them
@@ -281,9 +283,9 @@ class LagReporter:
         self._sums = msgspec.structs.replace(
             stored, dead_letters=dict(stored.dead_letters), held={}, public={}, stuck={}, causes={}, holdings={}
         )
-        yield from self._count_leased()
         yield from self._count_found_letters()
         yield from self._find_stuck()
+        yield from self._count_leased()
         self._sums.unread = self._unread.found
         self._sums.almost_full, self._sums.quotas = self._fullness.mailboxes, self._fullness.quotas
         yield from self._find_public()
@@ -341,13 +343,16 @@ class LagReporter:
                     yield 4 * _SEEK_ROWS * len(holding.parents)
 
     def _count_leased(self) -> Iterator[int]:
-        """Count the messages that clients process now. Their leases are only in memory."""
+        """Count the messages that clients process now, and those of paused tasks. Only the groups in memory know them."""
         for partition in self._partitions():
             for mailbox in list(partition.mailboxes.active.values()):
                 is_counted = not (mailbox.backend.is_memory or mailbox.definition.is_hidden)
                 for group in mailbox.groups.values() if is_counted else ():
                     held = sum(lease.held for leases in group.leases.values() for lease in leases)
                     self._sums.leased += held + group.claimed
+                    if group.reserved and (paused := group.reserved.paused):
+                        self._sums.paused += paused
+                        self._sums.stuck[mailbox.id], self._sums.causes[mailbox.id] = paused, PAUSED
                 yield 1 + len(mailbox.groups)
 
     def _visit(self, row: Row) -> Iterator[int]:

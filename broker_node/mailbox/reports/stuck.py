@@ -12,7 +12,14 @@ from broker_node.mailbox.reports.waiting import Partition, Reason, Reasons
 from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
 from broker_node.storage.layout import SEQUENCE_BITS, unpack_task_order_key
 
-CODES: Final = ("missing_grant", "webhook_failing", "retry", "no_worker", "key_in_use")  # each can cause the later ones
+CODES: Final = (
+    "missing_grant",
+    "webhook_failing",
+    "retry",
+    "no_worker",
+    "old_worker",
+    "key_in_use",
+)  # each can cause the later ones
 REPEATED_QUESTION: Final = "repeated_question"
 STUCK_AFTER_MS: Final = 3000  # a worker needs a moment to start, or to connect again
 _SAMPLE: Final = 8  # of the tasks with the latest change, which may keep failing, and as many with the oldest one
@@ -67,7 +74,7 @@ class Examination:
     def _is_stuck(self, head: TaskHead, code: str) -> bool:
         is_old = self._now_ms - head.updated_ms >= STUCK_AFTER_MS
         if code == "retry":
-            return bool(head.reason) and (is_old or head.attempt > 1)
+            return bool(head.reason) and (is_old or head.failed_attempts > 1)
         return is_old and code in CODES
 
     def holding(self) -> Holding | None:

@@ -17,7 +17,8 @@ from broker_node.mailbox.reports.repeated_questions import is_repeated
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
 from broker_node.mailbox.tasks.task_store import Task, TaskHead
 from broker_node.mailbox.tasks.tasks import Tasks
-from broker_node.mailbox.tasks.wait_terms import CHILDREN, SIGNAL, SLEEP, Wait
+from broker_node.mailbox.tasks.versions import releases_of
+from broker_node.mailbox.tasks.wait_terms import CHILDREN, PAUSED, SIGNAL, SLEEP, Pause, Wait
 from broker_node.mailbox.writing.dead_letters import MOVES
 from broker_node.mailbox.writing.retention import Retention
 from mq9.clock import shown_ms
@@ -52,6 +53,7 @@ class _Workers(NamedTuple):
 
     is_present: bool
     working: int  # messages that they have
+    journal: int  # the newest format that one of them knows
 
 
 def key_of(partition: Partition, mailbox: Mailbox, task: Task) -> str:
@@ -96,6 +98,8 @@ class Reasons:
             return None
         if head.state in ASKING:
             return self._for_question(task)
+        if head.pause is not None:
+            return self._for_pause(head, head.pause)
         if head.wait is not None:
             return self._for_wait(head, head.wait)
         if head.not_before_ms > self._clock.wall_ms():
@@ -116,6 +120,12 @@ class Reasons:
             text = "waits for an answer; it has asked the same again after each of its latest answers, without a new step"
             return _reason("answer", text, repeated=True)
         return _reason("answer", "waits for an answer")
+
+    def _for_pause(self, head: TaskHead, pause: Pause) -> Reason:
+        reason = _reason(PAUSED, f"paused until another worker version connects: {pause.reason}")
+        if not self._is_receiver:
+            return reason
+        return reason | {"version": head.attempts[-1].version, "expected": pause.expected, "actual": pause.actual}
 
     def _for_wait(self, head: TaskHead, wait: Wait) -> Reason:
         """For a task that has no worker because it needs none."""
@@ -150,7 +160,11 @@ class Reasons:
                 return self._until(
                     SLEEP, f"waits ({task.head.reason}) until" if task.head.reason else "waits until", delivery.due_ms
                 )
-            failed = f"attempt {task.head.attempt} has failed ({task.head.reason}); " if task.head.reason else ""
+            failed = (
+                f"attempt {task.head.failed_attempts or task.head.attempt} has failed ({task.head.reason}); "
+                if task.head.reason
+                else ""
+            )
             return self._until("retry", f"{failed}next attempt at", delivery.due_ms)
         return self._key_in_use(task, group) if self._mailbox.definition.key_limit else None
 
@@ -177,6 +191,8 @@ class Reasons:
         workers, rate = self._workers_of(group), self._mailbox.definition.rate_limit
         if not workers.is_present:
             return self._no_worker()
+        if head.log is not None and head.log.journal > workers.journal:
+            return _reason("old_worker", "its journal needs a worker with a newer mq9 client")
         if self._partition.fetcher.taker.fair.paused_until_s(self._mailbox, group) is not None:
             return _reason("rate_limit", f"the mailbox has a rate limit of {rate:g} per second", rate_limit=rate)
         if workers.working:
@@ -187,7 +203,9 @@ class Reasons:
         if group not in self._workers:
             working = sum([lease.held for owner, leases in group.leases.items() if owner != NO_CONNECTION for lease in leases])
             self._workers[group] = _Workers(
-                bool(working) or group.name in self._asking or self._mailbox.waiters.has_subscribers, working
+                bool(working) or group.name in self._asking or self._mailbox.waiters.has_subscribers,
+                working,
+                max((release.journal for release in releases_of(self._mailbox, group)), default=0),
             )
         return self._workers[group]
 

@@ -8,6 +8,7 @@ import msgspec
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore, latest_row, put_row
+from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.layout import TaskRow
 from mq9.clock import Clock, shown_ms
 from mq9.limits import TASK_ATTEMPTS_KEPT, TRACEBACK_BYTES_MAX
@@ -37,13 +38,14 @@ def attempts_of(mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock, *, 
     attempts: list[dict[str, object]] = []
     for each in head.attempts:
         fields: dict[str, object] = {"attempt": each.number, "started_ms": shown_ms(clock, each.started_ms)}
+        fields["failed_attempts"] = each.failed_before
         if each.outcome is not None:
-            outcome = _OUTCOMES.get(each.outcome, each.outcome)
+            outcome = PAUSED if each.is_paused else _OUTCOMES.get(each.outcome, each.outcome)
             event = TaskStore.read_event(mailbox, task, each.generation)
             fields.update(ended_ms=shown_ms(clock, each.ended_ms), outcome=outcome, reason=event and event.reason)
         if is_receiver:
             row = latest_row(mailbox, task, TaskRow.TRACEBACK, each.number % TASK_ATTEMPTS_KEPT)
             number, text = _tracebacks.decode(row) if row else (0, "")
-            fields.update(worker=each.worker, traceback=number == each.number and text)
+            fields.update(worker=each.worker, version=each.version, traceback=number == each.number and text)
         attempts.append({name: value for name, value in fields.items() if value})
     return attempts

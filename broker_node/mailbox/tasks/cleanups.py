@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox, TaskOpening
+from broker_node.mailbox.reading.attempts import OVERDUE
 from broker_node.mailbox.tasks.inputs import Inputs
-from broker_node.mailbox.tasks.step_log import drop_steps
+from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
 from broker_node.mailbox.writing.writer import MessageWriter
@@ -66,8 +67,10 @@ class Cleanups:
             group=ended.head.group,
             messages=[(first.tier, msg_id)],
             cleanup_of=ended.id,
-            not_before_ms=now_ms + CLEANUP_PAUSE_S * 1000 if _had_worker(ended.head) else 0,
+            not_before_ms=_stopped_by_ms(ended.head, now_ms),
         )
+        if journal := ended.head.ensure_log().journal:
+            head.log = StepLog(journal=journal)
         task = Task(task_id, head)
         if (link := self._inputs.link_of(mailbox, ended, first)) is not None:
             self._objects.attach(mailbox, message_link_key(mailbox.id, msg_id), self._objects.hold(mailbox, link))
@@ -76,6 +79,18 @@ class Cleanups:
         self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=first.tier, msg_id=msg_id))
         self._mailboxes.counters.cleanup_tasks += 1
         return task_id
+
+    def hold(self, mailbox: Mailbox, ended: Task, fence: int, *, is_stopping: bool) -> None:
+        """The last worker of a task still runs a step, or has stopped. Needs an atomic block."""
+        cleanup = self._store.find(mailbox, ended.head.cleanup) if ended.head.cleanup else None
+        if cleanup is None or cleanup.head.attempt or ended.head.attempts[-1].fence != fence:
+            return
+        cleanup.head.not_before_ms = self._clock.wall_ms() + ended.head.attempts[-1].lease_ms if is_stopping else 0
+        self._store.stage(mailbox, cleanup, None)
+        group = mailbox.groups.get(cleanup.head.group or "")
+        if not is_stopping and group is not None and (delivery := group.separate_by_id().get(cleanup.current)) is not None:
+            group.end_delay([delivery])
+            self._writer.fetcher.wake(mailbox)
 
     def check_ended(self, mailbox: Mailbox, task: Task) -> None:
         """Raise UNAVAILABLE while the clean-up of the task needs its steps."""
@@ -114,10 +129,19 @@ class Cleanups:
         if head.cleanup and head.log is not None:
             with mailbox.backend.commit.atomic():
                 drop_steps(mailbox, head.log, 1, now_ms)
+                self._store.drop_stale_snapshot(mailbox, task)
                 head.has_new_keys = True
                 head.cleanup = b""
                 self._store.stage(mailbox, task, None)
         return max(head.not_before_ms - now_ms, 0)
+
+
+def _stopped_by_ms(head: TaskHead, now_ms: int) -> int:
+    """Until when a step of the ended task may run; 0: none does. A worker with a journal format reports its end: see `hold`."""
+    has_worker = _had_worker(head)
+    if head.ensure_log().journal and (has_worker or head.reason.startswith(OVERDUE)):
+        return now_ms + head.attempts[-1].lease_ms
+    return now_ms + CLEANUP_PAUSE_S * 1000 if has_worker else 0
 
 
 def _had_worker(head: TaskHead) -> bool:

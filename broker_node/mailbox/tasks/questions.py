@@ -61,6 +61,20 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
             raise error("INVALID_REQUEST", reason=f"the answer must be of the type {self.type}")
 
 
+class KeyedQuestion(msgspec.Struct, array_like=True):
+    """A question that stays open while other branches of its task run. Stored as a msgpack array: append fields with defaults."""
+
+    key: str  # names the call of the function
+    first: int  # the generation at which it was first asked: its id
+    last: int  # and at which it was last asked
+    ask: Ask | None
+    answer_id: int = 0  # of the message that has answered it during the current run
+
+    def is_open_for(self, generation: int) -> bool:
+        """Whether a message with this mq9-if-generation answers it."""
+        return not self.answer_id and self.first <= generation <= self.last
+
+
 def parse_ask(body: AskRequest, now_ms: int) -> Ask:
     """Raises INVALID_REQUEST."""
     choices, timeout_ms = body.choices or [], body.timeout_ms

@@ -34,7 +34,9 @@ class Reruns:
         head.start_by_ms, head.check_ms, head.is_rejected, head.dismissal = 0, 0, False, ""
         head.deadline_ms = ttl_ms and self._writer.mailboxes.clock.wall_ms() + ttl_ms
         if head.log is not None:
-            head.log.retried_at = head.log.last
+            head.log.retried_at, head.log.refused = head.log.last, ()
+            self._store.drop_stale_snapshot(mailbox, task)
+        head.failed_attempts = head.attempts[-1].failed_before + 1 if head.attempts else 0
         if head.is_released:  # it has no parent any more
             head.opening = msgspec.structs.replace(head.opening, ancestors=())
         self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=tier, msg_id=msg_id))

@@ -9,7 +9,7 @@ import msgspec
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.notes import Signal
-from broker_node.mailbox.tasks.step_log import StepLog
+from broker_node.mailbox.tasks.step_log import StepLog, expire_signal_id
 from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from broker_node.mailbox.tasks.waits import Waits
 from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
@@ -50,6 +50,21 @@ def latest_signals(mailbox: Mailbox, task: Task) -> list[Signal]:
     return [_decode(unseal(key, row)) for key in keys if (row := read_row(mailbox, Table.STEP, key)) is not None]
 
 
+def free_signals(mailbox: Mailbox, log: StepLog, numbers: list[int], ids_end_ms: int) -> None:
+    """Delete signals, in an atomic block that then stages the task. Their idempotency ids stay until `ids_end_ms`."""
+    rows: Rows = {}
+    for number in set(numbers):
+        key = step_key(mailbox.id, StepRow.SIGNAL, log.id, number)
+        if (row := read_row(mailbox, Table.STEP, key)) is None:
+            continue
+        rows[Table.STEP, key] = None
+        mailbox.resize(-len(row))
+        if digest := _decode(unseal(key, row)).digest:
+            expire_signal_id(mailbox, log, digest, ids_end_ms)
+    log.freed_signals += len(rows)
+    stage_rows(mailbox, rows)
+
+
 class Signals:
     """Stores the signals of one partition."""
 
@@ -61,7 +76,7 @@ class Signals:
     def check_count(task: Task) -> None:
         """Raise LIMIT_EXCEEDED if the task accepts no further signal."""
         head = task.head
-        count = head.log.signals if head.log is not None else 0
+        count = head.log.signals - head.log.freed_signals if head.log is not None else 0
         if count >= TASK_SIGNALS_MAX:
             raise error("LIMIT_EXCEEDED", reason=f"{TASK_SIGNALS_MAX} signals for one task")
         may_move = bool(head.opening.alternatives) and not head.processed

@@ -19,12 +19,14 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.files import ROWS_PER_LINK
+from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, step_key, unpack_u64
 from broker_node.storage.object_rows import step_link_key
 from mq9.limits import RECLAIM_PER_TICK, STEP_PAGE_BYTES
 from mq9.protocol.usage import Usage
 
+JOURNAL_FORMAT: Final = 2  # the newest one; see decision 0094
 NUMBER_MAX: Final = (1 << 63) - 1  # of a row
 _DELETED_TOGETHER: Final = 500  # rows; this takes about 2 ms
 _BYTES_PER_ROW: Final = 16 * 1024  # reading so much takes as long as deleting a row
@@ -48,6 +50,10 @@ class StepLog(msgspec.Struct, array_like=True):
     has_checkpoint: bool = False
     is_trimmed: bool = False  # `trim_log` has removed rows
     trimmed_signals: int = 0
+    journal: int = 0  # the format of its steps, which a worker must know
+    refused: tuple[str, ...] = ()  # the worker versions that have paused the task at its current message
+    saved_at: int = 0  # `last` at the latest snapshot that has freed rows; 0: the steps are complete
+    freed_signals: int = 0
 
     @property
     def has_rows(self) -> bool:
@@ -77,6 +83,31 @@ def drop_steps(mailbox: Mailbox, log: StepLog, number: int, now_ms: int) -> None
     log.round += 1
     if log.cleanup >= number:
         log.cleanup = 0
+    if log.saved_at >= number:
+        log.saved_at = 0
+    if not (log.ranges or log.saved_at):
+        log.journal = 0
+
+
+def free_steps(mailbox: Mailbox, log: StepLog, freed: list[tuple[int, int]], now_ms: int) -> None:
+    """Drop the steps in these ascending ranges, in an atomic block that then stages the task with its snapshot."""
+    count_before, kept, rest = log.count, [], log.ranges[::-1]
+    for low, high in freed:
+        while rest and rest[-1][0] <= high:
+            first, last = rest.pop()
+            if first < low:
+                kept.append((first, min(last, low - 1)))
+            if last >= low:
+                _plan(mailbox, step_key(mailbox.id, StepRow.STEP, log.id, max(first, low)), min(last, high), now_ms)
+            if last > high:
+                rest.append((high + 1, last))
+    log.ranges, log.saved_at = kept + rest[::-1], log.last
+    log.size_bytes = max(log.size_bytes * log.count // max(count_before, 1), 1)
+
+
+def expire_signal_id(mailbox: Mailbox, log: StepLog, digest: int, end_ms: int) -> None:
+    """Forget the idempotency id of a freed signal at this time."""
+    _plan(mailbox, step_key(mailbox.id, StepRow.SIGNAL_ID, log.id, digest), digest, end_ms)
 
 
 def drop_log(mailbox: Mailbox, log: StepLog, now_ms: int) -> None:
@@ -123,7 +154,11 @@ def _delete_page(mailboxes: Mailboxes, mailbox: Mailbox, start: bytes, last: int
     rows = backend.store.scan(Table.STEP, start, start[:-8] + pack_u64(last + 1), limit, STEP_PAGE_BYTES)
     keys = [key for key, _ in rows]
     size_bytes = sum([len(row) for _, row in rows])
-    backend.commit.batch.update({Table.STEP: dict.fromkeys(keys)})
+    if start[8] == StepRow.SIGNAL_ID:  # `expire_signal_id` and `drop_log` can name the same row in one commit
+        size_bytes = sum([len(read_row(mailbox, Table.STEP, key) or b"") for key in keys])
+        stage_rows(mailbox, {(Table.STEP, key): None for key in keys})
+    else:
+        backend.commit.batch.update({Table.STEP: dict.fromkeys(keys)})
     for key in keys if objects.has_links(mailbox) else ():
         objects.release(mailbox, step_link_key(key))
     mailbox.resize(-size_bytes)

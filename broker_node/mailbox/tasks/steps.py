@@ -21,14 +21,29 @@ from broker_node.storage.object_rows import Link, step_link_key
 from broker_node.storage.records import seal, unseal
 from mq9.clock import Clock, shown_ms, stored_ms
 from mq9.errors import error
-from mq9.features import RESUMED_TASKS
+from mq9.features import JOURNALS, RESUMED_TASKS
 from mq9.limits import STEP_KEY_BYTES_MAX, STEP_PAGE_BYTES, TASK_STEPS_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import StepItem, check_utf8
 from mq9.protocol.usage import Usage
 
 _CLEANUP: Final = "cleanup"
-_KINDS: Final = ("step", "failure", "sleep", "wait", "signal", "answer", "subtask", "result", "send", "checkpoint", _CLEANUP)
+_KINDS: Final = (
+    "step",
+    "failure",
+    "sleep",
+    "wait",
+    "signal",
+    "answer",
+    "subtask",
+    "result",
+    "send",
+    "checkpoint",
+    _CLEANUP,
+    "calls",
+    "patch",
+    "warning",
+)
 _NO_VALUE: Final = msgspec.Raw()
 _ROW_BYTES: Final = 128  # a row without its name, its value and its error, about
 
@@ -52,6 +67,12 @@ class Step(msgspec.Struct, omit_defaults=True, gc=False):
     place: int | None = None
     ref: int | None = None
     value: msgspec.Raw = _NO_VALUE
+    order: msgspec.Raw = _NO_VALUE
+
+    @property
+    def is_progress(self) -> bool:
+        """Whether it is finished work, which resets the attempts of its task."""
+        return self.kind in ("step", "result") and not self.error
 
 
 _decode: Final = msgspec.json.Decoder(Step).decode
@@ -66,6 +87,7 @@ def parse_step(item: StepItem, clock: Clock) -> Step:
     if item.key and len(item.key.encode()) > STEP_KEY_BYTES_MAX:
         raise error("INVALID_REQUEST", reason=f"the key of a step may have {STEP_KEY_BYTES_MAX} bytes")
     check_utf8(bytes(item.value), "the value of a step")
+    check_utf8(bytes(item.order), "the order of a step")
     if item.model:
         check_name(item.model, "the model of a step")
     return Step(
@@ -80,6 +102,7 @@ def parse_step(item: StepItem, clock: Clock) -> Step:
         place=item.place,
         ref=item.ref,
         value=item.value or _NO_VALUE,
+        order=item.order or _NO_VALUE,
     )
 
 
@@ -105,12 +128,12 @@ class Steps:
         """Raise INVALID_REQUEST if the task would have too many steps."""
         log = task.head.log
         if log is not None and log.count + len(steps) > TASK_STEPS_MAX:
-            raise error("INVALID_REQUEST", reason=f"a task can have {TASK_STEPS_MAX} steps; give a part of its work to subtasks")
+            raise error("INVALID_REQUEST", reason=f"a task can have {TASK_STEPS_MAX} steps; call save to free them")
 
     @staticmethod
     def size_of(steps: list[Step]) -> int:
         """The bytes of their rows, about."""
-        return sum([_ROW_BYTES + len(step.name) + len(step.error) + len(step.value) for step in steps])
+        return sum([_ROW_BYTES + len(step.name) + len(step.error) + len(step.value) + len(step.order) for step in steps])
 
     def append(self, mailbox: Mailbox, task: Task, steps: list[Step], *, link: Link | None) -> None:
         """Stage steps, in an atomic block that then stages the task. `link` is that of the upload with the last value."""
@@ -118,6 +141,8 @@ class Steps:
         log = head.ensure_log()
         now_ms = self._mailboxes.clock.wall_ms()
         steps[-1].object = link is not None
+        if head.attempts and self._mailboxes.owner.feature_level >= JOURNALS:
+            log.journal = max(log.journal, head.attempts[-1].journal)
         for step in steps:
             step.number, step.time_ms, step.attempt = log.add(), now_ms, head.attempt
             if step.kind == "subtask" and self._mailboxes.owner.feature_level >= RESUMED_TASKS:
@@ -171,6 +196,7 @@ def shown_steps(rows: list[bytes], clock: Clock, *, has_values: bool) -> bytes:
         step.time_ms, step.due_ms = shown_ms(clock, step.time_ms), shown_ms(clock, step.due_ms)
         if not has_values:
             step.key, step.place, step.ref, step.value = "", None, None, _NO_VALUE
+            step.order = _NO_VALUE
     return _encode(steps)
 
 

@@ -66,6 +66,16 @@ def _limit(reason: str) -> Mq9Error:
     return failure
 
 
+def _nodes_by_parent(mailbox: Mailbox, task: Task) -> dict[int, list[Node]]:
+    by_parent: dict[int, list[Node]] = {}
+    after = 0
+    while nodes := read_nodes(mailbox, task.id, after, SUBTASKS_MAX):
+        for node in nodes:
+            by_parent.setdefault(node.parent, []).append(node)
+        after = nodes[-1].id
+    return by_parent
+
+
 class Subtasks:
     """The parents and children in one partition."""
 
@@ -114,13 +124,13 @@ class Subtasks:
     def _put(self, mailbox: Mailbox, task: Task, old: Node | None, node: Node) -> None:
         family = task.head.family = task.head.family or Family()
         family.descendants += old is None
-        node.position = node.position or family.descendants
+        node.position = node.position or family.descendants + family.freed
         if node.usage:
             counted = old.usage if old is not None else None
             family.usage = (family.usage or Usage()) + node.usage - (counted or Usage())
         if node.parent == task.head.opening.node:
             family.open_children += (node.state not in ENDED) - (old is not None and old.state not in ENDED)
-        if old is None or (old.generation, old.question) != (node.generation, node.question):
+        if old is None or (old.asked_at, old.question) != (node.asked_at, node.question):
             family.set_question(node.id, is_open=bool(node.question))
             if task.head.task_group:
                 self._groups.on_subtask_question(mailbox, task, node.id, is_open=bool(node.question))
@@ -135,6 +145,8 @@ class Subtasks:
         reply = None
         if mailbox is None or task is None or task.head.family is None:
             reply = Dismiss(node.task, "its parent was deleted", is_released=True) if report.is_child else None
+        elif task.head.family.freed and node.state in ENDED and latest_node(mailbox, task.id, node.id) is None:
+            reply = Dismiss(node.task, "", is_released=True) if report.is_child else None
         elif (old := latest_node(mailbox, task.id, node.id)) is None and task.head.family.descendants >= SUBTASKS_MAX:
             reply = None if node.state in ENDED else Dismiss(node.task, f"more than {_TOO_MANY}", is_released=False)
         else:
@@ -146,6 +158,8 @@ class Subtasks:
                     parent_rerun_id=old.parent_rerun_id,
                     usage=node.usage or old.usage,
                 )
+                if node.question_id and node.question_id == old.question_id and not node.question:  # other branches run
+                    node = replace(node, question=old.question, ask=old.ask)
             if node != old:
                 task.head.family.has_crowded_child |= report.is_child and report.is_crowded
                 self._put(mailbox, task, old, node)
@@ -153,6 +167,23 @@ class Subtasks:
                 reply = Dismiss(node.task, "", is_released=True)
         if reply is not None:
             self._transfers.send_note(backend, address, node.address, reply)
+
+    def free(self, mailbox: Mailbox, task: Task, children: list[int]) -> None:
+        """Forget those children that have ended, with their descendants, in an atomic block that then stages the task."""
+        family, own = task.head.family, task.head.opening.node
+        if family is None:
+            return
+        found = filter(None, [latest_node(mailbox, task.id, each) for each in children])
+        freed = [node for node in found if node.state in ENDED and node.parent == own]
+        for node in freed:
+            self._transfers.send_note(mailbox.backend, mailbox.address, node.address, Dismiss(node.task, "", is_released=True))
+        below = _nodes_by_parent(mailbox, task) if 0 < len(freed) < family.descendants else {}
+        while freed:
+            node = freed.pop()
+            freed += [each for each in below.get(node.id, ()) if each.state in ENDED]
+            put_row(mailbox, task, TaskRow.NODE, node.id, b"")
+            family.descendants -= 1
+            family.freed += 1
 
     def probe(self, mailbox: Mailbox, task: Task, node_ids: Iterable[int]) -> None:
         """Find out whether these children of a staged task still exist."""
@@ -243,7 +274,11 @@ class Subtasks:
 
     def _report(self, mailbox: Mailbox, task: Task, node: Node) -> None:
         for level, (address, ancestor) in enumerate(reversed(task.head.opening.ancestors)):
-            shown = node if self._may_show(task.head.opening, node, address) else replace(node, reason="", question=b"", ask=None)
+            shown = (
+                node
+                if self._may_show(task.head.opening, node, address)
+                else replace(node, reason="", question=b"", ask=None, question_id=0)
+            )
             report = Report(ancestor, shown, is_child=not level, is_crowded=task.head.entry is not None)
             self._transfers.send_note(mailbox.backend, mailbox.address, address, report)
 

@@ -28,11 +28,11 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.reading.continued import delete_continued, put_continued
 from broker_node.mailbox.tasks.ledger import Entry, Rank, evicted, missing_task
-from broker_node.mailbox.tasks.questions import Ask
+from broker_node.mailbox.tasks.questions import Ask, KeyedQuestion
 from broker_node.mailbox.tasks.step_log import StepLog, drop_log
 from broker_node.mailbox.tasks.task_options import TaskOptions
 from broker_node.mailbox.tasks.task_rights import forget_stops
-from broker_node.mailbox.tasks.wait_terms import Wait
+from broker_node.mailbox.tasks.wait_terms import Pause, Wait
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
@@ -86,6 +86,12 @@ class Attempt(msgspec.Struct, array_like=True, gc=False):
     ended_ms: int = 0
     outcome: TaskState | None = None  # None: it continues; WORKING: the task waits
     generation: int = 0  # of the event that has ended it
+    failed_before: int = 0  # `TaskHead.failed_attempts` at its start
+    version: str = ""  # this field and the next: see `Release`
+    journal: int = 0
+    fence: int = 0  # this field and the next: of its lease
+    lease_ms: int = 0
+    is_paused: bool = False
 
     def end_with_wait(self, now_ms: int, generation: int = 0) -> None:
         """`generation`: of the event with its reason, if there is one."""
@@ -117,6 +123,7 @@ class Family(msgspec.Struct, array_like=True):
     listed: dict[int, int] = {}  # by node: the numbers that the open questions of descendants have in its task group
     usage: Usage | None = None  # the sum of all descendants
     has_crowded_child: bool = False  # the mailbox of a finished child needs space
+    freed: int = 0  # descendants that a snapshot has replaced
 
     def set_question(self, node: int, *, is_open: bool) -> None:
         """The earlier question of a node is closed, and it may have a new one."""
@@ -180,6 +187,9 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     entry: Entry | None = None  # in the ledger of its mailbox
     has_lost_output: bool = False  # it was trimmed
     has_new_keys: bool = False  # its first attempt or its round has begun after release 0.6; see decision 0136
+    failed_attempts: int = 0  # those that were retried. `attempt` also counts the runs after a wait or a hand-over
+    pause: Pause | None = None
+    keyed_question: KeyedQuestion | None = None
 
     def ensure_log(self) -> StepLog:
         """`log`, which is new if the task had none."""
@@ -189,6 +199,16 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     def is_continued_by(self, tier: int, msg_id: int) -> bool:
         """Whether the broker has stored this message after the latest wait."""
         return self.log is not None and self.log.continuation == (tier, msg_id)
+
+    @property
+    def question_id(self) -> int:
+        """That of its open question with a key; 0: it has none."""
+        return 0 if self.keyed_question is None or self.keyed_question.answer_id else self.keyed_question.first
+
+    @property
+    def needs_snapshot(self) -> bool:
+        """Whether a retry and a clean-up start from its snapshot, because the steps before it are freed."""
+        return self.log is not None and self.log.saved_at > 0 and self.state is not TaskState.COMPLETED
 
     @property
     def is_waiting(self) -> bool:
@@ -291,8 +311,8 @@ def _apply_event(mailbox: Mailbox, head: TaskHead, event: TaskEvent, previous: T
     head.reason = event.reason
     head.generation += 1
     event.time_ms = head.updated_ms
-    if head.wait is not None and state is not previous:
-        head.wait = None
+    if state is not previous:
+        head.wait = head.pause = None
     if head.continued is not None and state is not TaskState.SUBMITTED:  # it does not wait for a worker any more
         delete_continued(mailbox, *head.continued)
         head.continued = None
@@ -301,7 +321,10 @@ def _apply_event(mailbox: Mailbox, head: TaskHead, event: TaskEvent, previous: T
     is_asking = state in ASKING
     if is_asking or head.family:
         head.family = head.family or Family()
-        head.family.set_question(OWN_NODE, is_open=is_asking)
+        if state in ENDED:
+            head.keyed_question = None
+        if head.question_id in (0, head.generation):  # otherwise, the same question stays open
+            head.family.set_question(OWN_NODE, is_open=is_asking)
         head.ask = event.ask
     if head.opening.ancestors:  # an open subtask checks regularly whether its parent still exists
         head.check_ms = 0 if state in ENDED else head.check_ms or now_ms + SUBTASK_CHECK_S * 1000
@@ -454,8 +477,8 @@ class TaskStore:
             self._tell_relatives(mailbox, task, event, previous)
 
     def _tell_relatives(self, mailbox: Mailbox, task: Task, event: TaskEvent, previous: TaskState | None) -> None:
-        """They learn each new state. A task that asks can replace its question without one."""
-        if event.state is not previous or previous in ASKING:
+        """They learn each new state. A task that asks can replace its question, or get its answer, without one."""
+        if event.state is not previous or previous in ASKING or task.head.keyed_question is not None:
             self._events.on_related(mailbox, task, event)
 
     def mark_read(self, mailbox: Mailbox, task_id: bytes) -> None:
@@ -488,12 +511,21 @@ class TaskStore:
         if head.kept_id:
             self._objects.keep(mailbox, head.kept_id, is_kept=False)
             head.kept_id = 0
-        if head.has_snapshot_object:
-            self.set_snapshot_object(mailbox, task, None)
         if has_event:
             self._put_output(mailbox, task)
-        if head.snapshot_size:
-            self._put_snapshot(mailbox, task, b"")
+        if (head.snapshot_size or head.has_snapshot_object) and not head.needs_snapshot:
+            self._remove_snapshot(mailbox, task)
+
+    def _remove_snapshot(self, mailbox: Mailbox, task: Task) -> None:
+        if task.head.has_snapshot_object:
+            self.set_snapshot_object(mailbox, task, None)
+        self._put_snapshot(mailbox, task, b"")
+
+    def drop_stale_snapshot(self, mailbox: Mailbox, task: Task) -> None:
+        """A task runs again, perhaps from a step before its snapshot. Needs an atomic block that then stages the task."""
+        if not task.head.needs_snapshot:
+            mailbox.resize(-task.head.snapshot_size)
+            self._remove_snapshot(mailbox, task)
 
     def _put_snapshot(self, mailbox: Mailbox, task: Task, snapshot: bytes) -> None:
         head = task.head
@@ -674,6 +706,8 @@ class TaskStore:
             self.set_files(mailbox, task, kind, ())
         if task.head.object_bytes is not None:
             self._objects.release(mailbox, result_key(mailbox, task.id))
+        if task.head.has_snapshot_object:
+            self.set_snapshot_object(mailbox, task, None)
         self._await_commit(mailbox, Task(task.id, task.head, is_deleted=True))
         self._events.on_deleted(mailbox, task)
         mailbox.backend.commit.then(done)

@@ -10,6 +10,7 @@ The work of a task consists of ordinary messages of its mailbox. A consumer grou
     TASK.UPDATE with a final state or a question   this state; the message is acknowledged
     TASK.UPDATE with `wait`                        working, without a worker; the message is acknowledged (waits.py)
     the wait is over                               submitted; a new message continues the task, before all others of it
+    TASK.UPDATE with `pause`                       working, without a worker; the message waits for another version (versions.py)
     the message becomes a dead letter              failed
     a task with a clean-up ends without a result   a second task is submitted (cleanups.py)
 
@@ -39,18 +40,21 @@ from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.moves import Moves
 from broker_node.mailbox.tasks.notes import DropLetter, LetterStored, Lost, MovedSignal, Probe, Report, decode_note
 from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.questions import KeyedQuestion
 from broker_node.mailbox.tasks.ranking import Ranking
 from broker_node.mailbox.tasks.reruns import Reruns
-from broker_node.mailbox.tasks.signals import Signals
+from broker_node.mailbox.tasks.signals import Signals, free_signals
+from broker_node.mailbox.tasks.step_log import free_steps
 from broker_node.mailbox.tasks.steps import Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import inherit, options_in
-from broker_node.mailbox.tasks.task_store import Attempt, Task, TaskEvent, TaskHead, TaskStore, keep_ms, result_key
+from broker_node.mailbox.tasks.task_store import OWN_NODE, Attempt, Task, TaskEvent, TaskHead, TaskStore, keep_ms, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.mailbox.tasks.tree import Node
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
-from broker_node.mailbox.tasks.waits import Waits, is_continuation
+from broker_node.mailbox.tasks.versions import Versions
+from broker_node.mailbox.tasks.waits import Waits, as_continued, is_continuation
 from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, admit
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
@@ -64,6 +68,7 @@ from mq9.protocol.options import SendOptions
 from mq9.protocol.task_states import ASKING, ENDED, UNFINISHED, TaskState
 
 _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r\n"
+_UNUSED_ANSWER: Final = "an answer was discarded: the function had stopped waiting for it"
 
 
 class Tasks:
@@ -81,6 +86,7 @@ class Tasks:
         self._waits = Waits(writer, self.store, self.inputs, self.subtasks)
         self.signals = Signals(self.store, self._waits)
         self.reruns = Reruns(writer, self.store, transfers)
+        self.versions = Versions(writer.fetcher, self.store)
         self.sessions = SessionCopies(writer.mailboxes, transfers)
         self._moves = Moves(writer, self.store, transfers, pins=pins, fit=fit)
         self._writer = writer
@@ -172,6 +178,11 @@ class Tasks:
     def check_message(self, mailbox: Mailbox, task_id: bytes, message: NewMessage) -> Task:
         """The task that gets one more message. Raises an error if it accepts none."""
         task = self.get_open(mailbox, task_id)
+        question = task.head.keyed_question
+        if question is not None and question.is_open_for(message.options.if_generation) and len(task.head.messages) <= 1:
+            if question.ask is not None:
+                question.ask.check(message.header, message.payload)
+            return task
         if message.options.if_generation not in (-1, task.head.generation):
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
         if task.head.delayed_ms:
@@ -226,12 +237,16 @@ class Tasks:
         self.store.change(mailbox, task, TaskEvent(TaskState.SUBMITTED))
         return task.head.generation
 
-    def add_message(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int) -> int:
+    def add_message(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int, *, if_generation: int = -1) -> int:
         """A staged message belongs to the task. Returns the generation of its event."""
         head = task.head
         if not head.has_ended:
             head.messages = [*head.messages, (tier, msg_id)]
             is_answer = head.state in ASKING and len(head.messages) == 1
+            if head.state in ASKING:
+                head.keyed_question = None
+            elif head.keyed_question is not None and head.keyed_question.is_open_for(if_generation):
+                head.keyed_question.answer_id = msg_id
             if is_answer and self._writer.mailboxes.owner.feature_level >= STEPS:
                 self.store.put_first(mailbox, task)
             state = TaskState.WORKING if head.state is TaskState.WORKING else TaskState.SUBMITTED
@@ -296,7 +311,7 @@ class Tasks:
         if task is None:
             return False
         log, family = task.head.log, task.head.family
-        return bool((log and log.count) or (family and family.descendants))
+        return bool((log and (log.count or log.saved_at)) or (family and family.descendants))
 
     # --- Deliveries -----------------------------------------------------------------------------------------------
 
@@ -309,6 +324,8 @@ class Tasks:
             _skip(mailbox, group, delivery)
             return None
         head = task.head
+        if group.reserved:
+            group.reserved.discard((delivery.msg_id,))
         self._stop_if_unwanted(mailbox, task)
         if head.group not in mailbox.groups:
             head.group = None  # its group was removed, and another one can continue
@@ -324,10 +341,16 @@ class Tasks:
             self._fetcher.leases.shorten_pause(mailbox, group, task.current)
         elif (head.cleanup or head.not_before_ms) and (pause_ms := self.cleanups.pause_ms(mailbox, task)):
             self._fetcher.leases.delay(mailbox, group, [delivery], pause_ms / 1000)
+        elif head.log is not None and self.versions.reserve_for_others(
+            mailbox, head, group=group, delivery=delivery, lease=lease
+        ):
+            return None
         elif (shown := self._waits.input_of(mailbox, task) if is_continued else message) is None:
             _skip(mailbox, group, delivery)
         else:
             self._begin_attempt(mailbox, task, group=group, delivery=delivery, lease=lease)
+            if head.rerun_id == delivery.msg_id and head.needs_snapshot:
+                shown = as_continued(shown)
             create_ms, expires_ms, header, key, tags, reply, payload = shown
             return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
         return None
@@ -353,9 +376,23 @@ class Tasks:
             head.group = group.name
             head.has_new_keys |= not head.attempt
             head.attempt += 1
-            head.attempts = (*head.attempts[1 - TASK_ATTEMPTS_KEPT :], Attempt(head.attempt, lease.worker))
+            attempt = Attempt(
+                number=head.attempt,
+                worker=lease.worker,
+                failed_before=head.failed_attempts,
+                version=lease.release.version,
+                journal=lease.release.journal,
+                fence=lease.fence,
+                lease_ms=lease.length_ms,
+            )
+            head.attempts = (*head.attempts[1 - TASK_ATTEMPTS_KEPT :], attempt)
             head.start_by_ms = 0
+            if head.state in ASKING:  # a message that has come before the question answers it
+                head.keyed_question = None
+            was_paused, head.pause = head.pause is not None, None
             self.store.stage(mailbox, task, TaskEvent(TaskState.WORKING))
+            if was_paused:
+                self.subtasks.report_work(mailbox, task)
 
     def is_waiting(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
         """Whether the task has not ended, and needs this message."""
@@ -372,21 +409,24 @@ class Tasks:
     def on_returned(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], reason: str | None = None) -> None:
         """No worker has these messages any more. Without `reason`, it is that of the latest failed attempt."""
         for task, delivery in self._tasks_of(mailbox, group, deliveries):
-            if task.head.state is TaskState.WORKING:
+            if task.head.state is TaskState.WORKING and task.head.pause is None:
                 if reason is not None and delivery.state == DELAYED and task.head.attempts:  # a wait, and no failure
                     task.head.attempts[-1].end_with_wait(self._clock.wall_ms(), task.head.generation + 1)
                 attempts = group.stored[task.current].attempts
                 text = (attempts[-1][1] if attempts else "") if reason is None else reason
+                task.head.failed_attempts += reason is None and bool(text)
                 self.store.change(mailbox, task, TaskEvent(TaskState.SUBMITTED, reason=text))
 
     def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
         """The worker of an expired lease has this message again."""
         for task, _ in self._tasks_of(mailbox, group, (delivery,)):
+            task.head.failed_attempts = task.head.attempts[-1].failed_before if task.head.attempts else 0
             self.store.change(mailbox, task, TaskEvent(TaskState.WORKING))
 
     def on_processed(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], failure: str = "") -> None:
         """The group is about to acknowledge these messages: a worker has processed them, or they are dead letters."""
         for task, _ in self._tasks_of(mailbox, group, deliveries):
+            self._close_question(mailbox, task, group)
             self._end_message(mailbox, task, group, is_last=bool(failure) or len(task.head.messages) == 1)
             state = TaskState.SUBMITTED if task.head.messages else TaskState.COMPLETED
             self.store.change(mailbox, task, TaskEvent(TaskState.FAILED if failure else state, reason=failure))
@@ -428,6 +468,7 @@ class Tasks:
         if not head.processed:
             head.input = head.messages[0]
         if head.log is not None:
+            head.log.refused = ()
             self._waits.remove_continuation(mailbox, head.log)
         head.messages = head.messages[1:]
         head.processed += 1
@@ -456,6 +497,8 @@ class Tasks:
             task, state = self._update_delivery(mailbox, task, update)
         elif update.if_generation != task.head.generation:
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
+        elif update.is_event:
+            task.head.keyed_question = None
         self._stage_attachments(mailbox, task, update)
         is_first = not task.head.generation  # a task begins with an event
         has_event = is_first or update.is_event
@@ -466,7 +509,7 @@ class Tasks:
         self.store.stage(mailbox, task, event, update.result, update.snapshot)
         if update.wait is not None:
             self._waits.begin(mailbox, task, update.wait, update.signals_after)
-        elif update.steps and any(step.usage for step in update.steps):
+        elif update.pause is not None or (update.steps and any(step.usage for step in update.steps)):
             self.subtasks.report_work(mailbox, task)
         mailbox.backend.commit.then(done)
 
@@ -476,6 +519,11 @@ class Tasks:
         if update.steps:
             link = None if has_value else update.link  # a request has one object, which belongs to the value first
             self._steps.append(mailbox, task, update.steps, link=link)
+        if update.free is not None:
+            log, now_ms = task.head.ensure_log(), self._clock.wall_ms()
+            free_steps(mailbox, log, update.free.steps, now_ms)
+            free_signals(mailbox, log, update.free.signals, now_ms + self._writer.dedup_window_ms)
+            self.subtasks.free(mailbox, task, update.free.children)
         if has_value:
             self._attach_objects(mailbox, task, update)
         if update.traceback:
@@ -518,10 +566,18 @@ class Tasks:
         state = update.state or TaskState.WORKING
         group, delivery, lease = self._delivery_of(mailbox, task, update.fence)
         task = mailbox.staged.tasks.get(task.id, task)  # its lease has perhaps continued, which changes the task
+        head = task.head
+        if update.pause is not None:
+            self.versions.pause(mailbox, head, update.pause, group=group, delivery=delivery)
+            return task, state
         if state is TaskState.WORKING and update.wait is None:
+            if delivery.count > 1 and _is_progress(head, update):
+                delivery.count = 1
+                self._fetcher.leases.store_leased(mailbox, group, delivery)
             self._fetcher.leases.renew(mailbox, group, lease, update.owner, update.lease_ms)
             return task, state
-        head = task.head
+        if update.question_key or head.keyed_question is not None:
+            state = self._update_question(mailbox, task, group, update)
         GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
         self._fetcher.on_room(mailbox, group)
         if state is TaskState.REJECTED and head.opening.alternatives and not head.processed:
@@ -530,6 +586,38 @@ class Tasks:
             return task, TaskState.SUBMITTED
         self._end_message(mailbox, task, group, is_last=state in ENDED)
         return task, state
+
+    def _update_question(self, mailbox: Mailbox, task: Task, group: Group, update: TaskUpdate) -> TaskState:
+        """A run ends: keep the question that it has asked again, or replace it. Returns the new state."""
+        head, question = task.head, task.head.keyed_question
+        if question is None or question.key != update.question_key:
+            self._close_question(mailbox, task, group)
+            if update.question_key:
+                head.keyed_question = KeyedQuestion(
+                    key=update.question_key, first=head.generation + 1, last=head.generation + 1, ask=update.ask
+                )
+        elif question.answer_id:  # the next run gets the answer at once
+            head.keyed_question = update.wait = update.ask = None
+            update.event = b""
+            return TaskState.SUBMITTED
+        else:
+            question.last, question.ask = head.generation + 1, update.ask
+        return update.state or TaskState.WORKING
+
+    def _close_question(self, mailbox: Mailbox, task: Task, group: Group) -> None:
+        """The function has given up its question. An answer to it must not reach the next one."""
+        head = task.head
+        question, head.keyed_question = head.keyed_question, None
+        if question is None or head.family is None:
+            return
+        head.family.set_question(OWN_NODE, is_open=False)
+        if not question.answer_id:
+            return
+        head.messages = [each for each in head.messages if each[1] != question.answer_id]
+        self.store.change(mailbox, task, TaskEvent(head.state, reason=_UNUSED_ANSWER))
+        if (delivery := group.separate_by_id().get(question.answer_id)) is not None:
+            group.end_delay([delivery])
+            self._fetcher.wake(mailbox)
 
     def add_traceback(self, mailbox: Mailbox, name: str, fence: int, msg_id: int, text: str) -> None:
         """A worker of this group is about to return a message. Does nothing unless it has a task with this token."""
@@ -660,6 +748,11 @@ class Tasks:
         with mailbox.backend.commit.atomic():
             self._writer.accept(mailbox, admit(self._writer.mailboxes, answer))
             self.add_message(mailbox, task, options.tier, mailbox.last_id)
+
+
+def _is_progress(head: TaskHead, update: TaskUpdate) -> bool:
+    """A worker without a journal format can store the same work in each attempt, and would retry for ever."""
+    return bool(head.attempts and head.attempts[-1].journal) and any(step.is_progress for step in update.steps or ())
 
 
 def _skip(mailbox: Mailbox, group: Group, delivery: Delivery) -> None:

@@ -10,6 +10,7 @@ import msgspec
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskHead, TaskStore, latest_row
+from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import unseal
@@ -41,6 +42,12 @@ class Node(msgspec.Struct, array_like=True):
     parent_rerun_id: int = 0  # `TaskHead.rerun_id` of the parent, when this has last submitted it
     wait: str = ""  # the code of its wait; empty: it has none
     usage: Usage | None = None  # of its own steps
+    question_id: int = 0  # see `TaskHead.question_id`
+
+    @property
+    def asked_at(self) -> int:
+        """The generation that names its question."""
+        return self.question_id or self.generation
 
     def add_time(self, state: TaskState, time_ms: int) -> None:
         """Keep the time of an event that changes the state."""
@@ -64,6 +71,7 @@ def node_name(node: int) -> str:
 def node_of(mailbox: Mailbox, task: bytes, head: TaskHead, event: bytes) -> Node:
     """`event`: the JSON of the latest event."""
     opening, question = head.opening, event or b"null" if head.state in ASKING else b""
+    wait = head.wait.code if head.wait is not None and head.is_waiting else ""
     return Node(
         id=opening.node,
         parent=opening.parent_node,
@@ -79,7 +87,8 @@ def node_of(mailbox: Mailbox, task: bytes, head: TaskHead, event: bytes) -> Node
         reason=head.reason,
         question=question,
         ask=head.ask,
-        wait=head.wait.code if head.wait is not None and head.is_waiting else "",
+        wait=wait if head.pause is None else PAUSED,
+        question_id=head.question_id,
         usage=head.log.usage if head.log is not None else None,
     )
 
@@ -99,8 +108,12 @@ def read_nodes(mailbox: Mailbox, task: bytes, after: int, limit: int) -> list[No
 
 def own_node(mailbox: Mailbox, task: bytes, head: TaskHead) -> Node:
     """The root of the tree, for a durable head."""
-    event = TaskStore.read_event(mailbox, task, head.generation) if head.state in ASKING else None
-    return msgspec.structs.replace(node_of(mailbox, task, head, event.event if event else b""), id=OWN_NODE)
+    node = msgspec.structs.replace(node_of(mailbox, task, head, b""), id=OWN_NODE)
+    if head.state in ASKING or head.question_id:
+        asked_at = head.generation if head.keyed_question is None else head.keyed_question.last
+        if (event := TaskStore.read_event(mailbox, task, asked_at)) is not None:
+            node.question, node.ask = event.event or b"null", event.ask
+    return node
 
 
 def read_node(mailbox: Mailbox, task: bytes, head: TaskHead, node: int) -> Node | None:
@@ -129,4 +142,5 @@ def place_fields(node: Node) -> dict[str, object]:
 def question_fields(node: Node, clock: Clock) -> dict[str, object]:
     """The open question of a node, as clients get it."""
     form = node.ask.fields(clock) if node.ask is not None else {}
-    return {"id": f"{node_name(node.id)}.{node.generation}", **place_fields(node), "question": msgspec.Raw(node.question), **form}
+    place = place_fields(node) | {"state": node.state if node.state in ASKING else TaskState.INPUT_REQUIRED}
+    return {"id": f"{node_name(node.id)}.{node.asked_at}", **place, "question": msgspec.Raw(node.question), **form}

@@ -5,9 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from broker_node.mailbox.model import ConnectionId
+from broker_node.mailbox.tasks.freeing import Freed
 from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.steps import Step
-from broker_node.mailbox.tasks.wait_terms import Wait
+from broker_node.mailbox.tasks.wait_terms import Pause, Wait
 from broker_node.storage.object_rows import Link
 from mq9.protocol.task_states import TaskState
 
@@ -31,6 +32,9 @@ class TaskUpdate(msgspec.Struct):
     steps: list[Step] | None = None
     wait: Wait | None = None
     signals_after: int = 0  # a signal with a higher number ends the wait at once
+    pause: Pause | None = None
+    free: Freed | None = None
+    question_key: str = ""
 
     @property
     def is_event(self) -> bool:

@@ -15,6 +15,7 @@ from mq9.protocol.requests import WaitRequest
 SLEEP: Final = "sleep"
 SIGNAL: Final = "signal"
 CHILDREN: Final = "children"
+PAUSED: Final = "paused"
 
 _is_node: Final = re.compile(r"[0-7][0-9a-f]{15}").fullmatch
 
@@ -43,13 +44,26 @@ class Wait(msgspec.Struct, array_like=True):
         return min(filter(None, (self.until_ms, self.soon_ms)), default=0)
 
 
+class Pause(msgspec.Struct, array_like=True, frozen=True):
+    """Why a replay does not match the journal. Stored as a msgpack array: append fields with defaults."""
+
+    reason: str
+    expected: str  # the call in the journal
+    actual: str  # the call of the function
+
+
+def parse_nodes(names: list[str], what: str) -> list[int]:
+    """Raises INVALID_REQUEST."""
+    if len(names) > SUBTASKS_MAX or not all(map(_is_node, names)):
+        raise error("INVALID_REQUEST", reason=f"{what} has up to {SUBTASKS_MAX} values of `node` from TASK.SUBMIT")
+    return [int(name, 16) for name in dict.fromkeys(names)]
+
+
 def parse_wait(body: WaitRequest, clock: Clock) -> Wait:
     """Raises INVALID_REQUEST."""
     children, signals = body.children or [], body.signals or []
     if body.until_ms is None and not (children or signals):
         raise error("INVALID_REQUEST", reason="wait needs until_ms, children or signals")
-    if len(children) > SUBTASKS_MAX or not all(map(_is_node, children)):
-        raise error("INVALID_REQUEST", reason=f"children in wait has up to {SUBTASKS_MAX} values of `node` from TASK.SUBMIT")
     if len(signals) > WAIT_SIGNALS_MAX:
         raise error("INVALID_REQUEST", reason=f"a task can wait for {WAIT_SIGNALS_MAX} names of signals at once")
     for name in signals:
@@ -61,7 +75,7 @@ def parse_wait(body: WaitRequest, clock: Clock) -> Wait:
         until_ms=0 if body.until_ms is None else due_time(clock, stored_ms(clock, body.until_ms), "until_ms in wait"),
         name=body.name or "",
         signals=tuple(dict.fromkeys(signals)),
-        children=[int(node, 16) for node in dict.fromkeys(children)],
+        children=parse_nodes(children, "children in wait"),
     )
 
 

@@ -44,6 +44,11 @@ def is_continuation(task: Task, message: StoredMessage) -> bool:
     return task.head.log is not None and not message.payload and b"\r\n" + _LINE in message.header
 
 
+def as_continued(first: StoredMessage) -> StoredMessage:
+    """The input of a task for a later run, which must not take it for the answer to the question in its snapshot."""
+    return first._replace(header=with_lines(first.header, _LINE))
+
+
 class Waits:
     """The waiting tasks of one partition. The methods that change a task need an atomic block."""
 
@@ -141,7 +146,7 @@ class Waits:
         """What the worker gets for a continuation. None: the input is gone, and the task has failed."""
         first = self._inputs.find(mailbox, task)
         if first is not None:
-            return first.message._replace(header=with_lines(first.message.header, _LINE))
+            return as_continued(first.message)
         is_late = 0 < task.head.deadline_ms <= self._clock.wall_ms()
         self._store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed" if is_late else _NO_INPUT))
         return None

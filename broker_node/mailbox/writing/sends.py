@@ -260,7 +260,8 @@ class Sends:
             offer = copy_for_session(TASK_SESSION, mailbox, message, opening.session, lines)
             self._transfers.stage_later(replace(offer, author=opening.author))
         if task is not None:
-            fields.update(task=task_id.decode(), generation=self._tasks.add_message(mailbox, task, options.tier, msg_id))
+            generation = self._tasks.add_message(mailbox, task, options.tier, msg_id, if_generation=options.if_generation)
+            fields.update(task=task_id.decode(), generation=generation)
         elif is_new:
             has_grant = is_by_grant(self._mailboxes.access, message.author, mailbox)
             opening = TaskOpening(

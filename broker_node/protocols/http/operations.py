@@ -146,6 +146,7 @@ OPERATIONS: Final = (
         "steps", f"{_TASK}/steps", "Read the steps of a task", steps.read_steps, body=None, reply=shapes.Steps, query=shapes.Page
     ),
     Operation("retry", f"{_TASK}/retry", "Run a task again", steps.retry, shapes.Retry),
+    Operation("resume", f"{_TASK}/resume", "Resume a paused task", steps.resume),
     Operation("update", f"{_TASK}/update", "End a fetched task, store steps, wait, report, or ask", steps.update, shapes.Update),
     Operation("subtask", f"{_TASK}/subtasks", "Start or find a subtask", steps.start_subtask, shapes.Subtask, shapes.Started),
     Operation("emit", f"{_TASK}/output", "Add live output to a fetched task", partial(_relay, "TASK.EMIT"), shapes.Output),

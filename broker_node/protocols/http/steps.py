@@ -83,3 +83,9 @@ async def retry(caller: HttpCaller, _: object) -> bytes:
     """Run the task again at the agent that has had it last."""
     await find_task(caller)
     return await caller.on_mailbox("TASK.RETRY", caller.body, command_header(caller))
+
+
+async def resume(caller: HttpCaller, _: object) -> bytes:
+    """Let all worker versions try a paused task again."""
+    await find_task(caller)
+    return await caller.on_mailbox("TASK.RESUME", b"{}")

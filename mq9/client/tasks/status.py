@@ -75,6 +75,8 @@ class TaskStatus(msgspec.Struct, frozen=True):
     """The state of a task, and its result if it is completed. Times are in milliseconds since 1970.
     `due_ms` is when a delayed task becomes due. With `result_object`, `result` is only a reference: see `Task.result`.
     `waiting` says why the task waits, and `waiting_code` is the same for programs, for example `no_worker`.
+    `attempt` counts all runs, also those after a wait; `failed_attempts` counts the failures that were retried.
+    `unread_signals` has the names of the signals that a finished task has accepted and never read.
     `usage` counts the calls of language models, also those of its subtasks.
     `routing` says why a task for a `Capability` has gone to its agent."""
 
@@ -94,6 +96,8 @@ class TaskStatus(msgspec.Struct, frozen=True):
     waiting_code: str = ""
     usage: Usage = Usage()
     routing: Routing | None = None
+    failed_attempts: int = 0
+    unread_signals: tuple[str, ...] = ()
 
     @property
     def has_ended(self) -> bool:
@@ -112,4 +116,6 @@ def task_status(id: str, fields: dict[str, Any]) -> TaskStatus:  # noqa: A002
     fields["id"] = id
     if "waiting" in fields:
         fields["waiting_code"], fields["waiting"] = fields["waiting"]["code"], fields["waiting"]["text"]
+    if "unread_signals" in fields:
+        fields["unread_signals"] = [each["name"] for each in fields["unread_signals"]]
     return msgspec.convert(fields, TaskStatus)

@@ -98,6 +98,10 @@ class SyncTask:
         """Run a failed task again; see `Task.retry`."""
         self._wait(self._task.retry(from_step=from_step))
 
+    def resume(self) -> bool:
+        """Let all worker versions try a paused task again; see `Task.resume`."""
+        return self._wait(self._task.resume())
+
     def token(self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False) -> str:
         """A text with which a web page can read this task; see `Task.token`."""
         return self._wait(self._task.token(ttl_s=ttl_s, may_answer=may_answer))

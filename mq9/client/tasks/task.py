@@ -184,11 +184,13 @@ class Task:
             reply = await self.reader.follow(partial(self.reader.get, after=generation - 1, limit=1), math.inf)
         except NotFound:
             return False
-        if reply["generation"] != generation:
+        if reply["generation"] != generation and reply.get("question_id", math.inf) > generation:
             return False
         (fields,) = reply["events"]
         self._last_event, self._question, self.question = generation, fields.get("event"), self.reader.event(fields).value
-        self.asked = msgspec.convert({**(fields.get("ask") or {}), "id": f".{generation}", "value": self.question}, Question)
+        self.asked = msgspec.convert(
+            {**(fields.get("ask") or {}), "id": f".{reply.get('question_id', generation)}", "value": self.question}, Question
+        )
         return True
 
     def _set_question(self, fields: dict[str, Any]) -> bool:
@@ -207,14 +209,17 @@ class Task:
         status = await self.reader.get(limit=0)
         generation, expected = status["generation"], self._last_event
         question = question or self.asked
-        if question is None and status["state"] == "working" and not self.reader.knows_own_question:
+        asked_at = status.get("question_id", 0)  # its question stays open while other branches run
+        if question is None and status["state"] == "working" and not asked_at and not self.reader.knows_own_question:
             question = await self._only_question_of_subtask()
         if question is not None:
             question_id = question.id if isinstance(question, Question) else question
             if not (own := match_own_question(question_id)):
                 return await self._answer_subtask(question_id, payload)
             expected = int(own[1])
-        if status["state"] not in ASKING or expected not in (0, generation):
+        if asked_at and (not expected or expected >= asked_at):
+            generation = asked_at
+        elif status["state"] not in ASKING or expected not in (0, generation):
             return False
         event = self._question
         if self._last_event != generation:
@@ -289,6 +294,12 @@ class Task:
         await self._client.command(
             "TASK.RETRY", self.reader.address, self.reader.name, fields=fields, msg_id=self._client.next_id()
         )
+
+    async def resume(self) -> bool:
+        """Let all worker versions try a paused task again. Returns False if it is not paused."""
+        await self.reader.get(limit=0)  # finds the current address
+        reply = await self._client.command("TASK.RESUME", self.reader.address, self.reader.name, fields={})
+        return bool(reply.get("resumed"))
 
     def _stored_name(self, name: str) -> str:
         return stored_name(self.reader.seal.id if self.reader.seal is not None else "", name)

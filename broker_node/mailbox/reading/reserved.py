@@ -1,0 +1,56 @@
+"""Messages of tasks that only some workers of a group may get. No IO: tasks/versions.py decides the terms.
+
+They are DELAYED, so other workers pass them without a read. Nothing here is stored: after a restart, the messages are READY
+until an unsuitable worker reaches them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from broker_node.mailbox.reading.delivery import Delivery, Release
+
+
+class Terms(NamedTuple):
+    """Which workers may get a message."""
+
+    journal: int = 0  # the lowest journal format
+    refused: frozenset[str] = frozenset()  # the versions that have paused the task
+    worker: str = ""  # the name of the only worker; empty: any
+
+    def admit(self, worker: str, release: Release) -> bool:
+        return release.journal >= self.journal and release.version not in self.refused and self.worker in ("", worker)
+
+
+class Reserved(dict[int, Terms]):
+    """The terms of the reserved messages of one group, by message id."""
+
+    __slots__ = ("_by_terms",)
+
+    def __init__(self) -> None:
+        self._by_terms: dict[Terms, dict[int, Delivery]] = {}
+
+    def add(self, delivery: Delivery, terms: Terms) -> None:
+        self.discard((delivery.msg_id,))
+        self[delivery.msg_id] = terms
+        self._by_terms.setdefault(terms, {})[delivery.msg_id] = delivery
+
+    def discard(self, msg_ids: Iterable[int]) -> None:
+        for msg_id in msg_ids:
+            if (terms := self.pop(msg_id, None)) is None:
+                continue
+            del self._by_terms[terms][msg_id]
+            if not self._by_terms[terms]:
+                del self._by_terms[terms]
+
+    def open_to(self, worker: str, release: Release) -> Iterator[Delivery]:
+        """The messages that this worker may get."""
+        for terms, deliveries in self._by_terms.items():
+            if terms.admit(worker, release):
+                yield from deliveries.values()
+
+    @property
+    def paused(self) -> int:
+        """How many belong to paused tasks."""
+        return sum(len(deliveries) for terms, deliveries in self._by_terms.items() if terms.refused)

@@ -1,0 +1,90 @@
+"""Decides which workers may run a task: its journal format, its pause, and the worker that has its run in memory.
+
+A paused task keeps its message, which the group reserves for other versions (reading/reserved.py). Decision 0093 has the reasons.
+"""
+
+from __future__ import annotations
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery import NO_CONNECTION, Delivery, Lease, Release
+from broker_node.mailbox.reading.fetch_batch import responding_polls
+from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.reserved import Terms
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore
+from broker_node.mailbox.tasks.wait_terms import Pause
+from mq9.limits import PAUSED_VERSIONS_KEPT, STICKY_MS, STICKY_STEPS_MIN
+from mq9.protocol.task_states import TaskState
+
+
+def terms_of(head: TaskHead) -> Terms:
+    """What a worker needs for this task."""
+    return Terms() if head.log is None else Terms(head.log.journal, frozenset(head.log.refused))
+
+
+def releases_of(mailbox: Mailbox, group: Group) -> set[Release]:
+    """Those of the workers that wait for messages or hold some."""
+    waiting = {poll.params.release for poll in responding_polls(mailbox) if poll.params.group == group.name}
+    working = {lease.release for owner, leases in group.leases.items() if owner != NO_CONNECTION for lease in leases}
+    return waiting | working
+
+
+class Versions:
+    """Applies the terms of the tasks of one partition."""
+
+    def __init__(self, fetcher: Fetcher, store: TaskStore) -> None:
+        self._fetcher = fetcher
+        self._clock = fetcher.mailboxes.clock
+        self._store = store
+
+    def reserve_for_others(self, mailbox: Mailbox, head: TaskHead, *, group: Group, delivery: Delivery, lease: Lease) -> bool:
+        """Withhold the message from the worker of this lease if another one must or should get it. Returns whether it has."""
+        terms = terms_of(head)
+        if not terms.admit(lease.worker, lease.release):
+            group.delay([delivery])
+            group.reserve(delivery, terms)
+            return True
+        if head.continued is None or head.log is None or head.log.count < STICKY_STEPS_MIN or not head.log.journal:
+            return False
+        worker = head.attempts[-1].worker
+        left_ms = head.updated_ms + STICKY_MS - self._clock.wall_ms()
+        if left_ms <= 0 or worker in ("", lease.worker):
+            return False
+        if not any(poll.params.worker == worker for poll in responding_polls(mailbox)):
+            return False
+        self._fetcher.leases.delay(mailbox, group, [delivery], left_ms / 1000)
+        group.reserve(delivery, terms._replace(worker=worker))
+        return True
+
+    def pause(self, mailbox: Mailbox, head: TaskHead, pause: Pause, *, group: Group, delivery: Delivery) -> None:
+        """Take the message from its worker, in an atomic block that then stages the task with an event."""
+        log, attempt = head.ensure_log(), head.attempts[-1]
+        # A connected version is never forgotten: it would pause the task again and again.
+        connected = {release.version for release in releases_of(mailbox, group)}
+        older = [each for each in log.refused[:-PAUSED_VERSIONS_KEPT] if each in connected]
+        log.refused = (*older, *log.refused[-PAUSED_VERSIONS_KEPT:], attempt.version)
+        head.pause, attempt.is_paused = pause, True
+        attempt.end_with_wait(self._clock.wall_ms(), head.generation + 1)
+        delivery.count -= 1
+        self._fetcher.leases.store(mailbox, group, delivery)
+        group.delay([delivery])
+        group.reserve(delivery, terms_of(head))
+        self._fetcher.wake(mailbox)
+
+    def resume(self, mailbox: Mailbox, task_id: bytes) -> bool:
+        """Let all versions try a task again, in an atomic block. Returns whether it was paused."""
+        if not mailbox.groups_loaded:
+            self._fetcher.groups.load(mailbox)
+        task = self._store.find(mailbox, task_id)
+        if task is None or task.head.pause is None:
+            return False
+        task.head.ensure_log().refused = ()
+        self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED))
+        self._release(mailbox, task)
+        return True
+
+    def _release(self, mailbox: Mailbox, task: Task) -> None:
+        group = mailbox.groups.get(task.head.group or "")
+        if group is not None and group.is_reserved(task.current):
+            group.unreserve([group.separate_by_id()[task.current]])
+        self._fetcher.wake(mailbox)
