@@ -12,6 +12,7 @@ from mq9.client.durable.call_sites import CallSite
 from mq9.client.durable.keyed_steps import FAILED_NODE, GRAPH, HISTORY, QUESTION_NOTE, KeyedSteps
 from mq9.client.durable.questions import AnswerRules, AskOptions
 from mq9.client.runs.run import WaitInsideStep
+from mq9.client.runs.run_output import Hold
 from mq9.client.runtime.background import running_loop
 from mq9.protocol.address import public_address
 from mq9.protocol.consent import consent_in
@@ -26,6 +27,7 @@ __all__ = [
     "AnswerUse",
     "AskOptions",
     "CallSite",
+    "Hold",
     "KeyedSteps",
     "WaitInsideStep",
     "consent_in",

@@ -29,7 +29,8 @@ async def stream(session: Session, task_id: TaskId) -> None:
             async for item in _parts(client.task(task_id)):
                 part = type(item)(item.kind, printable(item.value), item.omitted)
                 if session.json:
-                    output.json_line({"kind": part.kind, "value": part.value, "omitted": part.omitted})
+                    label = {"source": item.source, "id": item.id} if item.source or item.id else {}
+                    output.json_line({"kind": part.kind, "value": part.value, "omitted": part.omitted, **label})
                 else:
                     printer.add(part)
         finally:

@@ -145,7 +145,10 @@ class StandIn:
     def emit(self, task: StoredTask, request: Fields) -> Fields:
         """TASK.EMIT"""
         task.withdraw_parts(request.get("first", 0))
-        task.parts.update(enumerate(request["parts"], request["number"]))
+        labels = request.get("labels") or [None] * len(request["parts"])
+        for number, (part, label) in enumerate(zip(request["parts"], labels, strict=True), request["number"]):
+            if "type" not in (label or {}):  # a simulation has the output that a reader of text gets
+                task.parts[number] = part
         return {}
 
     # --- Questions --------------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Final
 
 import msgspec
@@ -9,12 +10,15 @@ import msgspec
 from broker_node.commands.content import screen_continued_text, screen_values
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.output import Output, Part
+from broker_node.mailbox.tasks.joined_parts import NO_LABEL, Label
+from broker_node.mailbox.tasks.output import Output, Part, is_text
 from mq9.errors import error
-from mq9.features import LIVE_OUTPUT, STEPS
+from mq9.features import LIVE_OUTPUT, OUTPUT_LABELS, STEPS
 from mq9.limits import EMIT_PARTS_MAX, OUTPUT_NUMBER_MAX, TASK_EVENT_BYTES_MAX
+from mq9.policy.checks import is_sealed_value
+from mq9.protocol.labels import REASONING, TEXT, check_label
 from mq9.protocol.replies import OK
-from mq9.protocol.requests import decode, parse_fence
+from mq9.protocol.requests import check_utf8, decode, parse_fence
 
 _EARLIER_BYTES: Final = 512  # of the text that the content policy searches again: a finding can begin there
 
@@ -26,9 +30,18 @@ class TaskEmitRequest(msgspec.Struct):
     number: int
     parts: list[msgspec.Raw]
     first: int | None = None
+    labels: list[msgspec.Raw] | None = None
+
+
+class _SentLabel(msgspec.Struct):
+    type: str = TEXT
+    source: str = ""
+    id: str = ""
+    value: msgspec.Raw = msgspec.Raw(b"null")
 
 
 _decoder: Final = msgspec.json.Decoder(TaskEmitRequest)
+_labels: Final = msgspec.json.Decoder(_SentLabel)
 _texts: Final = msgspec.json.Decoder(str)
 
 
@@ -39,6 +52,10 @@ def handle(request: Request) -> None:
     partition, mailbox = request.partition, request.mailbox()
     partition.check_level(LIVE_OUTPUT, "parts of live output")
     fence, parts = parse_fence(body.fence), _parts(body)
+    if body.labels is not None and partition.feature_level >= OUTPUT_LABELS:
+        if len(body.labels) != len(parts):
+            raise error("INVALID_REQUEST", reason="labels needs one element for each part")
+        parts = [_with_label(part, bytes(label)) for part, label in zip(parts, body.labels, strict=True)]
     if not fence:
         raise error("INVALID_REQUEST", reason="fence must be the value that FETCH returned")
     partition.tasks.check_fence(mailbox, task, fence)
@@ -88,10 +105,39 @@ def _part(number: int, json: bytes) -> Part:
         raise error("INVALID_REQUEST", reason=f"part {number} is not UTF-8") from None
 
 
+def _with_label(part: Part, json: bytes) -> Part:
+    if json == b"null":
+        return part
+    if len(json) > TASK_EVENT_BYTES_MAX:
+        raise error("PAYLOAD_TOO_LARGE", size=len(json), limit=TASK_EVENT_BYTES_MAX)
+    check_utf8(json, f"the label of part {part.number}")
+    if is_sealed_value(json):
+        return part._replace(sealed_label=json)
+    sent = decode(_labels, json)
+    check_label(sent.type, sent.source, sent.id)
+    if sent.type == TEXT:
+        return part._replace(label=Label("", sent.source, sent.id))
+    if part.text != b"":
+        raise error("INVALID_REQUEST", reason=f'part {part.number} must be "", because its label has the value')
+    typed, label = _part(part.number, bytes(sent.value)), Label(sent.type, sent.source, sent.id)
+    if sent.type == REASONING and typed.text is None:
+        raise error("INVALID_REQUEST", reason=f"the reasoning in part {part.number} must be a text")
+    return typed._replace(label=label, text=typed.text if is_text(label) else None)
+
+
 def _screen(request: Request, mailbox: Mailbox, output: Output, parts: list[Part]) -> None:
-    """Raise POLICY_VIOLATION. Texts are searched as their reader joins them."""
+    """Raise POLICY_VIOLATION. Texts are searched as their readers join them: all together, and those of each label."""
+    by_label: defaultdict[Label, str] = defaultdict(str)
     for part in parts:
-        if part.text is None:
-            screen_values(request, mailbox, part=part.json)
-    text = b"".join([part.text for part in parts if part.text]).decode()
-    screen_continued_text(request, mailbox, output.text_end(_EARLIER_BYTES), text)
+        by_label[part.label] += (part.text or b"").decode()
+        if part.text is None or part.sealed_label:
+            screen_values(request, mailbox, part=part.json, label=part.sealed_label)
+    earlier = output.text_end(_EARLIER_BYTES)
+    text = b"".join([part.text for part in parts if part.text and not part.label.type]).decode()
+    screen_continued_text(request, mailbox, earlier, text)
+    ends, searched = output.text_ends(_EARLIER_BYTES), earlier + text
+    for label, own in by_label.items():
+        if label != NO_LABEL and label not in ends:
+            screen_values(request, mailbox, label=msgspec.json.encode(label))
+        if not searched.endswith(ends.get(label, "") + own):
+            screen_continued_text(request, mailbox, ends.get(label, ""), own)

@@ -37,6 +37,7 @@ class TaskStreamRequest(msgspec.Struct):
     max_wait_ms: int | None = None
     questions: bool | None = None
     cursors: bool | None = None
+    typed: bool | None = None
 
 
 class Cursor(NamedTuple):
@@ -85,6 +86,7 @@ class _Reader:
     task: bytes
     cursor: Cursor
     body: TaskStreamRequest
+    has_more: bool = False  # the reply has only a page of the output
 
     def wait(self, wait_ms: int) -> None:
         partition = self.request.partition
@@ -108,7 +110,8 @@ class _Reader:
         if output is None:
             return False
         has_void_parts = bool(after) and first < output.first
-        return has_void_parts or output.last > max(after, output.first - 1)
+        last = output.last if self.body.typed else output.last_plain
+        return has_void_parts or last > max(after, output.first - 1)
 
     def _output(self, head: TaskHead) -> tuple[Output | None, int]:
         """That of the latest attempt, and the bytes that were loaded for it."""
@@ -139,14 +142,14 @@ class _Reader:
         if self.body.questions or self.body.cursors:
             for item in items:
                 item.cursor = str(cursor._replace(number=item.number))
-        if self.body.questions:
+        if self.body.questions and not self.has_more:
             cursor = self._add_questions(head, items, cursor)
         if items:
             omit_repeated_event(request, mailbox, self.task)
         else:
             request.event = None  # the client has read nothing
         moved = {"moved_to": head.moved_to.decode("utf-8", "replace")} if head.moved_to else {}
-        reply = success(parts=items, next=str(cursor), ended=head.has_ended, **moved)
+        reply = success(parts=items, next=str(cursor), ended=head.has_ended and not self.has_more, **moved)
         request.respond(reply)
         yield len(items) + (size_bytes + len(reply)) // SCAN_ROW_BYTES
 
@@ -162,8 +165,10 @@ class _Reader:
             return items, Cursor(), 0  # the next agent counts its attempts from 1
         if output is None:
             return items, Cursor(head.attempt, after, question, first), size_bytes
-        new = output.read(after)
-        return items + new, Cursor(head.attempt, output.last if new else after, question, max(first, output.first)), size_bytes
+        new, self.has_more = output.read(after, typed=bool(self.body.typed))
+        if new:
+            after = new[-1].number if self.has_more else output.last
+        return items + new, Cursor(head.attempt, after, question, max(first, output.first)), size_bytes
 
     def _add_questions(self, head: TaskHead, items: list[Item], cursor: Cursor) -> Cursor:
         """Append the open questions that the reader has not got. Returns its next cursor."""

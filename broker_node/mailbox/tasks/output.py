@@ -5,17 +5,16 @@ It knows no store, no clock and no reader. live_outputs.py decides how long it s
 
 from __future__ import annotations
 
-from array import array
-from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Sequence
-from itertools import accumulate, takewhile
-from operator import sub
+from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 import msgspec
 
-from mq9.limits import OUTPUT_PARTS_BYTES_MAX, OUTPUT_PARTS_MAX, OUTPUT_TEXT_BYTES_MAX, OUTPUT_TEXT_PARTS_MAX
+from broker_node.mailbox.tasks.joined_parts import NO_LABEL, JoinedParts, Label, StoredParts
+from mq9.limits import OUTPUT_PARTS_BYTES_MAX, OUTPUT_PARTS_MAX, OUTPUT_TEXT_BYTES_MAX
+from mq9.protocol.labels import REASONING
 
 PART: Final = "part"
 SUMMARY: Final = "summary"
@@ -24,7 +23,8 @@ QUESTION: Final = "question"
 
 _OUTPUT_BYTES: Final = 2048  # the objects of an empty output
 _PART_BYTES: Final = 160  # the objects of a single part, without its JSON
-_TEXT_PART_BYTES: Final = 16  # its number and its position in the joined text
+_PAGE_BYTES: Final = 2 * OUTPUT_TEXT_BYTES_MAX  # of labelled items in one reply: with alternating labels, each token is an item
+_TYPED: Final = Label("typed")  # marks the place of a part of another type in the text
 
 
 class Part(NamedTuple):
@@ -33,6 +33,12 @@ class Part(NamedTuple):
     number: int
     json: bytes
     text: bytes | None  # in UTF-8; None: the value is not a string
+    label: Label = NO_LABEL
+    sealed_label: bytes = b""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.json) + len(self.sealed_label) + self.label.size_bytes
 
 
 class Item(msgspec.Struct):
@@ -44,6 +50,10 @@ class Item(msgspec.Struct):
     attempt: int
     omitted: int = 0
     cursor: str | msgspec.UnsetType = msgspec.UNSET  # continues behind this item
+    type: str | msgspec.UnsetType = msgspec.UNSET
+    source: str | msgspec.UnsetType = msgspec.UNSET
+    id: str | msgspec.UnsetType = msgspec.UNSET
+    label: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET  # of a sealed task, instead of these three
 
 
 class _Row(msgspec.Struct, array_like=True, frozen=True):
@@ -55,6 +65,9 @@ class _Row(msgspec.Struct, array_like=True, frozen=True):
     steps: list[int]  # for each part in the text: its number minus that of the part before
     lengths: list[int]  # and its bytes
     first: int = 1
+    labels: list[tuple[str, str, str]] = []  # of the text: see StoredParts
+    runs: list[tuple[int, int]] = []
+    typed: StoredParts | None = None
 
 
 _rows: Final = msgspec.msgpack.Decoder(_Row)
@@ -63,91 +76,155 @@ _rows: Final = msgspec.msgpack.Decoder(_Row)
 class Output:
     """Numbers rise, and can have gaps: the worker has dropped parts, or has sent them to another leader."""
 
-    __slots__ = ("_numbers", "_parts", "_parts_bytes", "_positions", "_text", "attempt", "first", "last")
+    __slots__ = ("_parts", "_parts_bytes", "_text", "_typed", "attempt", "first", "last", "last_plain")
 
     def __init__(self, attempt: int, last: int = 0, first: int = 1) -> None:
         self.attempt = attempt
         self.first = first  # parts with a lower number are void
         self.last = last  # the highest number
-        self._parts: deque[tuple[int, bytes]] = deque()  # the newest ones: number, JSON
+        self.last_plain = last  # higher numbers are only for readers of all types
+        self._parts: deque[Part] = deque()  # the newest ones, without `text`
         self._parts_bytes = 0
-        self._text = bytearray()
-        self._numbers = array("q")  # of the parts in the text
-        self._positions = array("q", (0,))  # where each of them begins, and where the last one ends; `_text` begins at the first
+        self._text = JoinedParts()
+        self._typed = JoinedParts()  # the text of reasoning, and the JSON of the other types
 
     @property
     def size_bytes(self) -> int:
         """Its memory, about."""
         parts = self._parts_bytes + _PART_BYTES * len(self._parts)
-        return _OUTPUT_BYTES + parts + len(self._text) + _TEXT_PART_BYTES * len(self._numbers)
+        return _OUTPUT_BYTES + parts + self._text.size_bytes + self._typed.size_bytes
 
     @property
     def has_content(self) -> bool:
-        return bool(self._parts or self._numbers)
+        return bool(self._parts or self._text.numbers or self._typed.numbers)
 
     def text_end(self, size_bytes: int) -> str:
         """The last characters of the joined text."""
-        return self._text[-size_bytes:].decode("utf-8", "ignore")
+        return self._text.end(size_bytes).decode("utf-8", "ignore")
+
+    def text_ends(self, size_bytes: int) -> dict[Label, str]:
+        """The same for each label of the newest parts."""
+        ends: dict[Label, bytes] = {}
+        for joined in (self._text, self._typed):
+            for label, run in joined.runs(joined.newest(OUTPUT_PARTS_MAX)):
+                ends[label] = (ends.get(label, b"") + joined.data(run))[-size_bytes:]
+        return {label: end.decode("utf-8", "ignore") for label, end in ends.items()}
 
     def add(self, parts: Sequence[Part]) -> None:
         """Append parts whose numbers are above `last`, and forget the oldest ones that exceed the limits."""
-        for number, json, text in parts:
-            self._parts.append((number, json))
-            self._parts_bytes += len(json)
-            if text is not None:
-                self._text += text
-                self._numbers.append(number)
-                self._positions.append(self._positions[-1] + len(text))
+        for part in parts:
+            number, json, text, label, sealed_label = part
+            self._parts.append(Part(number, json, None, label, sealed_label))
+            self._parts_bytes += part.size_bytes
             self.last = number
+            if label.type:
+                self._text.append(number, b"", _TYPED)
+                self._typed.append(number, json if text is None else text, label)
+                continue
+            self.last_plain = number
+            if text is not None:
+                self._text.append(number, text, label)
         while len(self._parts) > OUTPUT_PARTS_MAX or self._parts_bytes > OUTPUT_PARTS_BYTES_MAX:
-            self._parts_bytes -= len(self._parts.popleft()[1])
-        positions = self._positions
-        excess = max(bisect_left(positions, positions[-1] - OUTPUT_TEXT_BYTES_MAX), len(self._numbers) - OUTPUT_TEXT_PARTS_MAX)
-        if excess:
-            self._drop_text(excess)
+            self._parts_bytes -= self._parts.popleft().size_bytes
+        self._text.trim()
+        self._typed.trim()
 
     def withdraw(self, first: int) -> None:
         """Make the parts with a lower number void."""
         self.first, self.last = first, max(self.last, first - 1)
-        while self._parts and self._parts[0][0] < first:
-            self._parts_bytes -= len(self._parts.popleft()[1])
-        self._drop_text(bisect_left(self._numbers, first))
+        while self._parts and self._parts[0].number < first:
+            self._parts_bytes -= self._parts.popleft().size_bytes
+        self._text.drop_before(first)
+        self._typed.drop_before(first)
 
-    def _drop_text(self, parts: int) -> None:
-        positions = self._positions
-        del self._text[: positions[parts] - positions[0]], self._numbers[:parts], positions[:parts]
-
-    def read(self, after: int) -> list[Item]:
-        """Items that stand for all numbers from `after` + 1 to `last`, each once, except the void ones."""
-        after = max(after, self.first - 1)
+    def read(self, after: int, *, typed: bool = False) -> tuple[list[Item], bool]:
+        """Items that stand for the parts behind `after`, each once, except the void ones; and whether more of them follow."""
         items: list[Item] = []
-        newer = list(takewhile(lambda part: part[0] > after, reversed(self._parts)))
-        reached = after
-        for number, json in reversed(newer):
-            if number > reached + 1:
-                items.append(self._summary(reached, number - 1))
-            items.append(Item(PART, msgspec.Raw(json), number, self.attempt))
-            reached = number
-        return [*items, self._summary(reached, self.last)] if reached < self.last else items
+        size_bytes = 0
+        for item, label in self._items(max(after, self.first - 1), typed):
+            if size_bytes > _PAGE_BYTES:
+                return items, True
+            if label != NO_LABEL:
+                item.type, item.source, item.id = (each or msgspec.UNSET for each in label)
+                size_bytes += label.size_bytes + len(item.value or "")
+            items.append(item)
+        return items, False
 
-    def _summary(self, after: int, until: int) -> Item:
-        first, end = bisect_right(self._numbers, after), bisect_right(self._numbers, until)
-        start = self._positions[0]
-        text = self._text[self._positions[first] - start : self._positions[end] - start].decode()
-        return Item(SUMMARY, text, until, self.attempt, omitted=until - after - (end - first))
+    def _items(self, after: int, typed: bool) -> Iterator[tuple[Item, Label]]:
+        newer = list(takewhile(lambda part: part.number > after, reversed(self._parts)))
+        reached = after
+        for number, json, _, label, sealed_label in reversed(newer):
+            if number > reached + 1:
+                yield from self._summaries(reached, number - 1, typed)
+            if typed or not label.type:
+                sealed = msgspec.Raw(sealed_label) if sealed_label else msgspec.UNSET
+                yield Item(PART, msgspec.Raw(json), number, self.attempt, label=sealed), label
+            reached = number
+        if reached < self.last:
+            yield from self._summaries(reached, self.last, typed)
+
+    def _summaries(self, after: int, until: int, typed: bool) -> Iterator[tuple[Item, Label]]:
+        """Items for parts that are not kept singly."""
+        kept = self._text.between(after, until)
+        if not self._text.has_labels:
+            omitted = until - after - len(kept)
+            yield Item(SUMMARY, self._text.data(kept).decode(), until, self.attempt, omitted), NO_LABEL
+            return
+        counted = after  # this many numbers are in an item, or are not for this reader
+        for joined, label, run in self._runs(kept, typed):
+            counted += len(run)
+            if label == _TYPED:
+                continue
+            number, data = joined.numbers[run[-1]], joined.data(run)
+            if is_text(label):
+                yield Item(SUMMARY, data.decode(), number, self.attempt, number - counted), label
+            else:
+                yield Item(PART, msgspec.Raw(data), number, self.attempt, number - counted), label
+            counted = number
+        if counted < until:
+            yield Item(SUMMARY, "", until, self.attempt, until - counted), NO_LABEL
+
+    def _runs(self, kept: range, typed: bool) -> Iterator[tuple[JoinedParts, Label, range]]:
+        """The parts that each become one item."""
+        for mark, places in self._text.runs(kept):
+            if mark != _TYPED or not typed:
+                yield self._text, mark, places
+                continue
+            first, last = self._text.numbers[places[0]], self._text.numbers[places[-1]]
+            for label, run in self._typed.runs(self._typed.between(first - 1, last)):
+                for each in [run] if is_text(label) else (range(index, index + 1) for index in run):
+                    yield self._typed, label, each
 
     def to_row(self) -> bytes:
-        """The joined text for the store, without the single parts."""
-        steps = list(map(sub, self._numbers, (0, *self._numbers)))
-        lengths = list(map(sub, self._positions[1:], self._positions))
-        return msgspec.msgpack.encode(_Row(self.attempt, self.last, bytes(self._text), steps, lengths, self.first))
+        """The joined parts for the store, without the single ones."""
+        text = self._text.stored()
+        row = _Row(
+            attempt=self.attempt,
+            last=self.last,
+            text=text.data,
+            steps=text.steps,
+            lengths=text.lengths,
+            first=self.first,
+            labels=text.labels,
+            runs=text.runs,
+            typed=self._typed.stored() if self._typed.numbers else None,
+        )
+        return msgspec.msgpack.encode(row)
 
     @classmethod
     def from_row(cls, value: bytes) -> Output:
         """The inverse of `to_row`."""
         row = _rows.decode(value)
         output = cls(row.attempt, row.last, row.first)
-        output._text += row.text
-        output._numbers.extend(accumulate(row.steps))
-        output._positions.extend(accumulate(row.lengths))
+        text = output._text
+        text.load(StoredParts(data=row.text, steps=row.steps, lengths=row.lengths, labels=row.labels, runs=row.runs))
+        if row.typed is not None:
+            output._typed.load(row.typed)
+        if row.runs and row.labels[row.runs[-1][0]] == _TYPED and text.numbers[-1] == row.last:
+            output.last_plain = row.last - row.runs[-1][1]
         return output
+
+
+def is_text(label: Label) -> bool:
+    """Whether readers join the strings with this label."""
+    return label.type in ("", REASONING)

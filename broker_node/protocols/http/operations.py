@@ -129,7 +129,7 @@ OPERATIONS: Final = (
     Operation(
         "read", _TASK, "Read the state and the result of a task", read_task, body=None, reply=shapes.Task, query=shapes.Wait
     ),
-    Operation("follow", f"{_TASK}/events", "Follow a task with server-sent events", follow, None, None),
+    Operation("follow", f"{_TASK}/events", "Follow a task with server-sent events", follow, None, None, shapes.Follow),
     Operation("answer", f"{_TASK}/answer", "Answer a question of a task", partial(_relay, "TASK.ANSWER"), shapes.Answer),
     Operation("cancel", f"{_TASK}/cancel", "Cancel a task", partial(_relay, "TASK.CANCEL"), shapes.Cancel),
     Operation("signal", _TASK + "/signals/{name}", "Send a signal to a task", steps.send_signal, msgspec.Raw, shapes.Signaled),
@@ -154,7 +154,7 @@ OPERATIONS: Final = (
     Operation(
         "page_read", pages.PATH, "Read the task of a token", read_task, body=None, reply=shapes.PageTask, query=shapes.Wait
     ),
-    Operation("page_follow", f"{pages.PATH}/events", "Follow it with server-sent events", follow, None, None),
+    Operation("page_follow", f"{pages.PATH}/events", "Follow it with server-sent events", pages.events, None, None),
     Operation("page_answer", f"{pages.PATH}/answer", "Answer one of its questions", pages.answer, shapes.Answer),
     Operation(
         "page_download",

@@ -13,8 +13,9 @@ from broker_node.core import Port, ServerHost, failure_in
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.headers import command_header
 from broker_node.protocols.http.login import unauthorized
+from broker_node.protocols.http.shapes import Follow
 from broker_node.protocols.http.task_token import Opened, Permit, opening_request
-from broker_node.protocols.http.tasks import find_task
+from broker_node.protocols.http.tasks import find_task, follow
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error, error, from_reply
@@ -33,7 +34,7 @@ _SHOWN: Final = frozenset((
     "error", "state", "generation", "attempt", "reason", "created_ms", "updated_ms", "deadline_ms", "usage",
     "result", "result_object", "result_files", "events", "questions", "trimmed",
     "time_ms", "event", "ask",
-    "kind", "value", "cursor", "omitted",
+    "kind", "value", "cursor", "omitted", "source",
     "id", "agent", "question", "choices", "type", "default",
 ))  # fmt: skip
 _objects: Final = msgspec.json.Decoder(dict[str, Raw])
@@ -124,6 +125,11 @@ def _shown(value: Raw) -> Raw:
     if bytes(fields.get("kind", b"")) == b'"question"':
         fields["value"] = _shown(fields["value"])
     return Raw(msgspec.json.encode(fields))
+
+
+async def events(caller: HttpCaller, _: object) -> web.StreamResponse:
+    """The token decides about the types of parts, because the results of tools can be confidential."""
+    return await follow(caller, Follow(typed=isinstance(caller, PageCaller) and caller.permit.is_typed))
 
 
 async def answer(caller: HttpCaller, _: object) -> bytes:

@@ -109,6 +109,7 @@ class Output(Strict):
     number: int
     parts: list[Any]
     first: int | None = None
+    labels: list[dict[str, Any] | None] | None = None
 
 
 class Capability(Strict):
@@ -146,6 +147,11 @@ class NewToken(Strict):
 
     ttl_ms: int | None = None
     may_answer: bool = False
+    typed: bool = False
+
+
+class Follow(Strict):
+    typed: Annotated[bool, Meta(description="Also send reasoning, tool calls, their results and custom events.")] = False
 
 
 class Cancel(Strict):

@@ -56,11 +56,13 @@ class Permit(msgspec.Struct, array_like=True):
     may_answer: bool
     expires_ms: int
     author: Author | None
+    is_typed: bool = False  # the page gets all types of live output
 
 
 class _TokenRequest(msgspec.Struct):
     ttl_ms: int | None = None
     may_answer: bool | None = None
+    typed: bool | None = None
 
 
 class Opened(msgspec.Struct):
@@ -88,7 +90,9 @@ def handle(request: Request) -> None:
     partition.tasks.get(mailbox, task)
     if (refusal := request.broker.access.refusal(request.author, [Need("send", mailbox.address)])) is not None:
         raise error("FORBIDDEN", reason=f"{refusal.reason}; a page does not get the owner token")
-    permit = Permit(task.decode(), bool(body.may_answer), partition.clock.real_ms() + ttl_ms, request.author)
+    permit = Permit(
+        task.decode(), bool(body.may_answer), partition.clock.real_ms() + ttl_ms, request.author, is_typed=bool(body.typed)
+    )
     if _cipher_of(mailbox) is None:
         key = _row_key(mailbox)
         stage_rows(mailbox, {(Table.STEP, key): seal(key, secrets.token_bytes(_KEY_BYTES))})

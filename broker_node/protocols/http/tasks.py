@@ -11,7 +11,7 @@ from aiohttp import web
 from msgspec.json import decode, encode
 
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
-from broker_node.protocols.http.shapes import Wait, error_body
+from broker_node.protocols.http.shapes import Follow, Wait, error_body
 from mq9.errors import Mq9Error, error
 from mq9.limits import ALTERNATIVES_MAX, FETCH_WAIT_MS_MAX, HTTP_HEARTBEAT_MS
 from mq9.protocol.address import public_address
@@ -93,7 +93,7 @@ async def read_task(caller: HttpCaller, query: Wait) -> bytes:
             task, _ = await _get(caller, after=task.generation, max_wait_ms=left_ms, questions_mark=mark)
 
 
-async def follow(caller: HttpCaller, _: object) -> web.StreamResponse:
+async def follow(caller: HttpCaller, query: Follow) -> web.StreamResponse:
     """Send what has happened after Last-Event-ID, until the task ends."""
     last = caller.request.headers.get("Last-Event-ID") or "0-0-"
     if last == _END:
@@ -103,13 +103,14 @@ async def follow(caller: HttpCaller, _: object) -> web.StreamResponse:
     moves = 0
     while (task := (await _get(caller))[0]).moved_to and moves < int(found[1]):  # an error still gets its status
         moves = _move(caller, task, moves)
-    return await _Stream(caller, moves, int(found[2]), found[3]).run()
+    return await _Stream(caller, moves, int(found[2]), found[3], typed=query.typed).run()
 
 
 class _Stream:
     """Two commands wait at the same time: for the events of the task, and for its output and questions."""
 
-    def __init__(self, caller: HttpCaller, moves: int, generation: int, cursor: str) -> None:
+    def __init__(self, caller: HttpCaller, moves: int, generation: int, cursor: str, *, typed: bool) -> None:
+        self._typed = typed
         self._caller = caller
         self._moves, self._generation, self._cursor = moves, generation, cursor
         self._response = web.StreamResponse(headers=HEADERS | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
@@ -144,7 +145,7 @@ class _Stream:
 
     async def _send_output(self) -> None:
         while True:
-            body = {"after": self._cursor, "max_wait_ms": FETCH_WAIT_MS_MAX, "questions": True}
+            body = {"after": self._cursor, "max_wait_ms": FETCH_WAIT_MS_MAX, "questions": True, "typed": self._typed}
             try:
                 output = decode(await self._caller.on_mailbox("TASK.STREAM", encode(body)), type=_Output)
             except Mq9Error as failure:

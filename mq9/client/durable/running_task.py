@@ -48,10 +48,12 @@ from mq9.client.runs.waits import Suspended as Suspended  # noqa: PLC0414  # pro
 from mq9.client.runs.waits import Wait, Waits, wait_fields
 from mq9.client.runtime import green
 from mq9.client.runtime.threads import FunctionThreads
+from mq9.client.tasks.relay import Relay
 from mq9.client.tasks.task import GENERATION_MAX, WAIT_S, Task, TaskFailed
 from mq9.client.transport.retry import Closed
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, TaskEnded, error
 from mq9.protocol.address import public_address
+from mq9.protocol.labels import with_label
 from mq9.protocol.reason import describe, short_reason
 from mq9.protocol.task_states import UNFINISHED
 from mq9.protocol.usage import checked_usage
@@ -219,17 +221,15 @@ class RunningTask:
         except TaskFailed as failure:
             raise _failure_of_child(mail_address, failure) from None
 
-    async def relay(self, child: Task) -> Any:
-        """Pass on the live output of a subtask, and return its result as `call` does. Failed attempts are withdrawn."""
-        result = None
+    async def relay(self, child: Task, *, source: str = "", idle_s: float | None = None) -> Any:
+        """Pass on the live output of a subtask, and return its result as `call` does. Failed attempts are withdrawn.
+
+        `source` goes before the source of each part. After `idle_s` without output, this task suspends until the subtask ends.
+        """
         try:
-            async for part in child.stream():
-                if part.kind == "part" or part.text:
-                    self.emit(part.value)
-                result = part.value
+            return await Relay(child, self.emit, source).result(idle_s)
         except TaskFailed as failure:
             raise _failure_of_child(child.id.rpartition("/")[0], failure) from None
-        return result
 
     def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
         """Send a message together with the running step, or else with the result, the next wait or the next `save`.
@@ -290,18 +290,20 @@ class RunningTask:
                 with run.waits.work():
                     await self.link.update(event=event)
 
-    def emit(self, value: Any) -> None:
+    def emit(self, value: Any, *, type: str = "text", source: str = "", id: str = "") -> None:  # noqa: A002  # as in `Part`
         """Add a part to the live output that `Task.stream` returns, for example some words of a model.
 
         This never waits, and any thread can call it. `value` is anything that JSON can represent, up to 64 KiB. The broker stores
         parts only with their step, so the result must be complete without them.
+
+        `type` is text, reasoning, tool_call, tool_result or custom. `source` names the agent, and `id` its response or call.
         """
         if self.link.stopped_by is not None:  # this also ends a function in a thread
             raise self.link.stopped_by.with_traceback(None)
         run = self._run
         if self.link.has_ended:
             raise too_late("emit")
-        part = encode_json(value, "part")
+        part = with_label(encode_json(value, "part"), type, source, id)
         if self.id and not (run is not None and run.is_collecting):
             self._live_output().add(part)
 

@@ -283,16 +283,16 @@ class Subtask(Task):
         with self._run.waits.work():
             return await self.reader.result_of(status, has_files)
 
-    async def stream(self, *, after: str | None = None, questions: bool = False) -> AsyncIterator[Part]:
-        async for part in self._items(after, questions=questions):
+    async def stream(self, *, after: str | None = None, questions: bool = False, typed: bool = False) -> AsyncIterator[Part]:
+        async for part in self._items(after, questions=questions, typed=typed):
             with self._handling(part):
                 yield part
 
-    async def _items(self, after: str | None, *, questions: bool) -> AsyncIterator[Part]:
+    async def _items(self, after: str | None, *, questions: bool, typed: bool) -> AsyncIterator[Part]:
         """`Task.stream`. The run does not end meanwhile, because its task would not continue for a part."""
         if not self._run.is_collecting:
             with self._run.waits.work():
-                async for part in self.reader.parts(after, questions=questions):
+                async for part in self.reader.parts(after, questions=questions, typed=typed):
                     after = part.cursor
                     yield part
         try:

@@ -127,9 +127,9 @@ class SyncRunningTask:
         """Tell everyone who watches the task how far it is; see `RunningTask.progress`."""
         return self._wait(self._task.progress(value))
 
-    def emit(self, value: Any) -> None:
+    def emit(self, value: Any, *, type: str = "text", source: str = "", id: str = "") -> None:  # noqa: A002  # as in `Part`
         """Add a part to the live output; see `RunningTask.emit`."""
-        self._task.emit(value)
+        self._task.emit(value, type=type, source=source, id=id)
 
     def ask(self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]) -> Any:
         """Ask the caller, and return the answer; see `RunningTask.ask`."""
@@ -144,9 +144,10 @@ class SyncRunningTask:
         """Open a subtask, and return its result; see `RunningTask.call`."""
         return self._wait(self._task.call(mail_address, payload, name=name, **options))
 
-    def relay(self, child: SyncTask) -> Any:
+    def relay(self, child: SyncTask, *, source: str = "", idle_s: float | None = None) -> Any:
         """Pass on the live output of a subtask, and return its result; see `RunningTask.relay`."""
-        return self._wait(self._task.relay(getattr(child, "_task", child)))  # type: ignore[arg-type]  # see `_is_on_loop`
+        inner: Any = getattr(child, "_task", child)  # see `_is_on_loop`
+        return self._wait(self._task.relay(inner, source=source, idle_s=idle_s))
 
     def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
         """Send a message exactly once; see `RunningTask.send`."""
@@ -160,7 +161,8 @@ class _SyncSubtask(SyncTask):
         super().__init__(wait, child)
         self._child = child
 
-    def stream(self, *, after: str | None = None, questions: bool = False) -> Iterator[Part]:
-        for part in iterate(self._wait, self._child._items(after, questions=questions)):  # noqa: SLF001  # for this package
+    def stream(self, *, after: str | None = None, questions: bool = False, typed: bool = False) -> Iterator[Part]:
+        items = self._child._items(after, questions=questions, typed=typed)  # noqa: SLF001  # for this package
+        for part in iterate(self._wait, items):
             with self._child._handling(part):  # noqa: SLF001  # as above
                 yield part

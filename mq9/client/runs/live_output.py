@@ -14,7 +14,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -34,6 +34,17 @@ REQUEST_BYTES_MAX: Final = 128 * 1024  # of the parts of one request; well below
 UNSENT_BYTES_MAX: Final = 1024 * 1024  # with more, the client drops the oldest parts
 
 
+class SentPart(NamedTuple):
+    """The JSON of a part and of its label, as the broker gets them."""
+
+    value: bytes
+    label: bytes = b""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.value) + len(self.label)
+
+
 class PartSender:
     """Sends the parts of one attempt in their order."""
 
@@ -46,7 +57,7 @@ class PartSender:
         self._task = task
         self._lease = lease
         self._lock = green.thread_lock()
-        self._unsent: deque[bytes] = deque()
+        self._unsent: deque[SentPart] = deque()
         self._unsent_bytes = 0
         self._number = 1  # of the first unsent part
         self._first = 0  # the parts before this number are void
@@ -58,13 +69,13 @@ class PartSender:
         self._is_closed = False
         self._has_warned = False
 
-    def add(self, part: bytes) -> None:
-        """Send a part, which is JSON. Any thread can call this."""
+    def add(self, part: SentPart) -> None:
+        """Send a part. Any thread can call this."""
         with self._lock:
             if self._is_closed:
                 return
             self._unsent.append(part)
-            self._unsent_bytes += len(part)
+            self._unsent_bytes += part.size_bytes
             is_full = self._unsent_bytes > UNSENT_BYTES_MAX
             while self._unsent_bytes > UNSENT_BYTES_MAX:
                 self._take_oldest()
@@ -122,16 +133,21 @@ class PartSender:
                 self._idle.set()
                 return None
             number, size_bytes = self._number, 0
-            parts: list[bytes] = []
-            while self._unsent and len(parts) < REQUEST_PARTS_MAX and size_bytes + len(self._unsent[0]) <= REQUEST_BYTES_MAX:
+            parts: list[SentPart] = []
+            while self._unsent and len(parts) < REQUEST_PARTS_MAX:
+                size_bytes += self._unsent[0].size_bytes
+                if size_bytes > REQUEST_BYTES_MAX:
+                    break
                 parts.append(self._take_oldest())
-                size_bytes += len(parts[-1])
             self._is_restart_unsent = False
-            return {"number": number, "parts": list(map(msgspec.Raw, parts)), "first": self._first or None}
+            fields = {"number": number, "parts": [msgspec.Raw(part.value) for part in parts], "first": self._first or None}
+        if any(part.label for part in parts):
+            fields["labels"] = [msgspec.Raw(part.label or b"null") for part in parts]
+        return fields
 
-    def _take_oldest(self) -> bytes:
+    def _take_oldest(self) -> SentPart:
         part = self._unsent.popleft()
-        self._unsent_bytes -= len(part)
+        self._unsent_bytes -= part.size_bytes
         self._number += 1
         return part
 

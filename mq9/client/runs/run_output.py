@@ -1,36 +1,42 @@
 """The live output of one run, and where each part comes from: a try of a step, or the output of a subtask.
 
 If such a source fails, its parts are void. The broker can only make all parts void, so the run then sends the others again.
-live_output.py sends them.
+A `Hold` keeps parts in the worker until a guardrail has decided. live_output.py sends them.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from itertools import groupby
+from typing import TYPE_CHECKING, Final, Self
 
 import msgspec
 
 from mq9.client.data.sealing import new_head, new_id
-from mq9.client.runs.live_output import PART_BYTES_MAX, UNSENT_BYTES_MAX, PartSender
+from mq9.client.runs.live_output import PART_BYTES_MAX, UNSENT_BYTES_MAX, PartSender, SentPart
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.runtime import green
 from mq9.errors import error
+from mq9.protocol.labels import TEXT, joined_tokens, labelled
 
 if TYPE_CHECKING:
     from mq9.client.consumers.reading import Reading
 
 _KEPT_PARTS_MAX: Final = 65_536  # the broker joins no more than these
+_KEPT_BYTES_MAX: Final = 8 * UNSENT_BYTES_MAX  # most of it is labels, and joined tokens share theirs
 
 
 @dataclass(slots=True)
 class _Emitted:
     json: bytes
+    type: str
+    output: RunOutput
     is_void: bool = False
+    is_sent: bool = False
 
 
 @dataclass(slots=True)
@@ -53,17 +59,77 @@ class Source:
 
     def parts(self) -> list[msgspec.Raw]:
         """Those that are not void."""
-        return [msgspec.Raw(part.json) for part in self._parts if not part.is_void]
+        return list(map(msgspec.Raw, _joined(self._parts)))
 
     def make_void(self) -> bool:
-        """Returns whether it had any parts."""
+        """Returns whether readers can have any of its parts."""
         parts, self._parts = self._parts, []
         for part in parts:
             part.is_void = True
-        return bool(parts)
+        return any(part.is_sent for part in parts)
+
+
+class Hold:
+    """Keeps back what code emits, replays or relays inside its `with` block: parts of these `types`, or else all.
+
+    The end of the block discards what is not released. A released part goes on to the enclosing hold. Any thread can call this.
+    """
+
+    def __init__(self, *types: str) -> None:
+        self._types = types
+        self._lock = green.thread_lock()
+        self._parts: list[_Emitted] = []
+        self._outer: Hold | None = None
+        self._is_open = False
+
+    def __enter__(self) -> Self:
+        self._outer = _hold.get()
+        _hold.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _hold.set(self._outer)
+        self.discard()
+
+    def release(self) -> None:
+        """Send the parts so far, and hold later ones."""
+        with self._lock:
+            self._release()
+
+    def open(self) -> None:
+        """Send the parts so far, and all later ones."""
+        with self._lock:
+            self._is_open = True
+            self._release()
+
+    def discard(self) -> None:
+        """No reader gets the parts so far."""
+        with self._lock:
+            for part in self._parts:
+                part.is_void = True
+            self._parts = []
+
+    def take(self, parts: list[_Emitted]) -> list[_Emitted]:
+        """Returns the parts that neither this hold nor an enclosing one keeps."""
+        passing: list[_Emitted] = []
+        with self._lock:
+            for part in parts:
+                is_held = not self._is_open and (not self._types or part.type in self._types)
+                (self._parts if is_held else passing).append(part)
+        return self._outer.take(passing) if self._outer else passing
+
+    def _release(self) -> None:
+        parts, self._parts = self._parts, []
+        for output, own in groupby(self._outer.take(parts) if self._outer else parts, lambda part: part.output):
+            output.send_released(list(own))
 
 
 _sources: ContextVar[tuple[Source, ...]] = ContextVar("sources", default=())
+_hold: ContextVar[Hold | None] = ContextVar("hold", default=None)
+
+
+def _joined(parts: Iterable[_Emitted]) -> Iterator[bytes]:
+    return joined_tokens(part.json for part in parts if not part.is_void)
 
 
 class RunOutput:
@@ -78,18 +144,31 @@ class RunOutput:
         self.sender = PartSender(client, loop, link.name, link.lease)
 
     def add(self, json: bytes) -> None:
-        """Send a part. Raises PAYLOAD_TOO_LARGE."""
-        part, sent = _Emitted(json), self._as_sent(json)
-        if len(sent) > PART_BYTES_MAX:
-            raise error("PAYLOAD_TOO_LARGE", size=len(sent), limit=PART_BYTES_MAX)
+        """Send a part, which is the result of `with_label`. Raises PAYLOAD_TOO_LARGE."""
+        label, sent, hold = labelled(json), self._as_sent(json), _hold.get()
+        if (size_bytes := max(map(len, sent))) > PART_BYTES_MAX:
+            raise error("PAYLOAD_TOO_LARGE", size=size_bytes, limit=PART_BYTES_MAX)
+        part = _Emitted(json, label.type if label else TEXT, self)
+        is_held = hold is not None and not hold.take([part])
         with self._lock:
             for source in _sources.get():
                 source.add(part)
-            self._kept.append(part)
-            self._kept_bytes += len(json)
-            while self._kept_bytes > UNSENT_BYTES_MAX or len(self._kept) > _KEPT_PARTS_MAX:
-                self._kept_bytes -= len(self._kept.popleft().json)
-            self.sender.add(sent)
+            if not is_held:
+                self._keep(part)
+                self.sender.add(sent)
+
+    def send_released(self, parts: list[_Emitted]) -> None:
+        with self._lock:
+            for part in parts:
+                self._keep(part)
+            self._send(parts)
+
+    def _keep(self, part: _Emitted) -> None:
+        part.is_sent = True
+        self._kept.append(part)
+        self._kept_bytes += len(part.json)
+        while self._kept_bytes > _KEPT_BYTES_MAX or len(self._kept) > _KEPT_PARTS_MAX:
+            self._kept_bytes -= len(self._kept.popleft().json)
 
     def withdraw(self, source: Source) -> None:
         """Readers get `restart`, and then the parts of all other sources."""
@@ -97,11 +176,17 @@ class RunOutput:
             if not source.make_void():
                 return
             self.sender.restart()
-            for part in self._kept:
-                if not part.is_void:
-                    self.sender.add(self._as_sent(part.json))
+            self._send(self._kept)
 
-    def _as_sent(self, json: bytes) -> bytes:
+    def _send(self, parts: Iterable[_Emitted]) -> None:
+        for json in _joined(parts):
+            self.sender.add(self._as_sent(json))
+
+    def _as_sent(self, json: bytes) -> SentPart:
+        part = labelled(json)
+        return SentPart(*map(self._sealed, part.for_request() if part else (json,)))
+
+    def _sealed(self, json: bytes) -> bytes:
         link = self._link
         if link.head is None:
             return json

@@ -167,13 +167,13 @@ class Task:
             elif after >= reply["generation"] and not follow:
                 return
 
-    async def stream(self, *, after: str | None = None, questions: bool = False) -> AsyncIterator[Part]:
+    async def stream(self, *, after: str | None = None, questions: bool = False, typed: bool = False) -> AsyncIterator[Part]:
         """The live output of the function, and at last the result. Raises TaskFailed as `result` does.
 
         `after` is the `cursor` of the last item that the reader has. With `questions`, the stream also has each open question
-        of the task and its subtasks.
+        of the task and its subtasks. With `typed`, it also has reasoning, tool calls, their results and custom events.
         """
-        async for part in self.reader.parts(after, questions=questions):
+        async for part in self.reader.parts(after, questions=questions, typed=typed):
             after = part.cursor
             yield part
         yield Part("result", await self.result(), cursor=after or "")
@@ -304,15 +304,15 @@ class Task:
     def _stored_name(self, name: str) -> str:
         return stored_name(self.reader.seal.id if self.reader.seal is not None else "", name)
 
-    async def token(self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False) -> str:
+    async def token(self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False, typed: bool = False) -> str:
         """A text with which a web page can read this task on the HTTP port, and with `may_answer` also answer its questions.
 
-        Unlike the id, it permits nothing else, and it expires.
+        Unlike the id, it permits nothing else, and it expires. `typed` is as in `stream`.
         """
         if self.reader.seal is not None:
             raise error("INVALID_REQUEST", reason="a sealed task has no token, because a page could not decrypt it")
         await self.reader.get(limit=0)  # finds the current address
-        fields = {"ttl_ms": milliseconds(seconds("ttl_s", ttl_s)), "may_answer": may_answer}
+        fields = {"ttl_ms": milliseconds(seconds("ttl_s", ttl_s)), "may_answer": may_answer, "typed": typed or None}
         return str((await self._client.command("TASK.TOKEN", self.reader.address, self.reader.name, fields=fields))["token"])
 
     async def cancel(self, reason: str = "") -> None:

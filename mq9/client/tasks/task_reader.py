@@ -30,6 +30,7 @@ from mq9.client.tasks.status import (
 from mq9.client.tasks.task_records import Part, Question
 from mq9.client.transport.retry import Closed
 from mq9.errors import Mq9Error, RequestTimeout, UnavailableError, error
+from mq9.protocol import labels
 
 log = logging.getLogger("mq9.client")
 
@@ -149,16 +150,20 @@ class TaskReader:
         """Repeat a request until `end_s` while no broker is available."""
         return follow(get, end_s, f"task {self.id}")
 
-    async def parts(self, after: str | None, *, questions: bool) -> AsyncIterator[Part]:
+    async def parts(self, after: str | None, *, questions: bool, typed: bool = False) -> AsyncIterator[Part]:
         """The live output without the result."""
         address = self.address
         while True:
             fields = {"after": after or None, "max_wait_ms": round(WAIT_S * 1000), "questions" if questions else "cursors": True}
+            if typed:
+                fields["typed"] = True
             getting = partial(self.client.command, "TASK.STREAM", address, self.name, fields=fields, wait_s=WAIT_S)
             reply = await self.follow(getting, math.inf)
             for item in reply.get("parts") or ():
                 if item["kind"] != "question":
-                    yield self._part(item)
+                    part = self._part(item)
+                    if typed or part.type == labels.TEXT:  # the broker cannot read a sealed label
+                        yield part
                 elif question := self.open_question(item["value"]):
                     self.knows_own_question = bool(match_own_question(question.id))
                     yield Part("question", question, cursor=item["cursor"])
@@ -170,13 +175,26 @@ class TaskReader:
 
     def _part(self, fields: dict[str, Any]) -> Part:
         """Of a sealed task, only values that its agent has sealed: the broker could invent all others. Raises NOT_SEALED."""
-        kind, value = fields["kind"], fields.get("value")
+        kind, value, label = fields["kind"], fields.get("value"), fields
         if self.seal is not None:
+            label = {}
             if kind in ("summary", "restart"):
                 value = "" if kind == "summary" else None
             else:
                 kind, (value, _) = "part", self.client.sealer.open_value(value, "part", self.seal)
-        return Part(kind, value, fields.get("omitted") or 0, fields.get("cursor") or "")
+                if "label" in fields:
+                    label, _ = self.client.sealer.open_value(fields["label"], "part", self.seal)
+                if not isinstance(label, dict):
+                    raise error("DATA_DAMAGED", reason="the label of a part is not an object")
+        return Part(
+            kind,
+            label.get("value", value),
+            omitted=fields.get("omitted") or 0,
+            cursor=fields.get("cursor") or "",
+            type=label.get("type", labels.TEXT),
+            source=label.get("source", ""),
+            id=label.get("id", ""),
+        )
 
     async def _load(self, download: Download) -> Any:
         content = await Content(download).load("use `open_result()` or `save_result(path)`")

@@ -10,6 +10,7 @@ import msgspec
 
 from mq9.errors import error
 from mq9.limits import KEY_BYTES_MAX
+from mq9.protocol.labels import TEXT
 from mq9.protocol.usage import Usage
 
 # See decision 0094.
@@ -104,15 +105,20 @@ class Part(msgspec.Struct, frozen=True):
     restart   None: the earlier parts are void, for example because a new attempt has begun
     question  a `Question`, if the reader has asked for them
     result    the result of the task; this is the last item
+
+    `type`, `source` and `id` are as in `RunningTask.emit`. Texts with the same three belong together.
     """
 
     kind: str
     value: Any = None
     omitted: int = 0
     cursor: str = ""
+    type: str = TEXT
+    source: str = ""
+    id: str = ""
 
     def __eq__(self, other: object) -> bool:
-        """Without the cursor, which a program cannot predict."""
+        """Without the cursor and the label, which a reader of text cannot predict."""
         return isinstance(other, Part) and (self.kind, self.value, self.omitted) == (other.kind, other.value, other.omitted)
 
     def __ne__(self, other: object) -> bool:
@@ -123,14 +129,21 @@ class Part(msgspec.Struct, frozen=True):
 
     @property
     def sse(self) -> str:
-        """The item as a server-sent event, with `value` in JSON. A browser returns the cursor as `Last-Event-ID`."""
-        data = msgspec.json.encode(self.value, enc_hook=lambda file: {"name": file.name, "size": file.size})
-        return f"id: {self.cursor}\nevent: {self.kind}\ndata: {data.decode()}\n\n"
+        """The item as a server-sent event, with `value` in JSON. A browser returns the cursor as `Last-Event-ID`.
+
+        For another type than text, the event has the name of the type, and its data is `{value, source, id}`.
+        """
+        event, value = self.kind, self.value
+        if self.type != TEXT:
+            event, value = self.type, {"value": value, "source": self.source, "id": self.id}
+        data = msgspec.json.encode(value, enc_hook=lambda file: {"name": file.name, "size": file.size})
+        return f"id: {self.cursor}\nevent: {event}\ndata: {data.decode()}\n\n"
 
     @property
     def text(self) -> str:
         """The text that this item adds to the output; empty for other values, a restart and the result."""
-        return self.value if isinstance(self.value, str) and self.kind in ("part", "summary") else ""
+        is_text = self.type == TEXT and self.kind in ("part", "summary")
+        return self.value if is_text and isinstance(self.value, str) else ""
 
 
 def check_name(name: object, call: str) -> None:

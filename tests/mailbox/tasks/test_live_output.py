@@ -123,10 +123,10 @@ def test_output_of_a_task_is_bounded(count: int, text: str) -> None:
     output = Output(1)
     output.add([Part(number, json.dumps(text).encode(), text.encode()) for number in range(1, count + 1)])
     in_text = min(limits.OUTPUT_TEXT_PARTS_MAX, limits.OUTPUT_TEXT_BYTES_MAX // len(text))
-    summary, *parts = output.read(0)
+    summary, *parts = output.read(0)[0]
     assert len(parts) == min(limits.OUTPUT_PARTS_MAX, limits.OUTPUT_PARTS_BYTES_MAX // (len(text) + 2))
     assert (summary.value, summary.omitted) == (text * max(in_text - len(parts), 0), count - max(in_text, len(parts)))
-    [stored] = Output.from_row(output.to_row()).read(0)
+    [stored] = Output.from_row(output.to_row()).read(0)[0]
     assert (stored.value, stored.omitted) == (text * in_text, count - in_text)
 
 
