@@ -84,7 +84,7 @@ def test_long_task_prefers_its_previous_worker(desk):
     good(desk.store(run, *["page"] * STICKY_STEPS_MIN, wait={"signals": ["go"]}))
     for worker in ("cold", "warm"):
         config = {"worker": worker, "fence": True, "hold": True, "max_wait_ms": 20_000, **V1}
-        desk.boss.start("MSG.FETCH.box", {"group_name": "g", "config": config})
+        desk.boss.publish("MSG.FETCH.box", {"group_name": "g", "config": config})
     good(desk.signal(run, "go"))
     assert [each["worker"] for each in desk.status(run, details=True)["attempts"]] == ["warm", "warm"]
 
