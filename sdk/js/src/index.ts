@@ -16,6 +16,7 @@ export { Attachment, FileResult, type FileSource } from "./content.js";
 export { currentTask } from "./context.js";
 export * from "./errors.js";
 export type { StepKind } from "./history.js";
+export type { Label } from "./labels.js";
 export type { MailboxOptions, MailboxSettings } from "./mailbox-options.js";
 export {
   type Address,
@@ -36,6 +37,7 @@ export {
 } from "./message.js";
 export type { AskOptions, Question } from "./questions.js";
 export type { ReceiveOptions } from "./receive.js";
+export type { RelayOptions } from "./relay.js";
 export type { CallOptions } from "./retry.js";
 export type { Routing, RoutingCandidate } from "./routing.js";
 export type { RunningTask } from "./running-task.js";

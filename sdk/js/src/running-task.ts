@@ -20,11 +20,13 @@ import { runFunction, type Scope, scopeOf } from "./context.js";
 import { DeliveryLost, invalidRequest, isError, Mq9Error, TaskEnded, TaskFailed } from "./errors.js";
 import { hasCode } from "./failures.js";
 import { History, type Row } from "./history.js";
+import { type Label, withLabel } from "./labels.js";
 import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
 import type { Address, Capability, Message, Payload } from "./message.js";
 import type { AskOptions } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
+import { type RelayOptions, relay } from "./relay.js";
 import { Closed } from "./retry.js";
 import { Run } from "./run.js";
 import { RunOutput, Source } from "./run-output.js";
@@ -190,32 +192,22 @@ export class RunningTask {
 
   /** Pass on the live output of a subtask, and return its result as `call` does. Failed attempts are withdrawn. */
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
-  relay(child: Task): Promise<any> {
+  relay(child: Task, options: RelayOptions = {}): Promise<any> {
     const run = this.#openRun();
     const result = async () => {
       this.#checked("relay", () => {
         if (typeof child?.stream !== "function") throw invalidRequest("`relay` needs the result of `await task.submit(...)`");
       });
       const address = child.id.slice(0, child.id.lastIndexOf("/"));
-      return this.#children(run).result(address, (signal) => this.#passOn(child, signal));
+      return this.#children(run).result(address, (signal) => this.#passOn(child, options, signal));
     };
     return run.forFunction(result());
   }
 
-  async #passOn(child: Task, signal: AbortSignal): Promise<unknown> {
+  #passOn(child: Task, options: RelayOptions, signal: AbortSignal): Promise<unknown> {
     const source = new Source();
-    let result: unknown;
-    try {
-      for await (const { kind, value, text } of child.stream({ signal })) {
-        if (kind === "restart") this.#output?.withdraw(source);
-        if (kind === "part" || text) this.#emit(value, source);
-        result = value;
-      }
-    } catch (failure) {
-      if (failure instanceof TaskFailed) this.#output?.withdraw(source);
-      throw failure;
-    }
-    return result;
+    const emit = (value: unknown, label: Label) => this.#emit(value, label, source);
+    return relay(child, { emit, withdraw: () => this.#output?.withdraw(source) }, options, signal);
   }
 
   /**
@@ -286,14 +278,14 @@ export class RunningTask {
    * This never waits. `value` is anything that JSON can represent, up to 64 KiB. The broker stores parts only with their step, so
    * the result must be complete without them. After the function has ended or must stop, this has no effect.
    */
-  emit(value: unknown): void {
-    this.#emit(value);
+  emit(value: unknown, label?: Label): void {
+    this.#emit(value, label ?? {});
   }
 
-  #emit(value: unknown, source?: Source): void {
+  #emit(value: unknown, label: Label, source?: Source): void {
     // No error: the listener of a stream often calls this, and an error in a listener ends the process.
     if (this.#link.hasEnded || this.stoppedBy) return;
-    const json = encodeJson(value, "part");
+    const json = withLabel(encodeJson(value, "part"), label);
     const run = this.#callersRun();
     const step = run?.step;
     if (this.id && !run?.isCollecting && step?.state !== "failed") this.#liveOutput().add(json, step?.source, source);

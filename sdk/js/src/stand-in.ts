@@ -75,7 +75,7 @@ export class StandIn extends CommandClient {
         return { signals: task.signals.slice(fields.after) };
       case "TASK.EMIT":
         if (fields.first === fields.number) this.parts = [];
-        this.parts.push(...fields.parts);
+        this.parts.push(...fields.parts.filter((_: unknown, index: number) => !fields.labels?.[index]?.type));
         return {};
       default:
         return { snapshot: task.snapshot, steps: task.rows.length, backlog: true };

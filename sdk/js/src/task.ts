@@ -15,6 +15,7 @@ import {
   UnavailableError,
 } from "./errors.js";
 import { checkName, resultIn, type StepKind, storedName } from "./history.js";
+import { type Label, labelIn } from "./labels.js";
 import { type Payload, publicAddress } from "./message.js";
 import { fileIn, type Reference, referenceIn } from "./objects.js";
 import { type Question, questionFrom } from "./questions.js";
@@ -143,11 +144,13 @@ export interface StreamOptions {
   /** The `cursor` of an earlier item. */
   after?: string | null;
   questions?: boolean;
+  /** Also reasoning, tool calls, their results and custom events. */
+  typed?: boolean;
   signal?: AbortSignal;
 }
 
 /** One item of `Task.stream`. */
-export interface Part {
+export interface Part extends Label {
   /**
    * `part`: the function has emitted `value`. `summary`: `value` is the joined text of older parts. `restart`: the earlier parts
    * are void, for example of a failed attempt. `result`: `value` is the result of the task, and this is the last item.
@@ -429,15 +432,16 @@ export class Task {
 
   /** Returns the cursor at the end. @internal */
   protected async *parts(options: StreamOptions): AsyncGenerator<Part, string | undefined, void> {
-    const { questions, signal } = options;
+    const { questions, typed, signal } = options;
     let after = options.after || undefined;
     for (let address = this.#address; ; ) {
-      const fields = { after, max_wait_ms: WAIT_MS, [questions ? "questions" : "cursors"]: true };
+      const fields = { after, max_wait_ms: WAIT_MS, [questions ? "questions" : "cursors"]: true, typed: typed || undefined };
       const reply = await this.#follow(Number.POSITIVE_INFINITY, () =>
         this.client.command("TASK.STREAM", [address, this.#task], fields, { signal, waitMs: WAIT_MS }),
       );
       for (const item of reply.parts ?? []) {
         const part = await this.#part(item);
+        if (part.type && !typed) continue; // the broker cannot read a sealed label
         if (part.kind === "question" && part.value) this.#knowsOwnQuestion = OWN_QUESTION.test(part.value.id);
         if (part.kind !== "question" || part.value) yield part;
       }
@@ -451,8 +455,12 @@ export class Task {
   async #part({ kind, value = null, ...rest }: Fields): Promise<Part> {
     if (kind === "question") return newPart(kind, await this.#openQuestion(value), rest);
     if (!this.#seal) return newPart(kind, value, rest);
-    if (kind === "summary" || kind === "restart") return newPart(kind, kind === "summary" ? "" : null, rest);
-    return newPart("part", (await this.client.sealer.openValue(value, "part", this.#seal)).value, rest);
+    const position = { omitted: rest.omitted, cursor: rest.cursor };
+    if (kind === "summary" || kind === "restart") return newPart(kind, kind === "summary" ? "" : null, position);
+    const { sealer } = this.client;
+    const label: Fields = Object(rest.label && (await sealer.openValue(rest.label, "part", this.#seal)).value);
+    const opened = await sealer.openValue(value, "part", this.#seal);
+    return newPart("part", label.type ? label.value : opened.value, { ...label, ...position });
   }
 
   /** Set `question` to the value of this event. False: the task does not wait for its answer any more. @internal */
@@ -555,10 +563,15 @@ export class Task {
    * A text with which a web page can read this task on the HTTP port, and with `mayAnswer` also answer its questions. Unlike the
    * id, it permits nothing else, and it expires: by default after an hour.
    */
-  async token({ ttlMs, mayAnswer, ...options }: CallOptions & { ttlMs?: number; mayAnswer?: boolean } = {}): Promise<string> {
+  async token({
+    ttlMs,
+    mayAnswer,
+    typed,
+    ...options
+  }: CallOptions & { ttlMs?: number; mayAnswer?: boolean; typed?: boolean } = {}): Promise<string> {
     if (this.#seal) throw invalidRequest("a sealed task has no token, because a page could not decrypt it");
     await this.#get({ limit: 0 }, options); // finds the current address
-    return (await this.#change("TASK.TOKEN", { ttl_ms: wholeMs(ttlMs), may_answer: mayAnswer }, options)).token;
+    return (await this.#change("TASK.TOKEN", { ttl_ms: wholeMs(ttlMs), may_answer: mayAnswer, typed }, options)).token;
   }
 
   #storedName(name: string): string {
@@ -677,13 +690,14 @@ export async function followRequest(
   }
 }
 
-function newPart(kind: Part["kind"], value: unknown, { omitted = 0, cursor = "" }: Fields): Part {
+function newPart(kind: Part["kind"], value: unknown, { omitted = 0, cursor = "", ...label }: Fields): Part {
   return {
     kind,
     value,
     omitted,
     cursor,
-    text: typeof value === "string" && (kind === "part" || kind === "summary") ? value : "",
+    ...labelIn(label),
+    text: typeof value === "string" && !label.type && (kind === "part" || kind === "summary") ? value : "",
   };
 }
 
