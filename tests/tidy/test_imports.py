@@ -28,6 +28,7 @@ LAYERS: Final = {
     "mq9.client.requests": "",
     "mq9.client.consumers": "anyio",
     "mq9.client.tasks": "pydantic",
+    "mq9.client.replay": "",
     "mq9.client.runs": "",
     "mq9.client.durable": "",
     "mq9.client.agents": "",
@@ -80,6 +81,7 @@ WITHOUT_IO: Final = (
     "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants", "mq9.protocol",
     "broker_node.storage", "broker_node.pubsub", "broker_node.mailbox", "broker_node.v1", "broker_node.commands",
     "broker_node.partitions", "broker_node.dispatch.broker", "broker_node.clients.parser", "broker_node.features.schedules",
+    "mq9.client.replay",
 )  # fmt: skip
 IO: Final = ("asyncio", "selectors", "socket", "ssl")
 

@@ -1,0 +1,217 @@
+"""The journal of a task: its rows, the events in their field `order`, and the calls that these describe. No IO."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+FORMAT: Final = 2
+
+# Kinds of calls, and of their rows.
+STEP: Final = "step"
+SLEEP: Final = "sleep"
+SIGNAL: Final = "signal"
+ANSWER: Final = "answer"
+SUBTASK: Final = "subtask"
+RESULT: Final = "result"
+CLEANUP: Final = "cleanup"
+# Further kinds of rows.
+FAILURE: Final = "failure"
+WAIT: Final = "wait"
+SEND: Final = "send"
+CHECKPOINT: Final = "checkpoint"
+CALLS: Final = "calls"
+WARNING: Final = "warning"
+
+LAST_TRY: Final = 1  # `ref` of a failure
+_CALL_OF_ROW: Final = {FAILURE: STEP, WAIT: SIGNAL} | {
+    kind: kind for kind in (STEP, SLEEP, SIGNAL, ANSWER, SUBTASK, RESULT, CLEANUP)
+}
+
+
+class _Event(msgspec.Struct, tag_field="is", omit_defaults=True, gc=False):
+    """An element of `order`. One counter gives calls their `id`, and outcomes their position."""
+
+
+class Began(_Event, tag="call"):
+    """The function has made a call. `Call` explains the other fields."""
+
+    id: int
+    kind: str
+    name: str
+    key: str
+    place: int = 0
+    after: int = 0  # the highest position that the function had received
+    cause: int = 0
+    shape: str = ""
+    hint: str = ""
+    late_ms: int = 0
+    main: bool = False
+    optional: bool = False
+
+
+class Wrote(_Event, tag="row"):
+    """This row belongs to the call."""
+
+    id: int
+
+
+class Ended(_Event, tag="end"):
+    """The call has an outcome, which its last row describes."""
+
+    id: int
+    at: int
+    error: bool = False
+    final: bool = False  # only a retry of the task repeats the call
+
+
+class Dropped(_Event, tag="drop"):
+    """The function has canceled the call, and has not received its outcome."""
+
+    id: int
+    after: int = 0
+    late_ms: int = 0
+
+
+class Voided(_Event, tag="void"):
+    """The error or cancellation of this call has ended an attempt, so the call runs again."""
+
+    id: int
+    final: bool = False  # only if a retry of the task follows this row directly
+
+
+class Patched(_Event, tag="patch"):
+    """The function has taken the new path at a patch marker."""
+
+    name: str
+    after: int = 0
+
+
+class Marked(_Event, tag="mark"):
+    """The value of the counter, and the version of the worker."""
+
+    last: int
+    version: str = ""
+
+
+Event = Began | Wrote | Ended | Dropped | Voided | Patched | Marked
+
+
+class Row(msgspec.Struct, eq=False, gc=False):
+    """One row of a task. `number` is 0 while the broker does not have it."""
+
+    kind: str
+    name: str
+    key: str = ""
+    place: int = 0
+    ref: int = 0
+    value: Any = None
+    error: str = ""
+    order: list[Event] = []
+    number: int = 0
+    due_ms: int = 0
+    object: bool = False  # `value` is a reference
+    is_own: bool = False  # this run has made it, so its value is plain
+    round: int | None = None  # in which a subtask was submitted
+
+
+@dataclass(slots=True, eq=False)
+class Record:
+    """What the journal knows of one call."""
+
+    began: Began
+    rows: list[Row] = field(default_factory=list)
+    ended: Ended | None = None
+    dropped: Dropped | None = None
+    is_required: bool = False  # later outcomes wait for this call
+    is_by_name: bool = False  # it is found by key and place alone
+    is_saved: bool = False  # the snapshot replaces it
+    is_claimed: bool = False  # by a call of this run
+
+    @property
+    def input(self) -> str:
+        return self.began.key.partition(".")[0]
+
+
+class Journal:
+    """The snapshot replaces the rows up to the number `floor`. `retried_at` is the last row before the latest retry."""
+
+    def __init__(self, rows: list[Row], floor: int = 0, retried_at: int = 0) -> None:
+        self.records: dict[int, Record] = {}  # by id
+        self.patches: dict[str, Patched] = {}
+        self.last = 0  # of the counter
+        self.last_saved = 0  # the same at the snapshot
+        self.version = ""
+        self.is_timed = False  # more than the outcomes has decided the order of calls
+        self.unwritten: list[Event] = []  # for the next row
+        self._retried_at = retried_at
+        self._open_by_key: dict[tuple[str, str, str, bool], Record] = {}
+        for row in rows:
+            is_saved = row.number <= floor
+            if not row.order and row.kind in _CALL_OF_ROW:
+                self._add_unordered(row, is_saved=is_saved)
+            for event in row.order:
+                self._add(event, row, is_saved=is_saved)
+            if is_saved:
+                self.last_saved = self.last
+        if rows and rows[-1].number != retried_at:  # a run after the retry has written them
+            self.unwritten.clear()
+
+    def _add(self, event: Event, row: Row, *, is_saved: bool) -> None:
+        match event:
+            case Began():
+                record = self.records.setdefault(event.id, Record(event))
+                record.began, record.is_saved = event, is_saved
+                record.is_required = not (event.optional or is_saved)
+                self.last = max(self.last, event.id)
+                self.is_timed |= bool(event.late_ms) and not event.main
+            case Patched():
+                self.patches[event.name] = event
+            case Marked():
+                self.last, self.version = max(self.last, event.last), event.version
+            case _ if event.id not in self.records:  # a snapshot has freed the call
+                pass
+            case Wrote():
+                self.records[event.id].rows.append(row)
+            case Ended():
+                self.records[event.id].ended = event
+                self.last = max(self.last, event.at)
+            case Dropped():
+                self.records[event.id].dropped = event
+            case Voided(final=False):
+                self._void(self.records[event.id])
+            case Voided() if row.number == self._retried_at:
+                self._void(self.records[event.id])
+                self.unwritten.append(Voided(event.id))
+
+    def _void(self, record: Record) -> None:
+        """Later calls may have depended on the error, for example for a semaphore. So no outcome waits for them."""
+        position = record.ended.at if record.ended else self.last + 1
+        if record.dropped is not None:
+            position = record.dropped.after
+        for later in reversed(self.records.values()):
+            if later is record:
+                break
+            if later.began.after >= position:
+                later.is_required, self.is_timed = False, True
+        record.dropped = None
+        if record.ended is not None and record.ended.error:
+            record.ended = None
+
+    def _add_unordered(self, row: Row, *, is_saved: bool) -> None:
+        """A row of format 1. Its number serves as id and as position."""
+        kind = _CALL_OF_ROW[row.kind]
+        identity = kind, row.name, row.key, is_saved
+        record = self._open_by_key.get(identity)
+        if record is None:
+            began = Began(id=row.number, kind=kind, name=row.name, key=row.key, place=row.place, after=row.number - 1)
+            record = self.records[row.number] = self._open_by_key[identity] = Record(began, is_by_name=True, is_saved=is_saved)
+        record.rows.append(row)
+        self.last = max(self.last, row.number)
+        is_error = row.ref == LAST_TRY if row.kind == FAILURE else bool(row.error)
+        is_outcome = row.number > self._retried_at if is_error else row.kind not in (FAILURE, WAIT, SLEEP)
+        if is_outcome:
+            record.ended = Ended(record.began.id, row.number, error=is_error, final=is_error)
+            del self._open_by_key[identity]
