@@ -212,7 +212,14 @@ async def ls(
 
 def _task_row(task: TaskStatus, question: str) -> tuple[object, ...]:
     reason = f"due {output.time_text(task.due_ms / 1000)}" if task.due_ms else task.waiting or task.reason
-    return task.id, task.state, task.attempt, _age(task.created_ms), _age(task.updated_ms), question or reason
+    return (
+        task.id,
+        task.state,
+        task.attempt and task.failed_attempts + 1,
+        _age(task.created_ms),
+        _age(task.updated_ms),
+        question or reason,
+    )
 
 
 async def _addresses(client: Client, address: str | None, states: Sequence[str], agent: str = "") -> AsyncIterator[str]:

@@ -27,7 +27,18 @@ app = click.Group()
 
 FIRST_LINES: Final = 20  # of a timeline with many steps
 LAST_LINES: Final = 60
-_DETAILS: Final = ("agent", "key", "parent", "dead_letter", "attempts", "cleanup", "cleanup_of", "trimmed", "routing")
+_DETAILS: Final = (
+    "agent",
+    "key",
+    "parent",
+    "dead_letter",
+    "attempts",
+    "cleanup",
+    "cleanup_of",
+    "trimmed",
+    "routing",
+    "unread_signals",
+)
 
 
 @command(app, "show")
@@ -47,6 +58,8 @@ async def show(
             client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
         reply = await task.reader.get(limit=0, details=True)  # the client has no methods for most details
         details: dict[str, Any] = {name: reply[name] for name in _DETAILS if name in reply}
+        waiting = reply.get("waiting", {})
+        details |= {name: waiting[name] for name in ("expected", "actual", "version") if name in waiting}
         details["input"], tree = await task.input(), await tree_of(task)
         events = [event async for event in task.events(follow=False)]
         steps = await StepReader(client, task, reply).read()
@@ -105,6 +118,8 @@ def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
     routing = msgspec.convert(details.get("routing"), Routing | None)
     optional = {
         "due": status.due_ms and output.time_text(status.due_ms / 1000), "waiting": status.waiting,
+        "expected call": details.get("expected"), "actual call": details.get("actual"), "worker version": details.get("version"),
+        "unread signals": ", ".join(each["name"] for each in details.get("unread_signals", ())),
         "input": details["input"] is not None and as_text(details["input"]), "agent": details.get("agent"),
         "routed": routing and str(routing), "passed over": routing and ", ".join(map(str, routing.candidates[1:])),
         "fair key": details.get("key"), "parent": parent and f"{parent['mail_address']}/{parent['task']}",
@@ -116,7 +131,7 @@ def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
     return {
         "task": status.id, "state": status.state, "reason": status.reason or "-",
         "result": "(large: `mq9 task watch --save PATH` stores it)" if status.result_object else as_text(status.result),
-        "attempt": status.attempt, "created": output.time_text(status.created_ms / 1000),
+        "attempt": status.attempt and status.failed_attempts + 1, "created": output.time_text(status.created_ms / 1000),
         "deadline": output.time_text(status.deadline_ms / 1000), "session": status.session or "-",
         **{name: value for name, value in optional.items() if value},
     }  # fmt: skip
@@ -126,9 +141,12 @@ def _print_attempts(attempts: Sequence[dict[str, Any]]) -> None:
     if attempts:
         output.line("")
     printed = ""  # most attempts fail in the same way
+    number = 0
     for each in attempts:
+        previous, number = number, each.get("failed_attempts", 0) + 1
+        title = "resumed" if number == previous else f"attempt {number}"
         worked = _span(each["started_ms"], each.get("ended_ms"))
-        texts = (f"attempt {each['attempt']}", each.get("worker"), worked, each.get("outcome"), each.get("reason"))
+        texts = (title, each.get("worker"), worked, each.get("outcome"), each.get("reason"))
         output.line("  ".join(one_line(text) for text in texts if text), is_bold=True)
         if each.get("traceback", printed) != printed:
             printed = each["traceback"]

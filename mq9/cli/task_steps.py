@@ -51,7 +51,7 @@ class StepReader:
             raise
         self._last_step = steps[-1].number if steps else self._last_step
         self._last_signal = signals[-1].number if signals else self._last_signal
-        steps = [each for each in steps if each.kind != "checkpoint"]  # the state of a framework, which people cannot read
+        steps = [each for each in steps if each.kind not in ("checkpoint", "calls")]  # only for the replay
         found = list(merge(signals, steps, key=place_of_step))
         return [replace(each, name="", error="", result=None) for each in found] if self._is_sealed else found
 
@@ -111,6 +111,8 @@ class StepLines:
         if step.kind == "step":
             attempts = self._failures.pop(step.name, 0) + 1
             return f"{took}, {attempts} attempts" if attempts > 1 else took
+        if step.kind == "warning":
+            return one_line(step.error)
         if step.kind == "failure":
             self._failures[step.name] += 1
             failed = f"attempt {self._failures[step.name]} has failed after {took}"

@@ -46,7 +46,7 @@ EARLIER_CHARS_MAX: Final = 2000  # of a text that the model should know already
 SETTLE_S: Final = 1.0  # several messages can arrive together, or a call of read_inbox may be waiting for them
 LOOK_S: Final = 5.0  # between two counts of the unread messages, also if the broker reports no new one
 REMIND_S: Final = (30.0, 120.0, 600.0)  # pauses before reminders; each may cost the model a turn
-_WAITS: Final = ("sleep", "signal", "children")  # the codes of a task that waits as planned
+_WAITS: Final = ("sleep", "signal", "children", "paused")  # the codes of a task that is `working` without a worker
 SENDER: Final = "reply-to"  # the header with the address of the sender
 
 # Characters that a person does not see, but that control a terminal, or that a model reads as text.

@@ -20,6 +20,8 @@ const KINDS = {
   result: ["result of the subtask", "works"],
   send: ["message", "works"],
   cleanup: ["prepares the clean-up", "works"],
+  patch: ["patch marker", "works"],
+  warning: ["replay warning", "asks"],
 };
 
 /** The rows of TASK.STEPS of one task, and its signals. */
@@ -65,7 +67,7 @@ export class Steps {
 
   #add(row) {
     this.#last = row.number;
-    if (row.kind === "checkpoint") return; // the state of a framework, which people cannot read
+    if (["checkpoint", "calls"].includes(row.kind)) return; // only for the replay
     const failures = this.#failures.get(row.name) ?? 0;
     if (row.kind === "failure") this.#failures.set(row.name, failures + 1);
     if (row.kind === "step") this.#failures.delete(row.name);

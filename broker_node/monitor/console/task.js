@@ -3,7 +3,7 @@ import { answerFields, answerIn, answerSubtask, answerTask, isAsking, questionIn
 import { askButton, client, notify, unless } from "./session.js";
 import { UNFINISHED } from "./states.js";
 import { Steps } from "./steps.js";
-import { ACTIONS, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
+import { ACTIONS, attemptOf, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
 import { treeView } from "./tree.js";
 import { badge, elapsed, facts, h, link, plural, section, set, table, usageText } from "./ui.js";
 import { isSealed, isSealedMessage, messageValueView, SEALED, valueView } from "./values.js";
@@ -107,7 +107,7 @@ async function read(address, id, known) {
 
 /** The tree, in which the task itself waits from the end of each attempt that has ended with a wait. */
 function withWaits({ tree: [own, ...others], attempts = [] }) {
-  const waits = attempts.filter(each => each.outcome === "waiting").map(each => ({ state: "submitted", time_ms: each.ended_ms }));
+  const waits = attempts.filter(each => ["waiting", "paused"].includes(each.outcome)).map(each => ({ state: "submitted", time_ms: each.ended_ms }));
   const times = [...own.times, ...waits].sort((one, other) => one.time_ms - other.time_ms);
   return [{ ...own, times }, ...others];
 }
@@ -167,6 +167,7 @@ function headView(address, found, steps, refresh) {
       ["Models, with subtasks", found.usage && usageText(found.usage)],
       ["Submitted", timeOf(found.created_ms)],
       ["Deadline", timeOf(found.deadline_ms)],
+      ["Unread signals", found.unread_signals?.map(each => each.name).join(", ")],
       ["Dead letter", letter && link(letter.mail_address, ["mailbox", [letter.mail_address, ...token].join("~")])],
     ]),
   ];
@@ -180,8 +181,18 @@ function causeView(address, { state, reason, waiting }) {
       h("p", reason || "No reason was given."),
     );
   if (!waiting || (waiting.code === "answer" && !waiting.repeated)) return null;
+  if (waiting.code === "paused") return pauseView(waiting);
   const kind = isPlannedWait(waiting) ? "ok" : "warn";
   return h(`section.verdict.${kind}`, h("h2", "Why it waits"), h("p", waitingView(address, waiting)));
+}
+
+function pauseView({ text, version, expected, actual }) {
+  const calls = facts([
+    ["Expected by the journal", expected],
+    ["Called by the function", actual],
+    ["Worker version", version],
+  ]);
+  return h("section.verdict.bad", h("h2", "Why it is paused"), h("p", text), calls);
 }
 
 function routingView({ capability, min_confidence: threshold, reason, candidates }) {
@@ -205,23 +216,26 @@ function routingView({ capability, min_confidence: threshold, reason, candidates
 /** Each has its own id, so that `Place` replaces the buttons if the agent asks the same again. */
 function questionViews(address, found, refresh) {
   const view = (id, question, send) => set(questionView(question, send, refresh), { id: `question-${id}` });
-  const others = found.tree.slice(1).flatMap(each => each.question ?? []);
+  const others = found.tree.slice(found.question_id ? 0 : 1).flatMap(each => each.question ?? []);
   return [
     isAsking(found) &&
+      !found.question_id && // such a question stays in the tree while other branches run
       view(found.generation, { ...questionIn(found), agent: found.agent }, answer => answerTask(address, found, answer)),
     others.map(each => view(each.id, each, answer => answerSubtask(address, found, each, answer))),
   ];
 }
 
 /** The latest traceback is open. */
-function attemptView({ attempt, worker, started_ms: startMs, ended_ms: endMs, outcome, reason, traceback }, index, all) {
+function attemptView(run, index, all) {
+  const { worker, started_ms: startMs, ended_ms: endMs, outcome, reason, traceback } = run;
+  const isResumed = all[index + 1] && attemptOf(all[index + 1]) === attemptOf(run);
   const open = index === all.findIndex(each => each.traceback);
   const times = `${new Date(startMs).toLocaleTimeString()}${endMs ? `, took ${elapsed(endMs - startMs)}` : ""}`;
   return h(
     "div.attempt",
     h(
       "div.bar",
-      h("b", `Attempt ${attempt}`),
+      h("b", isResumed ? "Resumed" : `Attempt ${attemptOf(run)}`),
       badge(traceback && outcome === "returned" ? "failed" : isAsking({ state: outcome }) ? "asked" : (outcome ?? "working")),
       worker && h("span", worker),
       h("span.hint", times),

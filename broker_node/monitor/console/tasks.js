@@ -30,7 +30,9 @@ const FILTERS = {
 export const isOpen = ({ state }) => !ENDED.includes(state);
 export const isPlannedWait = waiting => ["sleep", "signal", "children"].includes(waiting?.code);
 /** A task that waits for a time or for a signal has the state `working`, but no worker. */
-export const stateBadge = ({ state, waiting }) => badge(["sleep", "signal"].includes(waiting?.code) ? "waiting" : state);
+export const stateBadge = ({ state, waiting }) => badge({ sleep: "waiting", signal: "waiting", paused: "paused" }[waiting?.code] ?? state);
+/** `attempt` in a reply also counts the runs after waits. */
+export const attemptOf = ({ attempt, failed_attempts: failed = 0 }) => attempt && failed + 1;
 
 // `verb` is the button for the selected tasks of a list, and `one` that on the page of a task.
 export const ACTIONS = [
@@ -44,6 +46,14 @@ export const ACTIONS = [
     suitable: each => !isOpen(each) && each.state !== "completed" && !each.moved_to,
     run: (address, { task, generation }, { from_step: start = "null" }) =>
       client.request(`TASK.RETRY.${address}.${task}`, { if_generation: generation, from_step: JSON.parse(start) }),
+  },
+  {
+    verb: "Resume",
+    one: "Resume",
+    participle: "resumed",
+    text: "All worker versions may try the task again. If the code is unchanged, it pauses again.",
+    suitable: each => each.waiting?.code === "paused",
+    run: (address, { task }) => client.request(`TASK.RESUME.${address}.${task}`),
   },
   {
     verb: "Cancel",
@@ -169,7 +179,7 @@ async function taskTable(list, withMailbox, empty, refresh) {
     ...(withKey ? [h("span.name", each.key || "–")] : []),
     stateBadge(each),
     h("div.explanation", explanation(each, refresh)),
-    count(each.attempt),
+    count(attemptOf(each)),
     ago(each.updated_ms),
   ]);
   const forAll = (chosen, participle, action) => async values => {

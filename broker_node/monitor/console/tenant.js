@@ -4,7 +4,7 @@ import { client, collect, findMailboxes, unless } from "./session.js";
 
 const MAILBOXES_MAX = 1000;
 const TASKS_MAX = 1000; // of each kind
-const STUCK = ["missing_grant", "webhook_failing", "retry", "no_worker", "key_in_use"]; // as in the broker
+const STUCK = ["paused", "missing_grant", "webhook_failing", "retry", "no_worker", "old_worker", "key_in_use"]; // as in the broker
 const STUCK_MS = 3000;
 
 const sum = (items, value) => items.reduce((total, each) => total + value(each), 0);

@@ -71,12 +71,20 @@ class TaskEvent(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
+class UnreadSignal(msgspec.Struct, frozen=True):
+    """A signal that no `wait_for` has taken."""
+
+    number: int
+    name: str
+    time_ms: int
+
+
 class TaskStatus(msgspec.Struct, frozen=True):
     """The state of a task, and its result if it is completed. Times are in milliseconds since 1970.
     `due_ms` is when a delayed task becomes due. With `result_object`, `result` is only a reference: see `Task.result`.
     `waiting` says why the task waits, and `waiting_code` is the same for programs, for example `no_worker`.
     `attempt` counts all runs, also those after a wait; `failed_attempts` counts the failures that were retried.
-    `unread_signals` has the names of the signals that a finished task has accepted and never read.
+    `unread_signals` are those that a finished task has accepted and never read.
     `usage` counts the calls of language models, also those of its subtasks.
     `routing` says why a task for a `Capability` has gone to its agent."""
 
@@ -97,7 +105,7 @@ class TaskStatus(msgspec.Struct, frozen=True):
     usage: Usage = Usage()
     routing: Routing | None = None
     failed_attempts: int = 0
-    unread_signals: tuple[str, ...] = ()
+    unread_signals: tuple[UnreadSignal, ...] = ()
 
     @property
     def has_ended(self) -> bool:
@@ -116,6 +124,4 @@ def task_status(id: str, fields: dict[str, Any]) -> TaskStatus:  # noqa: A002
     fields["id"] = id
     if "waiting" in fields:
         fields["waiting_code"], fields["waiting"] = fields["waiting"]["code"], fields["waiting"]["text"]
-    if "unread_signals" in fields:
-        fields["unread_signals"] = [each["name"] for each in fields["unread_signals"]]
     return msgspec.convert(fields, TaskStatus)
