@@ -178,6 +178,8 @@ internal static class Errors
 
     public static RequestException TooLarge(string reason) => new("PAYLOAD_TOO_LARGE", $"payload too large: {reason}");
 
+    public static RequestException TooOld(string ability) => new("UNKNOWN_COMMAND", $"the broker cannot {ability}: upgrade it");
+
     public static RequestException NoKey(string reason) => new("NO_KEY", $"no key: {reason}");
 
     public static RequestException NotSealed(string reason) => new("NOT_SEALED", $"not accepted as sealed: {reason}");

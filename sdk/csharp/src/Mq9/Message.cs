@@ -263,6 +263,9 @@ public sealed record MailboxInfo(
     /// <inheritdoc cref="MailboxSettings.KeyLimit"/>
     public int KeyLimit { get; init; }
 
+    /// <inheritdoc cref="MailboxSettings.HoldKey"/>
+    public bool HoldKey { get; init; }
+
     /// <inheritdoc cref="MailboxSettings.RateLimit"/>
     public double RateLimit { get; init; }
 

@@ -245,27 +245,6 @@ public sealed partial class Mq9Client
         return new(agents, total ?? agents.Length) { Partial = (bool?)reply["partial"] ?? false };
     }
 
-    /// <summary>The tasks of a mailbox, the latest change first, without their results.</summary>
-    public async Task<TaskPage> TaskListAsync(
-        string mailAddress, TaskListOptions? options = null, CancellationToken cancellationToken = default)
-    {
-        options ??= new();
-        var body = new JsonObject
-        {
-            ["state"] = Wire.List((options.State ?? []).Select(Words.Of).Concat(options.Open ? ["open"] : [])),
-            ["session"] = options.Session,
-            ["since"] = options.Since?.ToUnixTimeMilliseconds(),
-            ["limit"] = options.Limit,
-            ["after"] = options.After,
-            ["why"] = true,
-        };
-        var reply = await CallAsync(new("TASK.LIST", body, mailAddress), WireJson.Default.TasksReply, cancellationToken)
-            .ConfigureAwait(false);
-        var address = Wire.PublicAddress(KnownAddress(mailAddress));
-        var tasks = (reply.Tasks ?? []).Select(task => task.ToStatus($"{address}/{task.Task}"));
-        return new([.. tasks], Wire.Optional(reply.Next));
-    }
-
     /// <summary>The access document: the users and the grants, one in each line.</summary>
     public async Task<string> AccessGetAsync(CancellationToken cancellationToken = default)
     {

@@ -85,6 +85,27 @@ public sealed record Mq9TaskStatus(
     /// <summary>Why a task for a capability has gone to its agent; null for other tasks.</summary>
     public Routing? Routing { get; init; }
 
+    /// <summary>The id that its caller has given it, or an empty text.</summary>
+    public string MsgId { get; init; } = "";
+
+    /// <summary>The tags of its first message.</summary>
+    public IReadOnlyList<string> Tags { get; init; } = [];
+
+    /// <summary>The names of the steps that have been running for more than a second.</summary>
+    public IReadOnlyList<string> Running { get; init; } = [];
+
+    /// <summary>In a list: the start of its input.</summary>
+    public string InputPreview { get; init; } = "";
+
+    /// <summary>How many runs have failed. Unlike <see cref="Attempt"/>, this counts no waits.</summary>
+    public int FailedAttempts { get; init; }
+
+    /// <summary>Of a task that has ended: the signals that its function has never read.</summary>
+    public IReadOnlyList<UnreadSignal> UnreadSignals { get; init; } = [];
+
+    /// <summary>The generation at which the open question was first asked, if it stays open while other branches run.</summary>
+    internal long? QuestionId { get; init; }
+
     /// <summary>Whether the references inside the result are files.</summary>
     internal bool ResultFiles { get; init; }
 
@@ -262,7 +283,7 @@ public sealed partial class Mq9Task
     {
         var status = (await CurrentAsync(cancellationToken).ConfigureAwait(false)).ToStatus(Id);
         question = Wire.Optional(question) ?? _questionId;
-        if (question is null && status.State == TaskState.Working && !_knowsOwnQuestion)
+        if (question is null && status is { State: TaskState.Working, QuestionId: null } && !_knowsOwnQuestion)
         {
             question = await OnlyQuestionOfSubtaskAsync(cancellationToken).ConfigureAwait(false);
         }
@@ -271,7 +292,7 @@ public sealed partial class Mq9Task
             if (question is null or ['.', ..])
             {
                 var isNamed = question is not null;
-                return (!isNamed || question == $".{status.Generation}")
+                return (!isNamed || question == $".{status.Generation}" || question == $".{status.QuestionId}")
                     && await AnswerOwnAsync(payload, status, isNamed ? null : _lastEvent, cancellationToken)
                         .ConfigureAwait(false);
             }
@@ -303,12 +324,27 @@ public sealed partial class Mq9Task
     public Task RetryAsync(CancellationToken cancellationToken = default) => RetryAsync(null, cancellationToken);
 
     /// <summary>The same, but the task forgets the first step with this name and all later ones; with "", all steps.</summary>
-    public async Task RetryAsync(string? fromStep, CancellationToken cancellationToken = default)
+    public Task RetryAsync(string? fromStep, CancellationToken cancellationToken = default) =>
+        RetryFromAsync(string.IsNullOrEmpty(fromStep) ? fromStep : History.StoredName(_seal?.Id, fromStep), cancellationToken);
+
+    /// <summary>The same from the step with this <see cref="TaskStep.Number"/>.</summary>
+    [OverloadResolutionPriority(-1)]
+    public Task RetryAsync(long fromStep, CancellationToken cancellationToken = default) =>
+        RetryFromAsync(fromStep, cancellationToken);
+
+    /// <summary>Lets all worker versions try a paused task again. Returns false if it is not paused.</summary>
+    public async Task<bool> ResumeAsync(CancellationToken cancellationToken = default)
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
-        var name = string.IsNullOrEmpty(fromStep) ? fromStep : History.StoredName(_seal?.Id, fromStep);
-        await ChangeAsync("TASK.RETRY", new() { ["from_step"] = name }, cancellationToken).ConfigureAwait(false);
-        _lastEvent = null;
+        var command = new Command("TASK.RESUME", [], _address, _name);
+        return (await _client.CallAsync(command, WireJson.Default.TaskReply, cancellationToken).ConfigureAwait(false)).Resumed;
+    }
+
+    /// <summary>Deletes a task that has ended, with its subtasks, steps, files, dead letters and conversation copies.</summary>
+    public async Task DeleteAsync(CancellationToken cancellationToken = default)
+    {
+        await CurrentAsync(cancellationToken).ConfigureAwait(false);
+        await ChangeAsync("TASK.DELETE", [], cancellationToken).ConfigureAwait(false);
     }
 
     /// <summary>A text with which a web page can read this task on the HTTP port. Unlike the id, it expires.</summary>
@@ -390,6 +426,13 @@ public sealed partial class Mq9Task
         }
     }
 
+    private async Task RetryFromAsync(JsonNode? step, CancellationToken cancellation)
+    {
+        await CurrentAsync(cancellation).ConfigureAwait(false);
+        await ChangeAsync("TASK.RETRY", new() { ["from_step"] = step }, cancellation).ConfigureAwait(false);
+        _lastEvent = null;
+    }
+
     private async Task<PartsReply> ReadPartsAsync(Command command, CancellationToken cancellation)
     {
         using var work = AsChild is null ? null : await AsChild.BeginReadingAsync().ConfigureAwait(false);
@@ -468,9 +511,9 @@ public sealed partial class Mq9Task
     private async Task<bool> AnswerOwnAsync(
         object? payload, Mq9TaskStatus status, WireEvent? asked, CancellationToken cancellation)
     {
-        var generation = status.Generation;
-        if (status.State is not (TaskState.InputRequired or TaskState.AuthRequired)
-            || (asked?.Generation ?? generation) != generation)
+        var generation = status.QuestionId ?? status.Generation;
+        var isOpen = status.QuestionId is not null || status.State is TaskState.InputRequired or TaskState.AuthRequired;
+        if (!isOpen || asked?.Generation < generation)
         {
             return false;
         }

@@ -124,6 +124,9 @@ public record MailboxSettings
     /// <summary>How many messages with one fair key a group processes at the same time. With 1, they keep their order.</summary>
     public int? KeyLimit { get; init; }
 
+    /// <summary>With <see cref="KeyLimit"/>: a task keeps its place through all its waits and questions.</summary>
+    public bool? HoldKey { get; init; }
+
     /// <summary>The maximum number of deliveries per second to each group. It can be below 1.</summary>
     public double? RateLimit { get; init; }
 
@@ -455,20 +458,8 @@ public sealed record DiscoverOptions
 }
 
 /// <summary>The filters of a list of tasks.</summary>
-public sealed record TaskListOptions
+public sealed record TaskListOptions : TaskFilter
 {
-    /// <summary>Only tasks in one of these states.</summary>
-    public IReadOnlyList<TaskState>? State { get; init; }
-
-    /// <summary>Only tasks that have not ended, besides those in <see cref="State"/>.</summary>
-    public bool Open { get; init; }
-
-    /// <summary>Only tasks of this session.</summary>
-    public string? Session { get; init; }
-
-    /// <summary>Only tasks that have changed since this time.</summary>
-    public DateTimeOffset? Since { get; init; }
-
     /// <summary>The maximum number of tasks.</summary>
     public int? Limit { get; init; }
 

@@ -6,6 +6,7 @@ using System.Text.Json.Serialization;
 using System.Text.Json.Serialization.Metadata;
 using Mq9.Nats;
 using Mq9.Objects;
+using Mq9.Runs;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -25,6 +26,7 @@ namespace Mq9;
 [JsonSerializable(typeof(RegisterReply))]
 [JsonSerializable(typeof(MessagesReply))]
 [JsonSerializable(typeof(TasksReply))]
+[JsonSerializable(typeof(ScanReply))]
 [JsonSerializable(typeof(TreeReply))]
 [JsonSerializable(typeof(PartsReply))]
 [JsonSerializable(typeof(GroupReply))]
@@ -125,7 +127,7 @@ internal sealed record MailboxReply(
     string? MailAddress, bool? IsNew, double? Ttl, double? ExpiresAt, double? CreatedAt, string? Desc, bool Public,
     string? Storage, int MaxDeliver, string? DeadLetter, long Messages, long Delayed, long Bytes, long LastMsgId,
     WireGroup[]? Groups, long RemovedMsgId, string? Retention, double? GroupKeep, string? Agent, int KeyLimit, double RateLimit,
-    int OvertakeLimit, double? AttemptTimeout, double? AckWait, double[]? RetryDelay, double? TaskKeep, bool IsAgentName) : Reply
+    bool HoldKey, int OvertakeLimit, double? AttemptTimeout, double? AckWait, double[]? RetryDelay, double? TaskKeep, bool IsAgentName) : Reply
 {
     public Mailbox ToMailbox() => new(MailAddress ?? "", IsNew ?? true, Duration(Ttl), OptionalTime(ExpiresAt * 1000));
 
@@ -137,6 +139,7 @@ internal sealed record MailboxReply(
         RemovedMsgId, Retention ?? "", Duration(GroupKeep), Agent ?? "")
     {
         KeyLimit = KeyLimit,
+        HoldKey = HoldKey,
         RateLimit = RateLimit,
         OvertakeLimit = OvertakeLimit,
         AttemptTimeout = Duration(AttemptTimeout),
@@ -149,7 +152,7 @@ internal sealed record MailboxReply(
 internal sealed record MailboxesReply(MailboxReply[]? Mailboxes, string? Next) : Reply;
 
 internal sealed record SentReply(
-    long MsgId, bool Duplicate, bool Quarantined, string? Task, string? MailAddress, string? DelayId) : Reply
+    long MsgId, bool Duplicate, bool Quarantined, string? Task, string? MailAddress, string? DelayId, long? Signal) : Reply
 {
     public Receipt ToReceipt() => new(MsgId, Duplicate, Quarantined) { DelayId = DelayId ?? "", MailAddress = MailAddress ?? "" };
 }
@@ -266,8 +269,9 @@ internal sealed record WireEvent(
 internal sealed record TaskReply(
     string? Task, string? State, long Generation, int Attempt, long CreatedMs, long UpdatedMs, long? DeadlineMs, string? Reason,
     string? Session, JsonElement? Result, string? MovedTo, WireEvent[]? Events, long? DueMs,
-    bool ResultObject, bool ResultFiles, WireWaiting? Waiting, WireMessage? Input, WireAttempt[]? Attempts, RoutingReply? Routing)
-    : Reply
+    bool ResultObject, bool ResultFiles, WireWaiting? Waiting, WireMessage? Input, WireAttempt[]? Attempts, RoutingReply? Routing,
+    string? MsgId, string[]? Tags, string[]? Running, string? InputPreview, int FailedAttempts, WireSignal[]? UnreadSignals,
+    long? QuestionId, bool Resumed) : Reply
 {
     public Mq9TaskStatus ToStatus(string id) => new(
         id, Words.ToState(State), Generation, Attempt, Time(CreatedMs), Time(UpdatedMs), OptionalTime(DeadlineMs), Reason ?? "",
@@ -278,11 +282,20 @@ internal sealed record TaskReply(
         ResultFiles = ResultFiles && !IsPassedOn,
         Waiting = Waiting?.Text ?? "",
         WaitingCode = Waiting?.Code ?? "",
+        MsgId = MsgId ?? "",
+        Tags = Tags ?? [],
+        Running = Running ?? [],
+        InputPreview = InputPreview ?? "",
+        FailedAttempts = FailedAttempts,
+        UnreadSignals = UnreadSignals?.Select(ToUnread).ToArray() ?? [],
+        QuestionId = QuestionId,
         Routing = Routing?.ToRouting(),
     };
 
     /// <summary>Whether the whole result is a file of another task.</summary>
     private bool IsPassedOn => ResultFiles && !ResultObject && Reference.Is(Result);
+
+    private static UnreadSignal ToUnread(WireSignal signal) => new(signal.Number, signal.Name ?? "", Time(signal.TimeMs));
 }
 
-internal sealed record TasksReply(TaskReply[]? Tasks, string? Next) : Reply;
+internal sealed record TasksReply(TaskReply[]? Tasks, string? Next, bool Filtered) : Reply;

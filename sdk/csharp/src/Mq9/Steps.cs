@@ -1,7 +1,5 @@
 using System.Text.Json;
-using System.Text.Json.Nodes;
 using Mq9.Runs;
-using Mq9.Sealing;
 
 namespace Mq9;
 
@@ -94,17 +92,7 @@ public sealed partial class Mq9Task
     public async Task<bool> SignalAsync(
         string name, object? value, string? msgId = null, CancellationToken cancellationToken = default)
     {
-        History.CheckName(name, "a signal");
-        var body = new JsonObject
-        {
-            ["name"] = History.StoredName(_seal?.Id, name),
-            ["value"] = Wire.Raw(_client.Values.ToJson(value, "value")),
-        };
-        if (_seal is not null)
-        {
-            var head = Head.Now("signal", _seal.Address, Head.NewId()) with { Re = _seal.Id! };
-            body["value"] = _client.Sealer.SealValue(_seal.Agent, head, Wire.Json(body).Span);
-        }
+        var body = new TaskSignal(name, value).Fields(_client, _seal);
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
         try
         {

@@ -135,6 +135,7 @@ internal static class Wire
         ["retry_delay"] = settings.RetryDelay is { } pauses ? List(pauses.Select(JsonNode? (each) => Seconds(each))) ?? [] : null,
         ["attempt_timeout"] = Seconds(settings.AttemptTimeout),
         ["key_limit"] = settings.KeyLimit,
+        ["hold_key"] = settings.HoldKey,
         ["rate_limit"] = double.IsFinite(settings.RateLimit ?? 0)
             ? settings.RateLimit
             : throw Errors.InvalidRequest("RateLimit must be a finite number, or 0 for no limit"),

@@ -108,6 +108,8 @@ internal static class Driver
                 return await ReadAsync(message.Open(), cancellation);
             case (Mq9Task task, "signal") when call.Args.Count == 1:
                 return await task.SignalAsync($"{call.Args[0]}", true, (string?)call.Options["msg_id"], cancellation);
+            case (Mq9Task task, "retry") when call.Options.Remove("from_step", out var step):
+                return await Mapping.InvokeAsync(task, call with { Args = [step] }, cancellation);
             case (Mq9Task task, "token"):
                 var ttl = Mapping.To<TimeSpan>(call.Options["ttl_s"]);
                 return await task.TokenAsync(ttl, (bool?)call.Options["may_answer"] == true, cancellation);
@@ -134,6 +136,8 @@ internal static class Driver
             case (Agent agent, "report"):
                 await agent.ReportAsync(call.Options, cancellation);
                 return null;
+            case (Mq9Client client, "task_bulk") when call.Options.Remove("on_progress"):
+                return await BulkWithProgressAsync(client, call, cancellation);
             case (Mq9Client client, "task"):
                 return client.GetTask($"{call.Args[0]}");
             case (Mq9Client client, "task_group"):
@@ -144,6 +148,16 @@ internal static class Driver
             default:
                 return await Mapping.InvokeAsync(target, call, cancellation);
         }
+    }
+
+    private static async Task<object> BulkWithProgressAsync(Mq9Client client, Call call, CancellationToken cancellation)
+    {
+        List<int> progress = [];
+        var (filter, options) = Mapping.Split<TaskFilter, BulkOptions>(call.Options);
+        options = options with { OnProgress = each => progress.Add(each.Done) };
+        var action = Mapping.To<BulkAction>(call.Args[1]);
+        var result = await client.TaskBulkAsync($"{call.Args[0]}", action, filter, options, cancellation);
+        return new { result.Total, result.Done, result.Failed, result.Failures, Progress = progress };
     }
 
     private static Func<RunningTask, CancellationToken, Task<object?>> Scripted(Call work) =>

@@ -28,6 +28,8 @@ internal static class Mapping
             _ when parameter.Position < call.Args.Count => To(call.Args[parameter.Position], parameter.ParameterType),
             _ when parameter.ParameterType == typeof(CancellationToken) =>
                 call.Name is "watch" or "events" or "stream" or "as_completed" or "questions" ? default : cancellation,
+            { Name: "filter" } => ToOptions(Take(unused, parameter.ParameterType), parameter.ParameterType),
+            { Name: "signal" } => ToSignal(unused),
             { Name: "options" } => ToOptions(unused, parameter.ParameterType),
             _ => unused.Remove(Key(parameter.Name!), out var value) ? To(value, parameter.ParameterType) : parameter.DefaultValue,
         }).ToArray();
@@ -43,6 +45,13 @@ internal static class Mapping
     }
 
     public static T To<T>(JsonNode? value) => (T)To(value, typeof(T))!;
+
+    /// <summary>For options that are two parameters here.</summary>
+    public static (TFirst, TSecond) Split<TFirst, TSecond>(JsonObject options)
+    {
+        var unused = options.ToDictionary(option => Key(option.Key), option => option.Value);
+        return ((TFirst)ToOptions(Take(unused, typeof(TFirst)), typeof(TFirst)), (TSecond)ToOptions(unused, typeof(TSecond)));
+    }
 
     /// <summary>A value of the client as the suite gets it.</summary>
     public static JsonNode? ToJson(object? value) => value switch
@@ -159,12 +168,32 @@ internal static class Mapping
         return array;
     }
 
+    /// <summary>Takes the options that are properties of this type.</summary>
+    private static Dictionary<string, JsonNode?> Take(Dictionary<string, JsonNode?> options, Type type)
+    {
+        var taken = options.IntersectBy(type.GetProperties().Select(each => Key(each.Name)), each => each.Key).ToDictionary();
+        taken.Keys.ToList().ForEach(key => options.Remove(key));
+        return taken;
+    }
+
+    private static TaskSignal ToSignal(Dictionary<string, JsonNode?> options)
+    {
+        options.Remove(Key("signal"), out var name);
+        options.Remove(Key("signal_id"), out var id);
+        return new($"{name}", options.Remove(Key("value"), out var value) ? ToValue(value) : true, (string?)id);
+    }
+
     /// <summary>Takes all options.</summary>
     private static object ToOptions(Dictionary<string, JsonNode?> options, Type type)
     {
         var result = Activator.CreateInstance(type)!;
         foreach (var (key, value) in options)
         {
+            if (result is TaskFilter filter && key == Key("state") && $"{value}" == "open")
+            {
+                result = filter with { Open = true };
+                continue;
+            }
             var property = type.GetProperties().Single(each => Key(each.Name) == key);
             property.SetValue(result, To(value, property.PropertyType));
         }

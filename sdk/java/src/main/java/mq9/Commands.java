@@ -29,7 +29,7 @@ public class Commands {
     private static final Set<String> REMOVALS = Set.of(
             "MAILBOX.REMOVE", "GROUP.REMOVE", "MSG.DELETE", "AGENT.UNREGISTER", "SCHEDULE.REMOVE", "WEBHOOK.REMOVE");
     private static final Set<String> FETCH_CONFIG =
-            Set.of("num_msgs", "max_wait_ms", "ack_wait_ms", "hold", "fence", "worker");
+            Set.of("num_msgs", "max_wait_ms", "ack_wait_ms", "hold", "fence", "worker", "journal", "version");
 
     final Connection connection;
     final Duration timeout;
@@ -514,13 +514,35 @@ public class Commands {
 
     /**
      * Sends a message that opens a task. {@code ttl} is the deadline of the task. With the same {@code msgId}, a caller
-     * that was restarted gets its task again, for one day. The payload can contain an {@link Mq9File} at any place.
+     * that was restarted gets its task again: while it is open, and for one day after its end.
+     * The payload can contain an {@link Mq9File} at any place.
      */
     public Task submit(String mailAddress, Object payload, SendOptions options) {
         Values.Encoded input = inputOf(mailAddress, payload, options, null);
         return names.with(mailAddress, address -> {
             Head head = options.recipient == null ? null : Head.ofMessage(address, options);
             return submitted(address, post(address, input, options, Map.of("mq9-task", "new"), head), options, head);
+        });
+    }
+
+    /**
+     * Signals the task with the {@link SendOptions#msgId} of the options. If there is none, the same commit submits it.
+     *
+     * @throws Mq9Exception.TaskEnded if the task has ended, and still has this id
+     */
+    public Task signalOrSubmit(String mailAddress, Object payload, TaskSignal signal, SendOptions options) {
+        if (!options.fields.containsKey("mq9-msg-id")) {
+            throw Mq9Exception.invalidRequest("`signalOrSubmit` needs a `msgId`");
+        }
+        Values.Encoded input = inputOf(mailAddress, payload, options, null);
+        return names.with(mailAddress, address -> {
+            Head head = options.recipient == null ? null : Head.ofMessage(address, options);
+            Sealer.TaskSeal seal = head == null ? null : new Sealer.TaskSeal(Wire.publicAddress(address), head.id(), options.recipient);
+            Fields reply = post(address, input, options, Map.of("mq9-task", "new", "mq9-signal", signal.header(this, seal)), head);
+            if (!reply.has("signal")) {
+                throw TaskSearch.tooOld("store a signal with a task, and has stored only the task");
+            }
+            return submitted(address, reply, options, head);
         });
     }
 
@@ -584,13 +606,35 @@ public class Commands {
 
     /** The tasks of a mailbox, the latest change first, without their results. */
     public Page<TaskStatus> taskList(String mailAddress, TaskListOptions options) {
-        Map<String, Object> body = new LinkedHashMap<>(options.fields);
-        body.put("why", true);
-        Fields reply = call("TASK.LIST", body, mailAddress);
-        String prefix = Wire.publicAddress(names.known(mailAddress)) + "/";
-        List<TaskStatus> tasks = new ArrayList<>();
-        reply.list("tasks").forEach(each -> tasks.add(TaskStatus.from(prefix + each.text("task"), each)));
-        return new Page<>(tasks, reply.text("next"));
+        return new TaskSearch(this, mailAddress).list(options);
+    }
+
+    /** The task that was submitted with this {@link SendOptions#msgId}. Only its user and the readers of the mailbox find it. */
+    public Task findTask(String mailAddress, String msgId) {
+        return findTask(mailAddress, msgId, null);
+    }
+
+    /** The same for a task that was sealed for this agent. */
+    public Task findTask(String mailAddress, String msgId, String sealFor) {
+        return new TaskSearch(this, mailAddress).find(msgId, sealFor);
+    }
+
+    /** Counts the tasks that match a filter, by state and by error. */
+    public TaskCount taskCount(String mailAddress, TaskListOptions filter) {
+        return new TaskSearch(this, mailAddress).count(filter);
+    }
+
+    /**
+     * Applies {@code retry}, {@code cancel}, {@code resume} or {@code delete} to all tasks that match a filter. After an
+     * interruption, the same call finds the rest.
+     */
+    public BulkResult taskBulk(String mailAddress, String action, TaskListOptions filter) {
+        return taskBulk(mailAddress, action, filter, new BulkOptions());
+    }
+
+    /** The same with a dry run, a rate limit or progress. */
+    public BulkResult taskBulk(String mailAddress, String action, TaskListOptions filter, BulkOptions options) {
+        return new TaskSearch(this, mailAddress).bulk(action, filter, options);
     }
 
     // --- Schedules and webhooks -------------------------------------------------------------------------------------

@@ -80,6 +80,14 @@ record Fields(Map<String, Object> map) {
         return items;
     }
 
+    <T> List<T> items(String name, Class<T> type) {
+        List<T> items = new ArrayList<>();
+        for (Object item : get(name, List.class, List.of())) {
+            items.add(new Fields(Collections.singletonMap(name, item)).get(name, type, null));
+        }
+        return items;
+    }
+
     Map<String, String> texts(String name) {
         Map<String, String> texts = new LinkedHashMap<>();
         Map<?, ?> values = get(name, Map.class, Map.of());

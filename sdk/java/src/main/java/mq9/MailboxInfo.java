@@ -61,7 +61,7 @@ public record MailboxInfo(
     }
 
     private record Settings(
-            int keyLimit,
+            int keyLimit, boolean holdKey,
             double rateLimit,
             int overtakeLimit,
             Duration attemptTimeout,
@@ -70,7 +70,7 @@ public record MailboxInfo(
             Duration taskKeep) {
         static Settings from(Fields reply) {
             return new Settings(
-                    (int) reply.number("key_limit"),
+                    (int) reply.number("key_limit"), reply.flag("hold_key"),
                     reply.decimal("rate_limit"),
                     (int) reply.number("overtake_limit"),
                     reply.duration("attempt_timeout"),
@@ -86,6 +86,11 @@ public record MailboxInfo(
     /** See {@link MailboxOptions#keyLimit}; zero without this setting. */
     public int keyLimit() {
         return SETTINGS.of(this).keyLimit;
+    }
+
+    /** See {@link MailboxOptions#holdKey}. */
+    public boolean holdKey() {
+        return SETTINGS.of(this).holdKey;
     }
 
     /** See {@link MailboxOptions#rateLimit}; zero without this setting. */

@@ -65,6 +65,11 @@ public final class MailboxOptions extends Options<MailboxOptions> {
         return set("key_limit", count);
     }
 
+    /** With {@link #keyLimit}: a task keeps its place through all its waits and questions. */
+    public MailboxOptions holdKey(boolean value) {
+        return set("hold_key", value);
+    }
+
     /** The deliveries per second to each group. It can be below 1. */
     public MailboxOptions rateLimit(double perSecond) {
         return set("rate_limit", perSecond);

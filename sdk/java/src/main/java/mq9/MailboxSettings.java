@@ -35,6 +35,11 @@ public final class MailboxSettings extends Options<MailboxSettings> {
         return set("key_limit", count);
     }
 
+    /** See {@link MailboxOptions#holdKey}. */
+    public MailboxSettings holdKey(boolean value) {
+        return set("hold_key", value);
+    }
+
     /** See {@link MailboxOptions#rateLimit}. */
     public MailboxSettings rateLimit(double perSecond) {
         return set("rate_limit", perSecond);

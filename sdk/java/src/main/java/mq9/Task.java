@@ -188,7 +188,24 @@ public sealed class Task permits Subtask {
         retryWith(Map.of("from_step", fromStep.isEmpty() ? "" : storedName(fromStep)));
     }
 
-    private void retryWith(Map<String, String> body) {
+    /** The same from the step with this {@link TaskStep#number}. */
+    public void retry(long fromStep) {
+        retryWith(Map.of("from_step", fromStep));
+    }
+
+    /** Lets all worker versions try a paused task again. Returns false if it is not paused. */
+    public boolean resume() {
+        current(); // finds the current address
+        return client.call("TASK.RESUME", Map.of(), address, task).flag("resumed");
+    }
+
+    /** Deletes a task that has ended, with its subtasks, steps, files, dead letters and copies in its conversation. */
+    public void delete() {
+        current(); // finds the current address
+        client.call(Duration.ZERO, client.ids.next(), "TASK.DELETE", Map.of(), address, task);
+    }
+
+    private void retryWith(Map<String, ?> body) {
         current(); // finds the current address
         client.call(Duration.ZERO, client.ids.next(), "TASK.RETRY", body, address, task);
         lastEvent = null;
@@ -227,16 +244,11 @@ public sealed class Task permits Subtask {
 
     /** The same with an idempotency id: signals with the same one count once. */
     public boolean signal(String name, Object value, String msgId) {
-        History.checkName(name, "signal");
-        Map<String, Object> body = Map.of("name", storedName(name), "value", Json.tree(value, "value"));
-        if (seal != null) {
-            Head head = Head.of("signal", seal.address(), Head.newId(), seal.id());
-            body = Map.of("name", storedName(name), "value", client.sealer.sealValue(seal.agent(), head, body));
-        }
+        TaskSignal signal = new TaskSignal(name, value, msgId);
+        Map<String, Object> body = signal.fields(client, seal);
         current(); // finds the current address
         try {
-            String requestId = msgId == null || msgId.isEmpty() ? client.ids.next() : msgId;
-            client.call(Duration.ZERO, requestId, "TASK.SIGNAL", body, address, task);
+            client.call(Duration.ZERO, signal.requestId(client), "TASK.SIGNAL", body, address, task);
             return true;
         } catch (Mq9Exception.TaskEnded ended) {
             return false;
@@ -600,7 +612,7 @@ public sealed class Task permits Subtask {
 
     /** The id of the question of a subtask that an answer without an id means, or null. */
     private String impliedQuestion(TaskStatus status) {
-        if (questionId != null || knowsOwnQuestion || !status.state().equals("working")) {
+        if (questionId != null || knowsOwnQuestion || status.questionId() != 0 || !status.state().equals("working")) {
             return questionId;
         }
         List<TaskQuestion> open;
@@ -629,7 +641,8 @@ public sealed class Task permits Subtask {
                 return answerOwn(payload, status, lastEvent);
             }
             if (questionId.startsWith(".")) {
-                return questionId.equals("." + status.generation()) && answerOwn(payload, status, null);
+                boolean isOpen = questionId.equals("." + status.generation()) || questionId.equals("." + status.questionId());
+                return isOpen && answerOwn(payload, status, null);
             }
             if (seal != null) {
                 throw Mq9Exception.invalidRequest("the answer to a subtask of a sealed task would not be sealed");
@@ -647,11 +660,13 @@ public sealed class Task permits Subtask {
     }
 
     private boolean answerOwn(Object payload, TaskStatus status, Fields shown) {
-        if (!isAsking(status.state()) || (shown != null && shown.number("generation") != status.generation())) {
+        boolean staysOpen = status.questionId() != 0;
+        long generation = staysOpen ? status.questionId() : status.generation();
+        boolean isOutdated = shown != null && shown.number("generation") < generation;
+        if (isOutdated || !(staysOpen || isAsking(status.state()))) {
             return false;
         }
-        Object question =
-                shown == null ? valueOfEvent(status.generation()) : shown.map().get("event");
+        Object question = shown == null ? valueOfEvent(generation) : shown.map().get("event");
         SendOptions options = new SendOptions();
         Head head = null;
         if (seal != null) { // the answer names its question, so the broker cannot use it for another one
@@ -661,8 +676,7 @@ public sealed class Task permits Subtask {
         } else if (Sealer.isSealedValue(question)) {
             throw Mq9Exception.noKey("the task is sealed: an answer needs the complete id that `submit` has returned");
         }
-        String generation = Long.toString(status.generation());
-        Map<String, String> headers = Map.of("mq9-task", task, "mq9-if-generation", generation);
+        Map<String, String> headers = Map.of("mq9-task", task, "mq9-if-generation", Long.toString(generation));
         client.post(client.names.known(address), payload, options, headers, head);
         return true;
     }

@@ -3,7 +3,7 @@ package mq9;
 import java.time.Instant;
 import java.util.List;
 
-/** Selects a page of tasks. */
+/** Selects tasks. {@code limit} and {@code after} are only for {@link Commands#taskList}. */
 public final class TaskListOptions extends Options<TaskListOptions> {
     /** Only tasks in these states: the states, or {@code open} for all tasks that have not ended. */
     public TaskListOptions state(String... states) {
@@ -18,6 +18,36 @@ public final class TaskListOptions extends Options<TaskListOptions> {
     /** Only tasks that have changed since this time. */
     public TaskListOptions since(Instant time) {
         return set("since", time.toEpochMilli());
+    }
+
+    /** Only tasks whose latest change was before this time. */
+    public TaskListOptions until(Instant time) {
+        return set("until", time.toEpochMilli());
+    }
+
+    /** Only tasks with this {@link SendOptions#msgId}. */
+    public TaskListOptions msgId(String id) {
+        return setAlsoEmpty("msg_id", id);
+    }
+
+    /** Only tasks with all of these tags. */
+    public TaskListOptions tags(String... tags) {
+        return set("tags", List.of(tags));
+    }
+
+    /** Only tasks with this {@link TaskStatus#waitingCode}, for example {@code paused}. */
+    public TaskListOptions waiting(String code) {
+        return setAlsoEmpty("waiting", code);
+    }
+
+    /** Only tasks whose reason contains this text, in any case. */
+    public TaskListOptions error(String text) {
+        return setAlsoEmpty("error", text);
+    }
+
+    /** Only tasks whose reason belongs to this {@link TaskCount.ErrorGroup}. */
+    public TaskListOptions errorGroup(String group) {
+        return setAlsoEmpty("error_group", group);
     }
 
     /** The maximum number of tasks. */

@@ -1,6 +1,8 @@
 package mq9;
 
 import java.time.Instant;
+import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 
@@ -36,7 +38,7 @@ public record TaskStatus(
     private static final AddedFields<TaskStatus, Instant> DUE = new AddedFields<>(null);
     private static final AddedFields<TaskStatus, Boolean> RESULT_OBJECT = new AddedFields<>(false);
     private static final AddedFields<TaskStatus, Boolean> RESULT_FILES = new AddedFields<>(false);
-    private static final AddedFields<TaskStatus, Fields> WAITING = new AddedFields<>(new Fields(Map.of()));
+    private static final AddedFields<TaskStatus, Fields> REPLY = new AddedFields<>(new Fields(Map.of()));
     private static final AddedFields<TaskStatus, Routing> ROUTING = new AddedFields<>(null);
 
     /** Why a task for a capability has gone to its agent; null for other tasks. */
@@ -46,12 +48,47 @@ public record TaskStatus(
 
     /** Why the task waits, as a sentence; empty if it runs or has ended. */
     public String waiting() {
-        return WAITING.of(this).text("text");
+        return REPLY.of(this).object("waiting").text("text");
     }
 
     /** The same for programs, for example {@code no_worker} or {@code key_in_use}. */
     public String waitingCode() {
-        return WAITING.of(this).text("code");
+        return REPLY.of(this).object("waiting").text("code");
+    }
+
+    /** The {@link SendOptions#msgId} of its caller, or an empty text. */
+    public String msgId() {
+        return REPLY.of(this).text("msg_id");
+    }
+
+    /** The tags of its first message. */
+    public List<String> tags() {
+        return REPLY.of(this).items("tags", String.class);
+    }
+
+    /** The names of the steps that have been running for more than a second. */
+    public List<String> running() {
+        return REPLY.of(this).items("running", String.class);
+    }
+
+    /** In a list: the start of its input. */
+    public String inputPreview() {
+        return REPLY.of(this).text("input_preview");
+    }
+
+    /** How many runs have failed. Unlike {@link #attempt}, this counts no waits. */
+    public int failedAttempts() {
+        return (int) REPLY.of(this).number("failed_attempts");
+    }
+
+    /** Of a task that has ended: the signals that its function has never read. */
+    public List<UnreadSignal> unreadSignals() {
+        return REPLY.of(this).list("unread_signals").stream().map(UnreadSignal::from).toList();
+    }
+
+    /** The generation at which the open question was first asked, if it stays open while other branches run; otherwise 0. */
+    long questionId() {
+        return REPLY.of(this).number("question_id");
     }
 
     /** Whether the references inside the result are files. */
@@ -84,9 +121,11 @@ public record TaskStatus(
                 reply.map().get("result"));
         boolean isObject = reply.flag("result_object") && !Sealer.isSealedValue(status.result);
         boolean isPassedOn = reply.flag("result_files") && !isObject && ObjectReference.isReference(status.result);
+        Map<String, Object> details = new HashMap<>(reply.map());
+        details.remove("result"); // it must not outlive the record
         RESULT_OBJECT.attach(status, isObject || isPassedOn);
         RESULT_FILES.attach(status, reply.flag("result_files") && !isPassedOn);
-        WAITING.attach(status, reply.object("waiting"));
+        REPLY.attach(status, new Fields(details));
         ROUTING.attach(status, reply.has("routing") ? Routing.from(reply.object("routing")) : null);
         return DUE.attach(status, reply.timeMs("due_ms"));
     }

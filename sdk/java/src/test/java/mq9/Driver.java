@@ -64,9 +64,9 @@ final class Driver {
             Part.class,
             List.of("text", "cursor"),
             TaskStatus.class,
-            List.of("due", "waiting", "waitingCode", "routing"),
+            List.of("due", "waiting", "waitingCode", "routing", "msgId", "tags", "running", "inputPreview", "failedAttempts", "unreadSignals"),
             MailboxInfo.class,
-            List.of("keyLimit", "rateLimit", "overtakeLimit", "attemptTimeout", "ackWait", "retryDelay", "taskKeep"));
+            List.of("keyLimit", "holdKey", "rateLimit", "overtakeLimit", "attemptTimeout", "ackWait", "retryDelay", "taskKeep"));
 
     private Driver() {}
 
@@ -191,6 +191,8 @@ final class Driver {
             case "retry":
                 if (options.get("from_step") instanceof String name) {
                     ((Task) target).retry(name);
+                } else if (options.get("from_step") instanceof Long number) {
+                    ((Task) target).retry(number);
                 } else {
                     ((Task) target).retry();
                 }
@@ -294,6 +296,15 @@ final class Driver {
                     args.add(options.getOrDefault("name", Schedule.DEFAULT_NAME));
                 }
                 break;
+            case "find_task":
+                args.add(options.get("seal_for"));
+                break;
+            case "signal_or_submit":
+                Object signaled = options.containsKey("value") ? options.remove("value") : true;
+                args.add(new TaskSignal((String) options.remove("signal"), signaled, (String) options.remove("signal_id")));
+                break;
+            case "task_bulk":
+                return bulk(request, commands(target, options));
             case "agent_route":
                 args.add(options.get("session"));
                 break;
@@ -347,6 +358,21 @@ final class Driver {
     private static Commands commands(Object target, Map<String, Object> options) {
         Client client = (Client) target;
         return options.containsKey("timeout_s") ? client.withTimeout(duration(options.remove("timeout_s"))) : client;
+    }
+
+    private static Object bulk(Request request, Commands client) throws Exception {
+        Map<String, Object> own = new LinkedHashMap<>(request.options);
+        own.keySet().retainAll(List.of("dry_run", "rate", "from_step", "reason"));
+        request.options.keySet().removeAll(own.keySet());
+        boolean hasProgress = request.options.remove("on_progress") != null;
+        List<Long> progress = new ArrayList<>();
+        TaskListOptions filter = options(new TaskListOptions(), request.options);
+        BulkOptions options = options(new BulkOptions(), own).onProgress(each -> progress.add(each.done()));
+        Object result = encoded(client.taskBulk((String) request.args.get(0), (String) request.args.get(1), filter, options), "");
+        if (hasProgress) {
+            Fields.of(result).object("$record").map().put("progress", progress);
+        }
+        return result;
     }
 
     private static Schedule schedule(Commands client, List<Object> args, Map<String, Object> options) throws Exception {
