@@ -15,7 +15,7 @@ import pytest
 
 import mq9
 from mq9 import errors
-from sdk.conformance.broker import ScriptedBroker, scripted_broker
+from sdk.conformance.broker import GENERATED_ID, ScriptedBroker, scripted_broker
 from sdk.conformance.driver import Driver, DriverError, Record, to_json
 from sdk.conformance.python_driver import InflightReplay
 from tests.client.proxy import Proxy
@@ -47,7 +47,8 @@ WITHOUT_VECTOR = {
 # `stream` selects the form of a reply, which only the Python client needs to know (python_driver.py).
 # With `seal_for`, the request is random: see test_sealed.py.
 # In the other clients, only `work` sends `worker` and `traceback`: see test_first_steps.py.
-WITHOUT_OPTION = {"timeout_s", "wait_s", "msg_id", "stream", "seal_for", "worker", "traceback"}
+# `on_progress` is a function: see test_task_search.py.
+WITHOUT_OPTION = {"on_progress", "timeout_s", "wait_s", "msg_id", "stream", "seal_for", "worker", "traceback"}
 
 
 @pytest.fixture
@@ -79,6 +80,14 @@ async def outcome(client: Any, vector: dict[str, Any]) -> dict[str, Any]:
         return {"error": [failure.kind, failure.code, failure.retryable]}
 
 
+def with_parsed_signal(request: dict[str, Any]) -> dict[str, Any]:
+    """The header `mq9-signal` is JSON in ASCII, with its fields in any order."""
+    if "mq9-signal" in request["headers"]:
+        signal = json.loads(request["headers"]["mq9-signal"].encode("ascii"))
+        request["headers"]["mq9-signal"] = {**signal, "id": GENERATED_ID.sub("(generated)", signal["id"])}
+    return request
+
+
 async def test_requests_and_results(client: Any, broker: ScriptedBroker) -> None:
     """M1, M2, M3, M4, R4, R5, R6, G2: every call sends the same request as the Python client, and returns the same."""
     vectors = json.loads(VECTORS.read_text())
@@ -89,7 +98,7 @@ async def test_requests_and_results(client: Any, broker: ScriptedBroker) -> None
         broker.replies.clear()
         broker.replies.append(vector.get("reply", {"error": ""}))
         result = await outcome(client, vector)
-        actual.append({**given, "requests": list(broker.requests), **result})
+        actual.append({**given, "requests": [with_parsed_signal(each) for each in broker.requests], **result})
     if os.environ.get("MQ9_REWRITE_VECTORS"):
         VECTORS.write_text("[\n" + ",\n".join(map(json.dumps, actual)) + "\n]\n")
     for expected, each in zip(vectors, actual, strict=True):

@@ -108,7 +108,7 @@ func (c *Client) inboxOf(ctx context.Context, mailAddress, groupName string) *in
 }
 
 // Submit sends a message that opens a task. TTL is the deadline of the task. With the same MsgID, a caller that was
-// restarted gets its task again, for one day. The payload can contain a File in any field.
+// restarted gets its task again: while it is open, and for one day after. The payload can contain a File in any field.
 func (c *Client) Submit(ctx context.Context, mailAddress string, payload any, options SendOptions) (*Task, error) {
 	reply, err := c.postAny(ctx, mailAddress, payload, options, postOptions{headers: map[string]string{"mq9-task": "new"}})
 	if err != nil {
@@ -127,40 +127,6 @@ func (c *commands) submitted(reply *sentReply, sealFor string) (*Task, error) {
 
 // Task returns the task with this id, for example one that another process has submitted.
 func (c *Client) Task(id string) (*Task, error) { return newTask(&c.commands, id) }
-
-// TaskListOptions are the filters of TaskList.
-type TaskListOptions struct {
-	// State contains states, or "open" for all tasks that have not ended.
-	State   []string
-	Session string
-	Since   time.Time
-	Limit   int
-	After   string
-}
-
-// TaskList returns the tasks of a mailbox, the latest change first, without their results.
-func (c *Client) TaskList(ctx context.Context, mailAddress string, options TaskListOptions) (*TaskPage, error) {
-	body := fields{
-		"state": optionalList(options.State), "why": true, "since": unixMs(options.Since),
-		"limit": optional(options.Limit), "after": optional(options.After),
-	}
-	var reply struct {
-		Tasks []wireTask `json:"tasks"`
-		Next  string     `json:"next"`
-	}
-	err := c.atAddress(ctx, options.Session, func(session string) error {
-		body["session"] = optional(session)
-		return c.call(ctx, 0, "", body, &reply, "TASK.LIST", mailAddress)
-	})
-	if err != nil {
-		return nil, err
-	}
-	page := &TaskPage{Next: reply.Next}
-	for _, task := range reply.Tasks {
-		page.Tasks = append(page.Tasks, task.status(publicAddress(c.names.known(mailAddress))+"/"+task.Task))
-	}
-	return page, nil
-}
 
 // Consume reads a mailbox in a loop: for message, err := range client.Consume(address, options).Messages(ctx) { ... }
 //

@@ -151,7 +151,7 @@ func isRemoved(command string, err error) bool {
 		(missing.Code != "MAILBOX_NOT_FOUND" || command == "MAILBOX.REMOVE")
 }
 
-// Command sends a command that has no method of its own, for example Command(ctx, "TASK.DELETE", nil, address, id). It
+// Command sends a command that has no method of its own, for example Command(ctx, "TASK.SIGNALS", nil, address, id). It
 // returns the fields of the reply.
 func (c *commands) Command(ctx context.Context, name string, body map[string]any, tokens ...string) (map[string]any, error) {
 	reply := map[string]any{}
@@ -196,6 +196,8 @@ type MailboxOptions struct {
 	OvertakeLimit int
 	// AttemptTimeout is the time limit of one attempt.
 	AttemptTimeout time.Duration
+	// HoldKey: a task keeps its place of KeyLimit through all of its waits and questions.
+	HoldKey bool
 }
 
 // MailboxCreate creates a mailbox.
@@ -210,7 +212,7 @@ func (c *commands) MailboxCreate(ctx context.Context, name string, options Mailb
 		"ack_wait":    inSeconds(options.AckWait),
 		"retry_delay": optionalList(secondsList(options.RetryDelay)), "task_keep": inSeconds(options.TaskKeep),
 		"retention": optional(options.Retention), "group_keep": inSeconds(options.GroupKeep), "agent": optional(options.Agent),
-		"key_limit": optional(options.KeyLimit), "rate_limit": optional(options.RateLimit),
+		"key_limit": optional(options.KeyLimit), "hold_key": optional(options.HoldKey), "rate_limit": optional(options.RateLimit),
 		"overtake_limit": optional(options.OvertakeLimit), "attempt_timeout": inSeconds(options.AttemptTimeout),
 	}
 	reply := struct {
@@ -265,6 +267,7 @@ type wireMailbox struct {
 	AckWait        float64   `json:"ack_wait"`
 	RetryDelay     []float64 `json:"retry_delay"`
 	TaskKeep       float64   `json:"task_keep"`
+	HoldKey        bool      `json:"hold_key"`
 }
 
 type wireGroup struct {
@@ -286,7 +289,7 @@ func (w wireMailbox) info() MailboxInfo {
 		w.MailAddress, time.Duration(w.TTL) * time.Second, moment(w.ExpiresAt), moment(w.CreatedAt), w.Desc, w.Public, w.Storage,
 		w.MaxDeliver, w.DeadLetter, w.Messages, w.Delayed, w.Bytes, w.LastMsgID, groups, w.RemovedMsgID, w.Retention,
 		time.Duration(w.GroupKeep) * time.Second, w.Agent, w.KeyLimit, w.RateLimit, w.OvertakeLimit, fromSeconds(w.AttemptTimeout),
-		fromSeconds(w.AckWait), pauses, fromSeconds(w.TaskKeep),
+		fromSeconds(w.AckWait), pauses, fromSeconds(w.TaskKeep), w.HoldKey,
 	}
 }
 
@@ -363,7 +366,8 @@ type sentReply struct {
 	MailAddress string `json:"mail_address"`
 	Quarantined bool   `json:"quarantined"`
 	DelayID     string `json:"delay_id"`
-	Node        string `json:"node"` // of a subtask
+	Node        string `json:"node"`   // of a subtask
+	Signal      *int64 `json:"signal"` // its number, for SignalOrSubmit
 	sealedID    string // the id in the head
 	sentTo      string // the address, also if the program has used a name
 }

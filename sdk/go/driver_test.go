@@ -228,6 +228,17 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		if step, hasStep := each.Options["from_step"].(string); hasStep {
 			return nil, target.(*Task).RetryFrom(ctx, step)
 		}
+		if number, hasNumber := each.Options["from_step"].(float64); hasNumber {
+			return nil, target.(*Task).RetryFromNumber(ctx, int64(number))
+		}
+	case "signal_or_submit":
+		if _, hasValue := each.Options["value"]; !hasValue {
+			each.Options["value"] = true
+		}
+	case "task_bulk":
+		if each.Options["on_progress"] == true {
+			return bulkWithProgress(ctx, each, target)
+		}
 	case "file":
 		return target.(*RunningTask).Message.File(), nil
 	case "read_file":
@@ -255,6 +266,18 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		return callTask(ctx, each, task)
 	}
 	return invoke(ctx, each, target)
+}
+
+func bulkWithProgress(ctx context.Context, each request, client any) (any, error) {
+	var progress []int
+	each.Options["on_progress"] = func(result BulkResult) { progress = append(progress, result.Done) }
+	result, err := invoke(ctx, each, client)
+	if err != nil {
+		return nil, err
+	}
+	record := toJSON(reflect.ValueOf(result)).(map[string]any)
+	record["$record"].(map[string]any)["progress"] = progress
+	return record, nil
 }
 
 func optionsOf[T any](each request) (options T) {

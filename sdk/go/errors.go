@@ -206,3 +206,8 @@ func withCode(err error, code string) *Error {
 func unavailable(kind *Kind, format string, values ...any) *Error {
 	return &Error{Kind: kind, Code: "UNAVAILABLE", Text: "unavailable: " + fmt.Sprintf(format, values...)}
 }
+
+// needsUpgrade: an older broker has ignored a part of a request.
+func needsUpgrade(effect string) *Error {
+	return &Error{Kind: ErrRequest, Code: "UNKNOWN_COMMAND", Text: "the broker " + effect + ": it must be upgraded"}
+}

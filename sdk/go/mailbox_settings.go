@@ -19,6 +19,7 @@ type MailboxSettings struct {
 	OvertakeLimit  *int
 	TaskKeep       *time.Duration
 	Retention      *string
+	HoldKey        *bool
 }
 
 // Ptr returns a pointer to a value: mq9.MailboxSettings{KeyLimit: mq9.Ptr(1), RateLimit: mq9.Ptr(5.0)}
@@ -29,7 +30,7 @@ func (c *commands) MailboxUpdate(ctx context.Context, mailAddress string, settin
 	body := fields{
 		"max_deliver": setting(settings.MaxDeliver), "dead_letter": setting(settings.DeadLetter),
 		"ack_wait": durationSetting(settings.AckWait), "attempt_timeout": durationSetting(settings.AttemptTimeout),
-		"key_limit": setting(settings.KeyLimit), "rate_limit": setting(settings.RateLimit),
+		"key_limit": setting(settings.KeyLimit), "hold_key": setting(settings.HoldKey), "rate_limit": setting(settings.RateLimit),
 		"overtake_limit": setting(settings.OvertakeLimit), "retention": setting(settings.Retention),
 	}
 	if settings.TaskKeep != nil { // in an UPDATE, 0 changes nothing, and -1 restores the default

@@ -236,6 +236,7 @@ type MailboxInfo struct {
 	AckWait        time.Duration
 	RetryDelay     []time.Duration
 	TaskKeep       time.Duration
+	HoldKey        bool
 }
 
 // MailboxPage contains mailboxes in order of their addresses. Pass Next as After to get the next page.

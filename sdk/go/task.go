@@ -60,8 +60,26 @@ type TaskStatus struct {
 	Waiting, WaitingCode string
 	// Routing says why this agent has the task. It is nil unless the task was sent to a Capability.
 	Routing *Routing
+	// MsgID and Tags are those of Submit.
+	MsgID string
+	Tags  []string
+	// Running has the names of the steps that have been running for more than a second.
+	Running []string
+	// InputPreview is the start of the input. Only TaskList sets it.
+	InputPreview string
+	// FailedAttempts counts failures, while Attempt also counts the runs after a wait.
+	FailedAttempts int
+	// UnreadSignals were accepted, but the task has ended without reading them.
+	UnreadSignals []UnreadSignal
 
 	hasFiles bool // the references in the result are files
+}
+
+// UnreadSignal is a signal that no WaitFor has returned.
+type UnreadSignal struct {
+	Number int64
+	Name   string
+	Time   time.Time
 }
 
 // TaskPage contains tasks, the latest change first. Pass Next as After to get the next page.
@@ -91,6 +109,14 @@ type wireTask struct {
 	Attempts     []wireAttempt   `json:"attempts"`
 	Routing      *Routing        `json:"routing"`
 
+	MsgID          string       `json:"msg_id"`
+	Tags           []string     `json:"tags"`
+	Running        []string     `json:"running"`
+	InputPreview   string       `json:"input_preview"`
+	FailedAttempts int          `json:"failed_attempts"`
+	UnreadSignals  []taskSignal `json:"unread_signals"`
+	QuestionID     int64        `json:"question_id"` // the generation at which the open question was first asked
+
 	Waiting struct{ Code, Text string } `json:"waiting"`
 }
 
@@ -108,12 +134,18 @@ func hasEnded(state string) bool {
 }
 
 func (w *wireTask) status(id string) TaskStatus {
+	var unread []UnreadSignal
+	for _, signal := range w.UnreadSignals {
+		unread = append(unread, UnreadSignal{signal.Number, signal.Name, momentMs(signal.TimeMs)})
+	}
 	return TaskStatus{
 		ID: id, State: w.State, HasEnded: hasEnded(w.State), Generation: w.Generation, Attempt: w.Attempt,
 		Created: time.UnixMilli(w.CreatedMs),
 		Updated: time.UnixMilli(w.UpdatedMs), Reason: w.Reason, Session: w.Session, Result: nullable(w.Result),
 		Deadline: momentMs(w.DeadlineMs), Due: momentMs(w.DueMs), ResultObject: w.ResultObject,
 		Waiting: w.Waiting.Text, WaitingCode: w.Waiting.Code, Routing: w.Routing, hasFiles: w.ResultFiles,
+		MsgID: w.MsgID, Tags: w.Tags, Running: w.Running, InputPreview: w.InputPreview,
+		FailedAttempts: w.FailedAttempts, UnreadSignals: unread,
 	}
 }
 
@@ -443,11 +475,13 @@ func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool,
 	if err != nil {
 		return false, err
 	}
-	if generation == 0 && status.State == "working" && !t.knowsOwnQuestion {
+	if generation == 0 && status.State == "working" && status.QuestionID == 0 && !t.knowsOwnQuestion {
 		return t.answerOnlySubtask(ctx, payload)
 	}
 	generation = orDefault(generation, t.lastEvent)
-	if !isAsking(status.State) || (generation != 0 && generation != status.Generation) {
+	if status.QuestionID != 0 && (generation == 0 || generation >= status.QuestionID) { // it stays open while other branches run
+		status.Generation = status.QuestionID
+	} else if !isAsking(status.State) || (generation != 0 && generation != status.Generation) {
 		return false, nil
 	}
 	question, err := t.currentQuestion(ctx, status.Generation)
@@ -521,6 +555,23 @@ func (t *Task) RetryFrom(ctx context.Context, step string) error {
 		step = t.storedName(step)
 	}
 	return t.retry(ctx, fields{"from_step": step})
+}
+
+// RetryFromNumber is like RetryFrom, with the Number of a StoredStep.
+func (t *Task) RetryFromNumber(ctx context.Context, number int64) error {
+	return t.retry(ctx, fields{"from_step": number})
+}
+
+// Resume lets all worker versions try a paused task again. It returns false if the task is not paused.
+func (t *Task) Resume(ctx context.Context) (bool, error) {
+	var reply struct{ Resumed bool }
+	err := t.command(ctx, "", nil, &reply, "TASK.RESUME")
+	return reply.Resumed, err
+}
+
+// Delete deletes a task that has ended, with its subtasks, steps, files, dead letters and copies in its session.
+func (t *Task) Delete(ctx context.Context) error {
+	return t.command(ctx, t.client.ids.next(), nil, &struct{}{}, "TASK.DELETE")
 }
 
 func (t *Task) storedName(name string) string {

@@ -30,19 +30,23 @@ type signalBody struct {
 // Signal sends a named value, which the function gets from WaitFor, also if it calls this later. It returns false if the task has
 // ended.
 func (t *Task) Signal(ctx context.Context, name string, value any, options SignalOptions) (bool, error) {
-	data, err := encodeJSON(value, "value")
-	if err = orDefault(checkName(name, "Signal"), err); err != nil {
+	body, err := t.client.signalFields(t.seal, name, value)
+	if err != nil {
 		return false, err
 	}
-	body := fields{"name": t.storedName(name), "value": data}
-	if t.seal != nil {
-		content, _ := json.Marshal(signalBody{t.storedName(name), data}) // its value is JSON
-		head := newHead("signal", t.seal.address, envelopeID(""), t.seal.id)
-		if body["value"], err = t.client.keys.sealValue(t.seal.agent, head, content); err != nil {
-			return false, err
-		}
-	}
 	return isAccepted(t.command(ctx, orDefault(options.MsgID, t.client.ids.next()), body, &struct{}{}, "TASK.SIGNAL"))
+}
+
+// signalFields returns a signal as the broker gets it. seal is nil for a plain task.
+func (c *commands) signalFields(seal *taskSeal, name string, value any) (fields, error) {
+	data, err := encodeJSON(value, "value")
+	if err = orDefault(checkName(name, "a signal"), err); err != nil || seal == nil {
+		return fields{"name": name, "value": data}, err
+	}
+	name = storedName(seal.id, name)
+	content, _ := json.Marshal(signalBody{name, data}) // its value is JSON
+	sealed, err := c.keys.sealValue(seal.agent, newHead("signal", seal.address, envelopeID(""), seal.id), content)
+	return fields{"name": name, "value": sealed}, err
 }
 
 // --- For the function -----------------------------------------------------------------------------------------------

@@ -81,6 +81,7 @@ impl Agent {
                 retry_delay: options.retry_delay,
                 attempt_timeout: options.attempt_timeout,
                 key_limit: options.key_limit,
+                hold_key: options.hold_key,
                 rate_limit: options.rate_limit,
                 overtake_limit: options.overtake_limit,
                 task_keep: options.task_keep,

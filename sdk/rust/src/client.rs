@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::try_id;
 use tokio::time::timeout;
@@ -11,19 +11,18 @@ use tokio::time::timeout;
 use crate::ack_ids::AckIds;
 use crate::agent::{Agent, AgentState};
 use crate::agent_mailbox::OwnAgents;
-use crate::commands::since;
 use crate::connection::Connection;
 use crate::consumer::Consumer;
 use crate::errors::Error;
 use crate::leases::Leases;
-use crate::message::{Message, Page, Payload, public_address};
+use crate::message::{Message, Payload, public_address};
 use crate::names::Names;
-use crate::options::{Connect, ListTasks, Receive, Reply, SendMessage, StartAgent};
+use crate::options::{Connect, Receive, Reply, SendMessage, StartAgent};
 use crate::receive::Inboxes;
 use crate::retry::{Event, all};
 use crate::sealing::{MessageSeal, Sealer};
-use crate::task::{Task, TaskStatus};
-use crate::wire::{IdSource, list, not_empty, optional_text, text};
+use crate::task::Task;
+use crate::wire::{IdSource, optional_text, text};
 use crate::workers::current;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(4); // for a broker that does not respond
@@ -148,7 +147,7 @@ impl Client {
     }
 
     /// Send a message that opens a task. `ttl` is the deadline of the task. With the same `msg_id`, a caller that was
-    /// restarted gets its task again, for one day.
+    /// restarted gets its task again: while it is open, and for one day after.
     pub fn submit(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<Task>> {
         let (client, to, mut payload) = (self.clone(), mail_address.to_owned(), payload.into());
         SendMessage::call(move |mut options| async move {
@@ -177,23 +176,6 @@ impl Client {
     /// The task with this id, for example one that another process has submitted.
     pub fn task(&self, id: &str) -> Result<Task, Error> {
         Task::new(self.clone(), id)
-    }
-
-    /// List the tasks of a mailbox, the latest change first, without their results.
-    pub fn task_list(&self, mail_address: &str) -> ListTasks<Reply<Page<TaskStatus>>> {
-        let (client, address) = (self.clone(), mail_address.to_owned());
-        ListTasks::call(move |mut options| async move {
-            client.resolve_option(&mut options.session).await?;
-            let fields = json!({
-                "state": not_empty(options.state), "session": options.session, "since": since(options.since),
-                "limit": options.limit, "after": options.after, "why": true,
-            });
-            let reply = client.call("TASK.LIST", &[&address], fields).await?;
-            let address = client.known_address(&address);
-            let id = |task| format!("{}/{}", public_address(&address), text(task));
-            let items = list(&reply["tasks"]).iter().map(|task| TaskStatus::from_reply(id(&task["task"]), task)).collect();
-            Ok(Page { items, next: optional_text(&reply["next"]) })
-        })
     }
 
     /// Run an agent: create its mailbox and register it, so that others can find and contact it, and send heartbeats. The

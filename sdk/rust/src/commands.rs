@@ -192,7 +192,7 @@ impl Client {
         self.at_address(to, read).await
     }
 
-    /// Send a command that has no method of its own, for example `command("TASK.DELETE", &[address, id], &())`. Returns the
+    /// Send a command that has no method of its own, for example `command("TASK.SIGNALS", &[address, id], &())`. Returns the
     /// fields of the reply.
     pub async fn command<T: Serialize + ?Sized>(&self, name: &str, tokens: &[&str], fields: &T) -> Result<Json, Error> {
         let fields = Json::new(fields)?.0;
@@ -222,7 +222,7 @@ impl Client {
             "task_keep": options.task_keep.map(seconds), "attempt_timeout": options.attempt_timeout.map(seconds),
             "key_limit": options.key_limit, "rate_limit": rate(options.rate_limit)?, "overtake_limit": options.overtake_limit,
             "retention": options.retention, "group_keep": options.group_keep.map(seconds),
-            "agent": options.agent.filter(|name| !name.is_empty()),
+            "hold_key": enabled(options.hold_key), "agent": options.agent.filter(|name| !name.is_empty()),
         });
         let reply = self.call("MAILBOX.CREATE", &[], fields).await?;
         let address = text(&reply["mail_address"]);
@@ -274,7 +274,7 @@ impl Client {
             "ack_wait": settings.ack_wait.map(seconds), "retry_delay": settings.retry_delay.map(seconds_list),
             "attempt_timeout": settings.attempt_timeout.map(seconds), "key_limit": settings.key_limit,
             "rate_limit": rate(settings.rate_limit)?, "overtake_limit": settings.overtake_limit,
-            "task_keep": task_keep, "retention": settings.retention,
+            "task_keep": task_keep, "retention": settings.retention, "hold_key": settings.hold_key,
         });
         self.call("MAILBOX.UPDATE", &[address], fields).await.map(|reply| mailbox_info(&reply))
     }
@@ -602,7 +602,7 @@ pub(crate) fn fetch_fields(options: &FetchOptions, is_lost: bool) -> Value {
 }
 
 /// JSON would contain `null` for a number that is not finite, and the setting would have no effect.
-fn rate(limit: Option<f64>) -> Result<Option<f64>, Error> {
+pub(crate) fn rate(limit: Option<f64>) -> Result<Option<f64>, Error> {
     match limit {
         Some(rate) if !rate.is_finite() => {
             Err(Error::invalid_request(format_args!("rate_limit must be a number, or 0 for no limit; it is {rate}")))
@@ -638,6 +638,7 @@ fn mailbox_info(fields: &Value) -> MailboxInfo {
         group_keep: Duration::from_secs(integer(&fields["group_keep"]).unsigned_abs()),
         agent: text(&fields["agent"]),
         key_limit: integer(&fields["key_limit"]),
+        hold_key: fields["hold_key"] == true,
         rate_limit: fields["rate_limit"].as_f64().unwrap_or_default(),
         overtake_limit: integer(&fields["overtake_limit"]),
         attempt_timeout: duration_s(&fields["attempt_timeout"]),

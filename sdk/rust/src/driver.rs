@@ -388,6 +388,37 @@ async fn call_for_later(request: &Request, client: &Client, address: &str) -> Re
         "webhook_set" => with_options!(request, client.webhook_set(address, &request.text(1))).await.map(webhook_record),
         "webhook_get" => client.webhook_get(address).await.map(webhook_record),
         "webhook_remove" => client.webhook_remove(address).await.map(Value::from),
+        _ => call_for_search(request.clone(), client, address).await,
+    }
+}
+
+/// The calls that find and repair tasks.
+async fn call_for_search(mut request: Request, client: &Client, address: &str) -> Result<Value, Error> {
+    match request.call.as_str() {
+        "find_task" => Ok(keep_task(&request, with_options!(request, client.find_task(address, &request.text(1))).await?)),
+        "signal_or_submit" => {
+            let signal = text(&request.options.remove("signal").unwrap_or_default());
+            let value = Sent(request.options.remove("value").unwrap_or(true.into()));
+            let task = with_options!(request, client.signal_or_submit(address, request.payload(1), &signal, &value)).await?;
+            Ok(keep_task(&request, task))
+        }
+        "task_count" => {
+            let count = with_options!(request, client.task_count(address)).await?;
+            Ok(
+                record!(count: total states; "errors": Vec::from_iter(count.errors.iter().map(|each| record!(each: group count;)))),
+            )
+        }
+        "task_bulk" => {
+            let (sender, reports) = std::sync::mpsc::channel();
+            let reports = request.options.remove("on_progress").map(|_| Mutex::new(reports));
+            let call =
+                client.task_bulk_with_progress(address, &request.text(1), move |result| sender.send(result.done).unwrap_or(()));
+            let result = with_options!(request, call).await?;
+            Ok(
+                record!(result: total done failed; "progress": reports.map(|each| Vec::from_iter(each.lock().unwrap().try_iter())),
+                "failures": Vec::from_iter(result.failures.iter().map(|each| record!(each: task code error;)))),
+            )
+        }
         call => panic!("unknown call {call}"),
     }
 }
@@ -440,10 +471,13 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
             let ttl = Duration::from_secs(request.options.get("ttl_s").and_then(Value::as_u64).unwrap_or_default());
             task.token(ttl, request.options.get("may_answer") == Some(&Value::Bool(true))).await.map(Value::from)
         }
-        "retry" => match request.options.get("from_step").and_then(Value::as_str) {
-            Some(step) => task.retry_from(step).await.map(Value::from),
-            None => task.retry().await.map(Value::from),
+        "retry" => match request.options.get("from_step") {
+            Some(Value::String(step)) => task.retry_from(step).await.map(Value::from),
+            Some(Value::Number(number)) => task.retry_from_number(number.as_i64().unwrap()).await.map(Value::from),
+            _ => task.retry().await.map(Value::from),
         },
+        "resume" => task.resume().await.map(Value::from),
+        "delete" => task.delete().await.map(Value::from),
         "read_result" => Ok(bytes(&task.open_result().await?.bytes().await?)),
         "save_result" => task.save_result(request.text(0)).await.map(Value::from),
         "events" => {
@@ -576,7 +610,7 @@ fn info_record(info: MailboxInfo) -> Value {
     let group = |group: &GroupInfo| record!(group: name lag unacked; "used_at": unix_s(group.used_at));
     let groups: Vec<Value> = info.groups.iter().map(group).collect();
     record!(info: mail_address desc public storage max_deliver dead_letter messages delayed bytes last_msg_id removed_msg_id
-        retention agent key_limit rate_limit overtake_limit;
+        retention agent hold_key key_limit rate_limit overtake_limit;
         "attempt_timeout_s": times::seconds(info.attempt_timeout), "ack_wait_s": times::seconds(info.ack_wait),
         "retry_delay_s": times::seconds_list(info.retry_delay.clone()), "task_keep_s": info.task_keep.as_secs(),
         "ttl_s": info.ttl.as_secs(), "group_keep_s": info.group_keep.as_secs(), "expires_at": unix_s(info.expires_at), "created_at": unix_s(info.created_at),
@@ -584,7 +618,9 @@ fn info_record(info: MailboxInfo) -> Value {
 }
 
 fn status_record(status: TaskStatus) -> Value {
-    let mut record = record!(status: id state generation attempt reason session result has_ended waiting waiting_code;
+    let mut record = record!(status: id state generation attempt reason session result has_ended waiting waiting_code
+        msg_id tags running input_preview failed_attempts;
+        "unread_signals": Vec::from_iter(status.unread_signals.iter().map(|each| record!(each: number name; "time_ms": unix_ms(each.time)))),
         "created_ms": unix_ms(status.created), "updated_ms": unix_ms(status.updated), "routing": status.routing.map(routing_record),
         "deadline_ms": status.deadline.map_or(0, unix_ms), "due_ms": status.due.map_or(0, unix_ms));
     if status.result_object {

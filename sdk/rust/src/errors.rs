@@ -199,6 +199,11 @@ impl Error {
         Self::StepFailed(Details::new("STEP_FAILED", text))
     }
 
+    /// An older broker has ignored a part of a request.
+    pub(crate) fn needs_upgrade(effect: &str) -> Self {
+        Self::new("UNKNOWN_COMMAND", format!("the broker {effect}: it must be upgraded"))
+    }
+
     pub(crate) fn no_key(reason: impl fmt::Display) -> Self {
         Self::new("NO_KEY", format!("no key: {reason}"))
     }

@@ -81,7 +81,9 @@ mod tail;
 mod task;
 mod task_details;
 mod task_group;
+mod task_identity;
 mod task_link;
+mod task_search;
 mod task_signals;
 mod task_steps;
 mod task_stream;
@@ -105,9 +107,9 @@ pub use file::File;
 pub use live_output::Part;
 pub use message::{Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, json};
 pub use options::{
-    Ack, Connect, Consume, CreateMailbox, Discover, Fetch, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive,
-    Reply, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister,
-    UpdateMailbox, Watch,
+    Ack, ChangeTasks, Connect, Consume, CountTasks, CreateMailbox, Discover, Fetch, FindTask, ListMailboxes, ListTasks, Move,
+    Nack, Query, ReadStream, Receive, Reply, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook,
+    StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,
 };
 pub use paths::AnnouncedServers;
 pub use questions::{Ask, Question};
@@ -119,7 +121,8 @@ pub use stream::Items;
 pub use task::{Task, TaskEvent, TaskStatus};
 pub use task_details::{Attempt, TaskNode};
 pub use task_group::{TaskGroup, TaskGroupStatus};
-pub use task_steps::StoredStep;
+pub use task_search::{BulkFailure, BulkResult, ErrorGroup, TaskCount};
+pub use task_steps::{StoredStep, UnreadSignal};
 pub use webhooks::Webhook;
 pub use wire::SendItem;
 

@@ -487,6 +487,8 @@ pub struct MailboxInfo {
     /// The name of the agent that the mailbox belongs to.
     pub agent: String,
     pub key_limit: i64,
+    /// See [`CreateMailbox::hold_key`](crate::CreateMailbox::hold_key).
+    pub hold_key: bool,
     pub rate_limit: f64,
     pub overtake_limit: i64,
     pub attempt_timeout: Duration,

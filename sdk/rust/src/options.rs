@@ -185,6 +185,8 @@ calls! {
         /// How many messages with one [`fair_key`](SendMessage::fair_key) a group processes at the same time. With 1, they are
         /// strictly in order.
         key_limit: usize,
+        /// A task keeps its place of `key_limit` through all of its waits and questions.
+        hold_key: bool,
         /// Deliveries per second to each group. It may be below 1.
         rate_limit: f64,
         /// After this many more urgent messages, the broker delivers a less urgent one that waits.
@@ -205,6 +207,8 @@ calls! {
         attempt_timeout: Duration,
         /// See [`CreateMailbox::key_limit`].
         key_limit: usize,
+        /// See [`CreateMailbox::hold_key`].
+        hold_key: bool,
         /// See [`CreateMailbox::rate_limit`].
         rate_limit: f64,
         /// See [`CreateMailbox::overtake_limit`].
@@ -243,6 +247,8 @@ calls! {
         msg_id: String,
         /// Only for a subtask: names it in each run of its parent, so that its payload can differ between runs.
         name: String,
+        /// Only for [`Client::signal_or_submit`](crate::Client::signal_or_submit): signals with the same id count once.
+        signal_id: String,
         /// The address of a mailbox that gets a copy, so that it contains a whole conversation.
         session: String,
         /// The recipient also gets up to this many bytes of earlier messages of the session:
@@ -412,18 +418,10 @@ calls! {
         /// The conversation of the message, which stays with its agent.
         session: String,
     }
-    /// Lists tasks: [`Client::task_list`](crate::Client::task_list).
-    ListTasks, TaskListOptions {
-        /// States, or "open" for all tasks that have not ended.
-        state: Strings,
-        /// Only tasks of this session.
-        session: String,
-        /// Only tasks that have changed since.
-        since: SystemTime,
-        /// The maximum number of tasks.
-        limit: usize,
-        /// `next` of the previous page.
-        after: String,
+    /// Finds a task: [`Client::find_task`](crate::Client::find_task).
+    FindTask, FindOptions {
+        /// The agent of a sealed task, as for `submit`.
+        seal_for: String,
     }
     /// Waits for a message: [`Client::receive`](crate::Client::receive).
     Receive, ReceiveOptions {
@@ -511,6 +509,8 @@ calls! {
         attempt_timeout: Duration,
         /// See [`CreateMailbox::key_limit`].
         key_limit: usize,
+        /// See [`CreateMailbox::hold_key`].
+        hold_key: bool,
         /// See [`CreateMailbox::rate_limit`].
         rate_limit: f64,
         /// See [`CreateMailbox::overtake_limit`].
@@ -519,6 +519,59 @@ calls! {
         task_keep: Duration,
         /// See [`CreateMailbox::retention`].
         retention: String,
+    }
+}
+
+/// Defines calls that also have the filters for tasks. A task must match all of them.
+macro_rules! calls_with_filters {
+    ($($(#[$doc:meta])* $name:ident, $options:ident { $($own:tt)* })*) => {
+        calls! {$(
+            $(#[$doc])*
+            $name, $options {
+                /// States, or "open" for all tasks that have not ended.
+                state: Strings,
+                /// Only tasks of this session.
+                session: String,
+                /// Only tasks that have changed since.
+                since: SystemTime,
+                /// Only tasks that have not changed since.
+                until: SystemTime,
+                /// Only tasks that were submitted with this id.
+                msg_id: String,
+                /// Only tasks that have all these tags.
+                tags: Strings,
+                /// Only tasks with this `waiting_code`, such as "signal" or "paused".
+                waiting: String,
+                /// Only tasks whose reason contains this text, in any case.
+                error: String,
+                /// Only tasks of this [`ErrorGroup`](crate::ErrorGroup).
+                error_group: String,
+                $($own)*
+            }
+        )*}
+    };
+}
+
+calls_with_filters! {
+    /// Lists tasks: [`Client::task_list`](crate::Client::task_list).
+    ListTasks, TaskListOptions {
+        /// The maximum number of tasks.
+        limit: usize,
+        /// `next` of the previous page.
+        after: String,
+    }
+    /// Counts tasks: [`Client::task_count`](crate::Client::task_count).
+    CountTasks, CountOptions {}
+    /// Applies an action to many tasks: [`Client::task_bulk`](crate::Client::task_bulk).
+    ChangeTasks, BulkOptions {
+        /// Only count them.
+        dry_run: bool,
+        /// The limit in tasks per second.
+        rate: f64,
+        /// For "retry": see [`Task::retry_from`](crate::Task::retry_from).
+        from_step: String,
+        /// For "cancel".
+        reason: String,
     }
 }
 

@@ -22,6 +22,7 @@ use crate::routing::Routing;
 use crate::sealing::{Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content};
 use crate::stream::{Cursor, Items};
 use crate::subtasks::Child;
+use crate::task_steps::UnreadSignal;
 use crate::times::optional_time_ms;
 use crate::values::{Decoded, TEXT, TYPE};
 use crate::wire::{WireMessage, header, integer, list, milliseconds, optional_text, short_reason, text, time_ms};
@@ -88,6 +89,18 @@ pub struct TaskStatus {
     pub waiting_code: String,
     /// Why the task has gone to its agent, if it was submitted to a capability.
     pub routing: Option<Routing>,
+    /// The `msg_id` of its caller, or "".
+    pub msg_id: String,
+    /// The tags of its first message.
+    pub tags: Vec<String>,
+    /// The names of the steps that have been running for more than a second.
+    pub running: Vec<String>,
+    /// The start of the input. Only `task_list` sets it.
+    pub input_preview: String,
+    /// Counts failures, while `attempt` also counts the runs after a wait.
+    pub failed_attempts: i64,
+    /// The task has ended without reading them.
+    pub unread_signals: Vec<UnreadSignal>,
     pub(crate) has_files: bool, // in the result
 }
 
@@ -111,6 +124,12 @@ impl TaskStatus {
             waiting: text(&fields["waiting"]["text"]),
             waiting_code: text(&fields["waiting"]["code"]),
             routing: fields.get("routing").and_then(|routing| Routing::deserialize(routing).ok()),
+            msg_id: text(&fields["msg_id"]),
+            tags: list(&fields["tags"]).iter().map(text).collect(),
+            running: list(&fields["running"]).iter().map(text).collect(),
+            input_preview: text(&fields["input_preview"]),
+            failed_attempts: integer(&fields["failed_attempts"]),
+            unread_signals: list(&fields["unread_signals"]).iter().map(UnreadSignal::from_reply).collect(),
             has_files: fields["result_files"] == true,
         }
     }
@@ -457,7 +476,7 @@ impl Task {
             (state.last_event, state.question.clone(), state.knows_own_question)
         };
         let reply = self.current().await?;
-        if reply["state"] == "working" && !knows_own_question {
+        if reply["state"] == "working" && reply.get("question_id").is_none() && !knows_own_question {
             let Some(id) = self.only_question_of_subtask().await? else { return Ok(false) };
             return self.answer_question(&id, payload).await;
         }
@@ -493,9 +512,11 @@ impl Task {
     async fn answer_own(
         &self, current: &Value, payload: &Payload, generation: Option<i64>, question: Option<Value>,
     ) -> Result<bool, Error> {
-        let status = TaskStatus::from_reply(String::new(), current);
+        let mut status = TaskStatus::from_reply(String::new(), current);
         let address = self.address();
-        if !is_asking(&status.state) || generation.is_some_and(|generation| generation != status.generation) {
+        if let Some(first_asked) = current["question_id"].as_i64().filter(|id| generation.is_none_or(|seen| seen >= *id)) {
+            status.generation = first_asked; // the question stays open while other branches run
+        } else if !is_asking(&status.state) || generation.is_some_and(|generation| generation != status.generation) {
             return Ok(false);
         }
         let latest = json!({"after": status.generation - 1, "limit": 1});
@@ -535,6 +556,12 @@ impl Task {
         self.change("TASK.RETRY", &fields, None).await?;
         self.state.lock().unwrap().last_event = 0; // `answer` is for the next question
         Ok(())
+    }
+
+    /// Delete a task that has ended, with its subtasks, steps, files, dead letters and copies in its session.
+    pub async fn delete(&self) -> Result<(), Error> {
+        self.client.try_key(&self.current_address().await?).await; // only the owner may delete the tasks of others
+        self.change("TASK.DELETE", &json!({}), None).await.map(drop)
     }
 
     /// A text with which a web page can read this task on the HTTP port, and with `may_answer` also answer its questions. Unlike

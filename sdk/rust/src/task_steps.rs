@@ -5,11 +5,12 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::client::Client;
 use crate::errors::Error;
 use crate::history::check_name;
 use crate::message::Json;
 use crate::options::{Reply, SendSignal};
-use crate::sealing::{Head, new_id, stored_name};
+use crate::sealing::{Head, TaskSeal, new_id, stored_name};
 use crate::step_store::result_in;
 use crate::task::Task;
 use crate::times::optional_time_ms;
@@ -62,6 +63,37 @@ impl StoredStep {
     }
 }
 
+/// A signal that was accepted, but that no `wait_for` has returned.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct UnreadSignal {
+    /// It rises with each signal of the task.
+    pub number: i64,
+    /// Of a sealed task, it is a hash.
+    pub name: String,
+    /// When it has arrived.
+    pub time: SystemTime,
+}
+
+impl UnreadSignal {
+    pub(crate) fn from_reply(fields: &Value) -> Self {
+        Self { number: integer(&fields["number"]), name: text(&fields["name"]), time: time_ms(&fields["time_ms"]) }
+    }
+}
+
+impl Client {
+    /// A signal as the broker gets it.
+    pub(crate) fn signal_fields(&self, seal: Option<&TaskSeal>, name: &str, value: &Json) -> Result<Value, Error> {
+        check_name(name, "signal")?;
+        let mut fields = json!({"name": stored_name(seal.map_or("", |seal| &seal.id), name), "value": value});
+        if let Some(seal) = seal {
+            let head = Head::new("signal", &seal.address, &new_id(), &seal.id);
+            fields["value"] = self.core.sealer.seal_value(&seal.agent, &head, &fields)?;
+        }
+        Ok(fields)
+    }
+}
+
 impl Task {
     /// Get what the function has stored: steps, failed tries, sleeps, signals and so on. `after` is 0, or the `number` of a known one.
     pub async fn steps(&self, mut after: i64) -> Result<Vec<StoredStep>, Error> {
@@ -83,12 +115,7 @@ impl Task {
     pub fn signal(&self, name: &str, value: &(impl Serialize + ?Sized)) -> SendSignal<Reply<bool>> {
         let (task, name, value) = (self.clone(), name.to_owned(), Json::new(value));
         SendSignal::call(move |options| async move {
-            check_name(&name, "signal")?;
-            let mut fields = json!({"name": task.stored_name(&name), "value": value?});
-            if let Some(seal) = &task.seal {
-                let head = Head::new("signal", &seal.address, &new_id(), &seal.id);
-                fields["value"] = task.client.core.sealer.seal_value(&seal.agent, &head, &fields)?;
-            }
+            let fields = task.client.signal_fields(task.seal.as_ref(), &name, &value?)?;
             match task.change("TASK.SIGNAL", &fields, options.msg_id.filter(|msg_id| !msg_id.is_empty())).await {
                 Err(Error::TaskEnded(_)) => Ok(false),
                 reply => reply.map(|_| true),
@@ -99,6 +126,17 @@ impl Task {
     /// Like [`retry`](Self::retry), but the task forgets the first step with this name, and all later ones. With "", it forgets all.
     pub async fn retry_from(&self, step: &str) -> Result<(), Error> {
         self.retry_with(json!({"from_step": if step.is_empty() { String::new() } else { self.stored_name(step) }})).await
+    }
+
+    /// The same with the `number` of a [`StoredStep`].
+    pub async fn retry_from_number(&self, number: i64) -> Result<(), Error> {
+        self.retry_with(json!({"from_step": number})).await
+    }
+
+    /// Let all worker versions try a paused task again. Returns false if the task is not paused.
+    pub async fn resume(&self) -> Result<bool, Error> {
+        let address = self.current_address().await?;
+        Ok(self.client.call("TASK.RESUME", &[&address, self.parts().1], json!({})).await?["resumed"] == true)
     }
 
     fn stored_name(&self, name: &str) -> String {

@@ -115,6 +115,9 @@ pub(crate) fn send_headers(options: SendOptions, msg_id: Option<String>) -> Resu
     if options.name.is_some() {
         return Err(Error::invalid_request("only a subtask has a `name`; other messages have a `msg_id`"));
     }
+    if options.signal_id.is_some() {
+        return Err(Error::invalid_request("only `signal_or_submit` has a `signal_id`"));
+    }
     let priority = options.priority.filter(|priority| *priority != Priority::Normal);
     let time = |name, duration: Option<Duration>| {
         duration.filter(|duration| !duration.is_zero()).map(|duration| seconds_text(name, duration)).transpose()
