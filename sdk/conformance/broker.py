@@ -54,7 +54,8 @@ class ScriptedBroker:
         try:
             body = json.loads(msg.data or b"{}")
             is_stream = body.get("config", {}).pop("stream", True)  # each SDK selects the form of the reply
-            body.get("config", {}).pop("worker", None)  # these two differ between programs
+            for name in ("worker", "version", "journal"):  # these and the traceback describe the program
+                body.get("config", {}).pop(name, None)
             body.pop("traceback", None)
         except (ValueError, AttributeError):
             body = msg.data.decode("latin-1")

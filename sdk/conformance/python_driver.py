@@ -26,6 +26,7 @@ from mq9.client.consumers.leases import Lease
 from mq9.client.requests.agent_key import own_key
 from mq9.client.transport.retry import backoff_s
 from mq9.protocol.agent_names import address_of, owner_token
+from sdk.conformance.replay_scenarios import replay_scenario
 
 objects: dict[str, Any] = {}  # the results of earlier calls, by their ids
 loops: dict[str, AsyncIterator[Any]] = {}  # the loops over these objects
@@ -107,6 +108,9 @@ class Functions:
     def value(self, payload: bytes, headers: dict[str, str]) -> Any:
         """What a program gets for a payload with these headers."""
         return mq9.Message(1, payload, mq9.Priority.NORMAL, 0, headers=headers).value
+
+    def replay_scenario(self, scenario: dict[str, Any]) -> list[list[list[str]]]:
+        return replay_scenario(scenario)
 
     async def read_file(self, file: mq9.File) -> bytes:
         return await file.aread()
@@ -278,13 +282,36 @@ class Runs:
             async def try_once(*_: Any) -> Any:
                 return await self.act(self.announce(event, on, {"name": arguments[0], "key": task.step_key}))
 
+            if "type" in options:
+                options["type"] = int
             inputs = [options.pop("input")] if "input" in options else []
             emit(id=name, ok=await getattr(task, request["call"])(arguments[0], try_once, *inputs, **options))
+        elif request["call"] == "race":
+            emit(id=name, ok=await race(task, arguments))
         elif request["call"] in ("wait", "relay"):
             child = objects[arguments[0]]
             emit(id=name, ok=await (child.result() if request["call"] == "wait" else task.relay(child)))
         else:
             await answer(request, task)
+
+
+async def race(task: mq9.RunningTask, signals: list[str]) -> str:
+    """The name of the signal that arrives first."""
+    waits = {asyncio.ensure_future(task.wait_for(name)): name for name in signals}
+    done, pending = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+    for loser in pending:
+        loser.cancel()
+    return next(name for wait, name in waits.items() if wait in done)
+
+
+class ReplayCheck:
+    """A replay check whose runs the suite controls."""
+
+    def __init__(self, client: mq9.Client, address: str, runs: Runs) -> None:
+        self._checking = asyncio.ensure_future(client.check_replay(address, runs))
+
+    async def wait(self) -> list[dict[str, str]]:
+        return [{"task": each.task, "problem": str(each)} for each in await self._checking if each.pauses]
 
 
 def outcome(request: dict[str, Any], last: BaseException) -> Any:
@@ -314,6 +341,12 @@ async def answer(request: dict[str, Any], target: Any) -> None:
         runs = Runs(name, reads_snapshot=options.pop("reads_snapshot", True))
         value = target.work(*arguments, runs, **options)
         value.start()
+    elif call == "replay_check":
+        value = ReplayCheck(target, arguments[0], Runs(name, reads_snapshot=True))
+    elif call == "task_bulk" and options.pop("on_progress", False):
+        progress: list[int] = []
+        value = to_json(await target.task_bulk(*arguments, on_progress=lambda each: progress.append(each.done), **options))
+        value["$record"]["progress"] = progress
     elif call == "agent":
         value = await target.agent(*arguments, **options).__aenter__()
     elif call == "close" and isinstance(target, Agent):

@@ -1,0 +1,244 @@
+"""A replay observes what the first run has observed, or the task pauses. docs/decisions/0094 has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mq9.testing.server import MemoryServer
+from sdk.conformance.driver import Driver, DriverError
+from sdk.conformance.stepping import DAY_S, begin_step, client, clocked, model, new_box, run_step, until
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
+__all__ = ["client", "clocked"]  # fixtures
+
+SCENARIOS = Path(__file__).parent / "vectors" / "replay.json"
+
+
+async def error_of(call: Any, text: str) -> DriverError:
+    with pytest.raises(DriverError, match=text) as caught:
+        await call
+    return caught.value
+
+
+async def fail_step(run: Any, name: str, text: str) -> DriverError:
+    """A step that must run, and fails."""
+    call, attempt = await begin_step(run, name)
+    await attempt.fail(text)
+    return await error_of(call, text)
+
+
+async def waiting_order(client: Any, box: str) -> Any:
+    """A task that version 1 has charged, and that waits for an answer. Its worker has ended."""
+    task, worker = await client.submit(box, "order"), await client.work(box, version="v1")
+    run = await worker.event("run")
+    await run.on_abort("refund")
+    await run_step(run, "charge", "receipt")
+    await run.ask("Ship?", name="approval")
+    await until(task, state="input-required")
+    await worker.drain()
+    return task
+
+
+async def next_run(worker: Any) -> Any:
+    """A run of `waiting_order`, before its step."""
+    run = await worker.event("run")
+    await run.on_abort("refund")
+    return run
+
+
+async def test_scenarios(sdk: Driver) -> None:
+    """S31: all clients have the same state machine."""
+    for scenario in json.loads(SCENARIOS.read_text()):
+        expected = [[operation.get("then", []) for operation in run["script"]] for run in scenario["runs"]]
+        assert await sdk.call("", "replay_scenario", scenario) == expected, scenario["name"]
+
+
+async def test_race_keeps_its_winner(client: Any) -> None:
+    """S31: in the replay, both signals are there, and the loser is the first in the list."""
+    box = await new_box(client)
+    task = await client.submit(box, "go")
+    await task.signal("paid")
+    worker = await client.work(box)
+    run = await worker.event("run")
+    assert await run.race("expired", "paid") == "paid"
+    call, shipping = await begin_step(run, "ship")
+    await task.signal("expired")
+    await shipping.finish("shipped")
+    await call
+    await run.fail("crash")
+
+    run = await worker.event("run")
+    assert await run.race("expired", "paid") == "paid"
+    assert await run.step("ship") == "shipped"
+
+
+async def test_handled_error_replays(client: Any) -> None:
+    """S32: after a fallback, the first model is never called again. `retry` repeats only the step that has failed the task."""
+    box, text = await new_box(client), model()
+    task, worker = await client.submit(box, "go"), await client.work(box)
+    run = await worker.event("run")
+    first = await fail_step(run, "large model", "overloaded")
+    await run_step(run, "small model", text)
+    await run.fail("crash")
+    for is_retried in (False, True):
+        run = await worker.event("run")
+        assert (await error_of(run.step("large model"), "overloaded")).kind == first.kind
+        assert await run.step("small model") == text
+        call, attempt = await begin_step(run, "send")
+        if is_retried:
+            await attempt.finish("sent")
+            await run.finish(await call)
+        else:
+            await attempt.fail("no such address", state="failed")
+            await error_of(call, "no such address")
+            await run.rethrow()
+            await until(task, state="failed")
+            await task.retry()
+    assert await task.result() == "sent"
+
+
+async def test_undone_order_does_not_continue(client: Any) -> None:
+    """S32: a function refunds and raises the error again. A further attempt would ship the order."""
+    box = await new_box(client)
+    task = await client.submit(box, "go")
+    run = await (await client.work(box)).event("run")
+    await fail_step(run, "ship", "no truck")
+    await run_step(run, "refund", None)
+    await run.rethrow()
+    await error_of(task.result(), r"(?is)no truck.*attempts")
+
+
+@pytest.mark.parametrize("change", ["input", "type"])
+async def test_rollback_heals_a_paused_task(sdk: Driver, client: Any, change: str) -> None:
+    """S33: a release that does not fit uses no attempt and starts no clean-up. The task keeps its answer."""
+    box = await new_box(client, max_deliver=1)
+    task = await waiting_order(client, box)
+    await task.answer("yes")
+    has_type = change == "type" and sdk.language != "js"  # JavaScript has no types at run time
+    bad = await client.work(box, version="v2", strict=not has_type)
+    assert await (await next_run(bad)).step("charge", **{"type": "integer"} if has_type else {"input": 1}) is None
+    await until(task, state="working", waiting_code="paused", failed_attempts=0)
+
+    run = await next_run(await client.work(box, version="v1"))
+    await run.finish([await run.step("charge"), await run.ask("Ship?", name="approval")])
+    assert await task.result() == ["receipt", "yes"]
+    assert len((await client.task_list(box)).tasks) == 1
+
+
+async def test_patch_marker(client: Any) -> None:
+    """S34: a task that has passed the marker keeps the old path. A new task takes the new one, also in its replay."""
+    box = await new_box(client)
+    await (await waiting_order(client, box)).answer("yes")
+    worker = await client.work(box, version="v2", strict=True)
+    old = await next_run(worker)
+    assert await old.patched("fraud check") is False
+    await old.finish([await old.step("charge"), await old.ask("Ship?", name="approval")])
+
+    await client.submit(box, "order")
+    new = await next_run(worker)
+    assert await new.patched("fraud check") is True
+    await run_step(new, "check", "honest")
+    await new.fail("crash")
+    new = await next_run(worker)
+    assert [await new.patched("fraud check"), await new.step("check")] == [True, "honest"]
+
+
+async def test_replay_check(client: Any) -> None:
+    """S35: the check names the open tasks that new code would pause. It changes nothing."""
+    box = await new_box(client)
+    task = await waiting_order(client, box)
+    before = (await task.status()).generation, len(await task.steps())
+    check = await client.replay_check(box)
+    run = await next_run(check)
+    assert (run.value, await run.step("charge")) == ("order", "receipt")
+    await run.ask("Ship?", name="approval")
+    assert await check.wait() == []
+
+    check = await client.replay_check(box)
+    run = await next_run(check)
+    await run.step("charge", input=1)
+    await run.step("charge")  # the first call has taken its result
+    (difference,) = await check.wait()
+    assert difference["task"] == task.id
+    assert "charge" in difference["problem"]
+    assert ((await task.status()).generation, len(await task.steps())) == before
+
+
+async def test_drain_hands_over_between_steps(client: Any) -> None:
+    """S36: the running step ends and is stored. The next one begins in another worker, and no attempt is used."""
+    box, text = await new_box(client, max_deliver=1), model()
+    task, old = await client.submit(box, "go"), await client.work(box)
+    run = await old.event("run")
+    call, attempt = await begin_step(run, "first")
+    draining = asyncio.ensure_future(old.drain())
+    assert not (await asyncio.wait([draining], timeout=0.3))[0]
+    await attempt.finish(text)
+    await call
+    await asyncio.gather(run.step("second"), draining)
+
+    run = await (await client.work(box)).event("run")
+    await run.finish([await run.step("first"), await run_step(run, "second", 2)])
+    assert await task.result() == [text, 2]
+
+
+async def test_progress_resets_the_attempts(client: Any) -> None:
+    """S36: each of three steps fails once, and the limit is two deliveries."""
+    box = await new_box(client, max_deliver=2)
+    task, worker = await client.submit(box, "go"), await client.work(box)
+    run = await worker.event("run")
+    for number in range(3):
+        await fail_step(run, f"page {number}", "busy")
+        await run.rethrow()
+        run = await worker.event("run")
+        assert [await run.step(f"page {each}") for each in range(number)] == list(range(number))
+        await run_step(run, f"page {number}", number)
+    await run.finish("done")
+    assert await task.result() == "done"
+
+
+async def test_clean_up_waits_for_its_step(clocked: MemoryServer, sdk: Driver, client: Any) -> None:
+    """S37: the step ignores the cancellation. Its clean-up begins when it has returned, long before the lease ends."""
+    box = await new_box(client)
+    task, worker = await client.submit(box, "go"), await client.work(box, concurrency=2, ack_wait_s=600)
+    call, attempt = await begin_step(await next_run(worker), "charge")
+    lingers = sdk.language != "rust"  # a future that is dropped cannot continue
+    if lingers:
+        await attempt.linger()
+    await task.cancel()
+    await attempt.event("stopped")
+    clocked.advance(5)
+    cleaning = asyncio.ensure_future(next_run(worker))
+    if lingers:
+        assert not (await asyncio.wait([cleaning], timeout=0.3))[0]
+        await attempt.finish("receipt")
+    await (await cleaning).step("charge")
+    await (await worker.event("cleanup")).finish(None)
+    call.cancel()
+    await asyncio.gather(call, return_exceptions=True)
+
+
+async def test_save_frees_the_journal(client: Any) -> None:
+    """S38: the journal of a loop does not grow. Keys stay unique, and no signal is read twice."""
+    box, keys, sizes = await new_box(client), set(), []
+    task, worker = await client.submit(box, "go"), await client.work(box)
+    run = await worker.event("run")
+    for number in range(8):
+        await task.signal("message", number)
+        assert await run.wait_for("message", timeout_s=DAY_S) == number
+        call, attempt = await begin_step(run, "reply")
+        keys.add(attempt.key)
+        await attempt.finish(number)
+        assert await call == number
+        await run.save(number)
+        sizes.append(len(await task.steps()))
+        if number in (3, 5):
+            await run.fail("crash")
+            run = await worker.event("run")
+            assert run.snapshot == number
+    assert len(keys) == 8
+    assert max(sizes[4:]) <= max(sizes[:4])
