@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from mq9.client.requests.schedules import Schedule
     from mq9.client.requests.webhooks import Webhook
     from mq9.client.sync import SyncClient, SyncConsumer, SyncTaskGroup, connect_sync
+    from mq9.client.tasks.search import BulkResult, TaskCount
     from mq9.client.tasks.sync_task import SyncTask
     from mq9.client.tasks.task import RetryLater, Task, TaskEvent, TaskFailed, TaskPage, TaskStatus
     from mq9.client.tasks.task_group import TaskGroup, TaskGroupStatus
@@ -68,6 +69,7 @@ __all__ = [
     "Agents",
     "AlreadyExists",
     "Attempt",
+    "BulkResult",
     "Capability",
     "CapacityError",
     "Client",
@@ -105,6 +107,7 @@ __all__ = [
     "SyncTaskGroup",
     "Task",
     "TaskChanged",
+    "TaskCount",
     "TaskEnded",
     "TaskEvent",
     "TaskFailed",
@@ -130,6 +133,7 @@ _MODULES: Final = (
     "mq9.client.data.message",
     "mq9.client.client",
     "mq9.client.tasks.task",
+    "mq9.client.tasks.search",
     "mq9.client.agents.functions",
     "mq9.client.sync",
     "mq9.client.requests.schedules",

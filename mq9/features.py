@@ -85,6 +85,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    AGENT_INSTANCES: an agent has a row for each of several instances. Brokers of level 7 would leave them behind.
    ROUTING: pins and tasks record the agent for a capability. Brokers of level 7 know neither the rows nor the requests.
    OUTPUT_LABELS: live output has types and sources. Brokers of level 7 would lose them in the middle of a stream.
+   TASK_LABELS: tasks have an index, hold places of keys, and pass their deletion on. Brokers of level 7 would leave rows behind.
 """
 
 from __future__ import annotations
@@ -168,3 +169,4 @@ TENANT_ADDRESSES: Final = 8
 AGENT_INSTANCES: Final = 8
 ROUTING: Final = 8
 OUTPUT_LABELS: Final = 8
+TASK_LABELS: Final = 8

@@ -11,7 +11,7 @@ from broker_node.mailbox.model import Definition
 from broker_node.mailbox.writing.dead_letters import needs_of
 from mq9 import limits
 from mq9.errors import error
-from mq9.features import ATTEMPT_LIMITS, FAIR_KEYS
+from mq9.features import ATTEMPT_LIMITS, FAIR_KEYS, TASK_LABELS
 from mq9.protocol.address import check_address, public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.requests import DeliveryOptions
@@ -41,12 +41,16 @@ def with_options(
         "attempt_timeout_ms": body.attempt_timeout and milliseconds(body.attempt_timeout),
     }
     changes = {name: value or 0 for name, value in changes.items() if value is not None}
+    if body.hold_key is not None:
+        changes["hold_key"] = body.hold_key
     if body.retry_delay is not None:
         changes["retry_delay_ms"] = tuple(map(milliseconds, body.retry_delay))
     if body.dead_letter is not None:
         changes |= {"dead_letter": public_address(body.dead_letter), "author": request.author if body.dead_letter else None}
         changes["is_by_grant"] = not is_owner
     definition = msgspec.structs.replace(definition, **changes)
+    if body.hold_key and not definition.key_limit:
+        raise error("INVALID_REQUEST", reason="hold_key needs key_limit")
     if body.dead_letter and (refusal := request.broker.access.refusal(request.author, needs_of(address, definition))):
         raise error("FORBIDDEN", reason=f"{refusal.reason}, which dead_letter needs")
     return definition
@@ -65,5 +69,7 @@ def _check(request: Request, body: DeliveryOptions) -> None:
         raise error("INVALID_REQUEST", reason=reason)
     if body.key_limit or body.rate_limit or body.overtake_limit:
         request.partition.check_level(FAIR_KEYS, "key_limit, rate_limit and overtake_limit")
+    if body.hold_key:
+        request.partition.check_level(TASK_LABELS, "mailboxes with hold_key")
     if body.attempt_timeout:
         request.partition.check_level(ATTEMPT_LIMITS, "time limits of attempts")

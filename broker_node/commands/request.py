@@ -42,6 +42,7 @@ from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import parse_send_headers
 from mq9.protocol.message import Fetched
+from mq9.protocol.options import NO_OPTIONS
 from mq9.protocol.priority import WORDS
 from mq9.protocol.replies import OK, stream_parts
 from mq9.settings import Settings
@@ -256,7 +257,10 @@ class Request:
 
     def request_id(self) -> bytes:
         """The idempotency id of a request that is not a SEND; empty if it has none."""
-        idempotency_id = parse_send_headers(self.header).idempotency_id if self.header else b""
+        return self.owned_id(parse_send_headers(self.header).idempotency_id) if self.header else b""
+
+    def owned_id(self, idempotency_id: bytes) -> bytes:
+        """`request_id` for this value of the header."""
         return id_owner(self.author) + _REQUEST + idempotency_id if idempotency_id else b""
 
     # --- Replies --------------------------------------------------------------------------------------------------
@@ -400,7 +404,8 @@ class Request:
         if self.command.repeat is not Repeat.WITH_ID:
             return self.command.repeat is Repeat.ALWAYS
         try:
-            return bool(self.header and parse_send_headers(self.header).idempotency_id)
+            options = parse_send_headers(self.header) if self.header else NO_OPTIONS
+            return bool(options.idempotency_id) and not options.signal  # which may have no id of its own
         except Mq9Error:
             return True  # every broker rejects it
 

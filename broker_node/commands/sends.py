@@ -16,6 +16,7 @@ from broker_node.commands.routing.items import ItemRouter, RoutedItem
 from broker_node.commands.routing.need import is_for_capability
 from broker_node.commands.send_items import has_line_end, headers_block, item_payload
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.writing.admission import SENDS, SESSION_COPY, NewMessage, Offer, Origin, admit, copy_for_session, prepare
 from broker_node.mailbox.writing.sends import without_delay
 from mq9.errors import Mq9Error, error
@@ -120,7 +121,8 @@ def with_copy(request: Request, mailbox: Mailbox, message: NewMessage) -> list[T
     """One message, and its copy if it belongs to a session."""
     if not message.options.session:
         return [message.transfer()]
-    copy = copy_for_session(SESSION_COPY, mailbox, message, message.options.session)
+    lines = b"" if message.opening is None else OF_TASK_LINE % message.opening.task
+    copy = copy_for_session(SESSION_COPY, mailbox, message, message.options.session, lines)
     return [message.transfer(), admit(request.partition.mailboxes, copy).transfer()]
 
 

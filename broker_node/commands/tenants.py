@@ -168,6 +168,11 @@ class Tenant:
     def in_addresses(self, fields: Fields) -> dict[str, Any]:
         return {name: self._address(_text(fields, name)) for name in ("dead_letter", "session", "pattern")}
 
+    def in_filter(self, fields: Fields) -> dict[str, Any]:
+        wanted = _objects.decode(fields.get("filter", b"{}"))
+        session = _text(wanted, "session")
+        return {"filter": session and {**wanted, "session": self._address(session)}}
+
     def in_check(self, fields: Fields) -> dict[str, Any]:
         return {"mail_address": self._address(_text(fields, "mail_address"))}
 
@@ -213,7 +218,8 @@ _BODIES: Final[dict[bytes, Callable[[Tenant, Fields], dict[str, Any]]]] = {
     b"ACCESS.CHECK": Tenant.in_check,
     b"AGENT.DISCOVER": Tenant.in_search,
     b"AGENT.RESOLVE": Tenant.in_name,
-    **dict.fromkeys((b"MAILBOX.UPDATE", b"MAILBOX.MATCH", b"TASK.LIST"), Tenant.in_addresses),
+    **dict.fromkeys((b"MAILBOX.UPDATE", b"MAILBOX.MATCH", b"TASK.LIST", b"TASK.FIND"), Tenant.in_addresses),
+    **dict.fromkeys((b"TASK.COUNT", b"TASK.BULK"), Tenant.in_filter),
     **dict.fromkeys((b"AGENT.REGISTER", b"AGENT.REPORT", b"AGENT.UNREGISTER"), Tenant.in_agent),
     **dict.fromkeys((b"MSG.ACK", b"TASK.UPDATE", b"TASK.SUBMIT"), Tenant.in_sends),
 }

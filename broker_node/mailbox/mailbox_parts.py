@@ -42,6 +42,7 @@ class IndexHints(msgspec.Struct, gc=False):
     continued_id: int | None = None  # no later message has a row of continued.py
     has_links: bool | None = None  # to objects: see files.py
     has_ledger: bool | None = None  # True: it has or had one; see ledger.py
+    is_indexing: bool = False  # see backfill.py
 
 
 class DelayTimer(msgspec.Struct):

@@ -93,6 +93,8 @@ class ExpiryKind(IntEnum):
     OPENED = 15  # the STEP key
     KEEP_CHANGE = 16  # the TASK_ORDER key of the next task that gets a new time
     PIN = 17  # the STEP key
+    IDENTITY = 18  # the STEP key
+    SWEEP = 19  # the STEP key
 
 
 class TaskRow(IntEnum):
@@ -135,6 +137,10 @@ class StepRow(IntEnum):
     TOMBSTONE = 9
     OPENED = 10  # see mailbox/writing/opened_tasks.py
     PIN = 11  # of a slot, and not of a mailbox: see mailbox/routing/pins.py
+    IDENTITY = 12  # this kind and the next: see mailbox/tasks/labels.py
+    TAG = 13
+    SWEEP = 14  # see mailbox/tasks/copies.py
+    HELD = 15  # see mailbox/reading/held_places.py
 
 
 class Direction(IntEnum):

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NoReturn, Self, Unpack
+
+import msgspec
 
 from mq9.client.agents.agent import Agent
 from mq9.client.agents.functions import ONE_AT_A_TIME, Function
@@ -20,19 +23,23 @@ from mq9.client.consumers.receive_termination import receive_loops
 from mq9.client.consumers.tail import watch
 from mq9.client.data.message import Message
 from mq9.client.data.older_forms import accepts_handler, accepts_older
+from mq9.client.data.sealing import TaskSeal, new_id
 from mq9.client.data.values import FileInValue, is_file
-from mq9.client.data.wire import MailboxSettings, Payload, SendOptions, StartOptions, TaskFilters, check_options
+from mq9.client.data.wire import MailboxSettings, Payload, SendOptions, StartOptions, check_options
+from mq9.client.requests.agent_addresses import resolve
 from mq9.client.requests.commands import TIMEOUT_S
 from mq9.client.requests.delays import DelayCommands
 from mq9.client.requests.schedules import ScheduleCommands
 from mq9.client.requests.webhooks import WebhookCommands
 from mq9.client.runtime.background import acquire, call_on, process_number, run_on
 from mq9.client.runtime.closing import Closing
-from mq9.client.tasks.task import Task, TaskPage, submitted_task, task_status
+from mq9.client.tasks.search import SearchCommands
+from mq9.client.tasks.task import Task, signal_fields, submitted_task
 from mq9.client.tasks.task_group import GroupSender, TaskGroup
 from mq9.client.transport.connection import DEFAULT_URL, ConnectOptions, server_list
 from mq9.client.transport.environment import with_environment
-from mq9.protocol.address import is_pattern, public_address
+from mq9.errors import error
+from mq9.protocol.address import is_pattern
 
 DRAIN_TIMEOUT_S: Final = 30.0  # after a signal, functions have less time: see termination.py
 
@@ -43,7 +50,7 @@ def _handler_consumer(*arguments: Any) -> object:
     return HandlerConsumer(*arguments)
 
 
-class Client(ScheduleCommands, DelayCommands, WebhookCommands, AgentHost):
+class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, AgentHost):
     """One connection to a broker. Any number of tasks of one event loop can share it.
 
         async with mq9.connect(url) as client: ...
@@ -130,18 +137,50 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, AgentHost):
     ) -> Task:
         """Send a message that opens a task: `task = await client.submit("translator", "bonjour"); await task.result()`
 
-        The payload and the options are those of `send`. `ttl_s` is the deadline of the task. With the same `msg_id`,
-        a caller that was restarted gets its task again, for one day. The payload can also have files as fields: see `File`.
+        The payload and the options are those of `send`. `ttl_s` is the deadline of the task. The same `msg_id` gives
+        the same task while it is open, and for one day after its end. The payload can also have files as fields: see `File`.
         """
+        return await self._submit(mail_address, payload, options, {"mq9-task": "new"}, timeout_s)
+
+    async def signal_or_submit(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        signal: str,
+        value: Any = True,
+        signal_id: str | None = None,
+        timeout_s: float | None = None,
+        **options: Unpack[SendOptions],
+    ) -> Task:
+        """Send a signal to the task with this `msg_id`. If there is none, submit it together with the signal, atomically.
+
+        Signals with the same `signal_id` count once. Raises TaskEnded if the task has ended within the last day.
+        """
+        if not (msg_id := options.get("msg_id")):
+            raise error("INVALID_REQUEST", reason="signal_or_submit needs the `msg_id` of the task")
+        seal = None
+        if (agent := options.get("seal_for")) is not None:
+            await resolve(self, mail_address, timeout_s)  # the envelope contains the address
+            seal = TaskSeal(self.channel.destination(mail_address), new_id(msg_id), agent)
+        fields = signal_fields(self, seal, signal, value) | {"id": signal_id or self.next_id()}
+        text = json.dumps(json.loads(msgspec.json.encode(fields)), separators=(",", ":"))  # ASCII, as headers need it
+        return await self._submit(mail_address, payload, options, {"mq9-task": "new", "mq9-signal": text}, timeout_s)
+
+    async def _submit(
+        self, mail_address: str, payload: Payload, options: SendOptions, headers: dict[str, str], timeout_s: float | None
+    ) -> Task:
         if is_file(payload):
             payload, options = await self.objects.task_message(mail_address, payload, options, timeout_s)
         try:
-            fields = await self.post(mail_address, payload, options, {"mq9-task": "new"}, timeout_s)
+            fields = await self.post(mail_address, payload, options, headers, timeout_s)
         except FileInValue:  # nothing is sent; so usual values need no search for files
             fields = None
         if fields is None:
             payload, options = await self.objects.task_message(mail_address, payload, options, timeout_s)
-            return await self.submit(mail_address, payload, timeout_s=timeout_s, **options)
+            return await self._submit(mail_address, payload, options, headers, timeout_s)
+        if "mq9-signal" in headers and "signal" not in fields:
+            raise error("UNKNOWN_COMMAND", subject="a SEND with mq9-signal; the task exists without it. Upgrade the broker")
         if (name := options.get("seal_for")) is not None:
             return submitted_task(self, self.channel.destination(mail_address), fields["task"], name, fields["sealed_id"])
         return submitted_task(self, fields.get("mail_address") or self.channel.destination(mail_address), fields["task"])
@@ -164,14 +203,6 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, AgentHost):
     def task_group(self, id: str) -> TaskGroup:  # noqa: A002  # the name of the attribute
         """The task group with this `id`, for example one that another process has submitted."""
         return TaskGroup(self, id)
-
-    async def task_list(self, mail_address: str, *, timeout_s: float | None = None, **filters: Unpack[TaskFilters]) -> TaskPage:
-        """The tasks of a mailbox, the latest change first, without their results."""
-        check_options(filters, TaskFilters)
-        reply = await self.command("TASK.LIST", mail_address, fields={**filters, "why": True}, timeout_s=timeout_s)
-        address = public_address(self.channel.complete_address(mail_address))
-        tasks = (task_status(f"{address}/{fields['task']}", fields) for fields in reply["tasks"])
-        return TaskPage(tuple(tasks), reply.get("next"))
 
     @accepts_handler(_handler_consumer)
     @accepts_older("max_wait_ms", "ack_wait_ms")

@@ -195,6 +195,8 @@ class SyncClient:
     access_get: Final = _sync(Client.access_get)
     access_set: Final = _sync(Client.access_set)
     task_list: Final = _sync(Client.task_list)
+    task_count: Final = _sync(Client.task_count)
+    task_bulk: Final = _sync(Client.task_bulk)
     schedule: Final = _sync(Client.schedule)
     schedule_list: Final = _sync(Client.schedule_list)
     schedule_pause: Final = _sync(Client.schedule_pause)
@@ -263,6 +265,33 @@ class SyncClient:
     ) -> SyncTask:
         """Send a message that opens a task; see `Client.submit`."""
         return SyncTask(self, self.run(lambda client: client.submit(mail_address, payload, timeout_s=timeout_s, **options)))
+
+    def signal_or_submit(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        signal: str,
+        value: Any = True,
+        signal_id: str | None = None,
+        timeout_s: float | None = None,
+        **options: Unpack[SendOptions],
+    ) -> SyncTask:
+        """Signal the task with this `msg_id`, or submit it with the signal; see `Client.signal_or_submit`."""
+        task = self.run(
+            lambda client: client.signal_or_submit(
+                mail_address, payload, signal=signal, value=value, signal_id=signal_id, timeout_s=timeout_s, **options
+            )
+        )
+        return SyncTask(self, task)
+
+    def find_task(
+        self, mail_address: str, msg_id: str, *, seal_for: str | None = None, timeout_s: float | None = None
+    ) -> SyncTask:
+        """The latest task with this `msg_id`; see `Client.find_task`."""
+        return SyncTask(
+            self, self.run(lambda client: client.find_task(mail_address, msg_id, seal_for=seal_for, timeout_s=timeout_s))
+        )
 
     def task(self, id: str) -> SyncTask:  # noqa: A002  # the name of the attribute
         """The task with this `id`; see `Client.task`."""

@@ -69,6 +69,7 @@ class SendOptions(msgspec.Struct, frozen=True, gc=False):
     reference: bytes = b""  # see `headers.object_in`
     is_imported: bool = False  # its session has a copy already
     files: bytes = b""  # the value of mq9-files
+    signal: bytes = b""  # JSON: the task with this idempotency id gets it, whether it is new or not
 
     def _replace(self, **changes: object) -> SendOptions:
         return msgspec.structs.replace(self, **changes)
@@ -169,6 +170,7 @@ _ANY_PATH: Final = Trait.PLAIN | Trait.SIMPLE_TASK
 _IN_NEW_TASK: Final = ("mq9-task", "new")
 _has_context: Final = attrgetter("context_bytes")
 _has_group: Final = attrgetter("task_group")
+_has_signal: Final = attrgetter("signal")
 _has_files: Final = attrgetter("files")
 
 
@@ -238,6 +240,16 @@ OPTIONS: Final = (
             Level(features.TASKS, _TASKS, attrgetter("task"), is_of_target=True),
             Level(features.DELAY_IDS, "delayed tasks need", lambda options: options.task and options.delay_ms),
         ),
+    ),
+    Option(
+        "mq9-signal",
+        "signal",
+        '{"name":"paid"}',
+        Trait.OF_TASK,
+        bytes,
+        uses={"signal": _has_signal},
+        needs=_IN_NEW_TASK,
+        levels=(Level(features.TASK_LABELS, "mq9-signal needs", _has_signal),),
     ),
     Option("mq9-start-within", "start_within_ms", "1", _ANY_PATH | Trait.OF_TASK, needs=_IN_NEW_TASK),
     Option("mq9-if-generation", "if_generation", "1", Trait.OF_TASK, needs=("mq9-task", "t1")),

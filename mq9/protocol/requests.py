@@ -33,6 +33,7 @@ class DeliveryOptions(msgspec.Struct):
     retry_delay: list[float] | None = None  # seconds
     attempt_timeout: float | None = None  # seconds
     key_limit: int | None = None
+    hold_key: bool | None = None
     rate_limit: float | None = None  # messages per second
     overtake_limit: int | None = None
 
@@ -227,6 +228,7 @@ class TaskUpdateRequest(msgspec.Struct):
     snapshot: msgspec.Raw = msgspec.Raw()
     ask: AskRequest | None = None
     steps: list[StepItem] | None = None
+    running: list[str] | None = None
     wait: WaitRequest | None = None
     pause: PauseRequest | None = None
     free: FreeRequest | None = None
@@ -243,18 +245,45 @@ class TaskCancelRequest(msgspec.Struct):
     reason: str | None = None
 
 
-class TaskListRequest(msgspec.Struct):
-    """TASK.LIST."""
+class TaskFilter(msgspec.Struct, forbid_unknown_fields=True):
+    """Selects the tasks that match all fields. A misspelled name must not select more."""
 
     state: list[str] | str | None = None
     session: str | None = None
     since: float | None = None
     until: float | None = None
-    id: str | None = None  # its beginning
+    id: str | None = None  # the beginning of a task id, or a msg_id
     key: str | None = None
+    msg_id: str | None = None
+    tags: list[str] | str | None = None
+    waiting: str | None = None
+    error: str | None = None
+    error_group: str | None = None
+
+
+class TaskListRequest(TaskFilter, forbid_unknown_fields=False):
+    """TASK.LIST."""
+
     why: bool | None = None
     limit: int | None = None
     after: str | None = None
+
+
+class TaskCountRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """TASK.COUNT."""
+
+    filter: TaskFilter = msgspec.field(default_factory=TaskFilter)
+    after: str | None = None
+
+
+class TaskBulkRequest(TaskCountRequest, kw_only=True):
+    """TASK.BULK. `rate` is in tasks per second."""
+
+    action: Literal["retry", "cancel", "resume", "delete"]
+    dry_run: bool | None = None
+    rate: Annotated[float, msgspec.Meta(ge=0.0001, le=1e9)] | None = None
+    from_step: str | None = None
+    reason: str | None = None
 
 
 class QueryRequest(msgspec.Struct):

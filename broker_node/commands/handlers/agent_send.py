@@ -34,7 +34,7 @@ def handle(request: Request) -> None:
     need = parse_need(request.header, request.names, len(request.payload))
     if not need.route_id:
         TO_AGENT.check(need.options)
-    chooser = Chooser(request, need, can_move=need.options.task == NEW_TASK)
+    chooser = Chooser(request, need, can_move=need.options.task == NEW_TASK and not need.options.signal)
     spawn(_deliver(request, need, chooser), partial(_reply, request))
 
 
@@ -61,7 +61,7 @@ def _subject_and_header(request: Request, need: Need, chooser: Chooser, choice: 
         return SEND_PREFIX + address, header
     if options.alternatives:  # those of the client
         choice = replace(choice, is_ordered=True)
-    elif not options.task_group and (others := chooser.alternatives(choice)):
+    elif not (options.task_group or options.signal) and (others := chooser.alternatives(choice)):
         choice = replace(choice, requirement=need.requirement)
         header = with_lines(header, b"mq9-alternatives: %b\r\n" % ",".join(others).encode())
     return ROUTED_PREFIX + address, with_lines(header, b"%b: %b\r\n" % (CHOICE.encode(), msgspec.json.encode(choice)))

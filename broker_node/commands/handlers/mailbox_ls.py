@@ -9,10 +9,10 @@ import base64
 import binascii
 from typing import Any
 
-from broker_node.commands.handlers.task_list import parse_states
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.reports.having import TABLES
 from broker_node.mailbox.reports.listing import Page, Search
+from broker_node.mailbox.reports.task_search import parse_states
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import ListRequest, bounded, decode, list_decoder

@@ -17,7 +17,10 @@ from broker_node.commands.quarantine import admit_or_hold
 from broker_node.commands.references import attach_upload, find_input_files
 from broker_node.commands.request import Request, RequestBurst, Route
 from broker_node.commands.routing.need import CHOICE
+from broker_node.commands.signal_with_start import on_sent, send_with_signal, take_signal
 from broker_node.mailbox.model import Choice, Mailbox
+from broker_node.mailbox.tasks.labels import is_chosen
+from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, Offer, admit, prepare
 from broker_node.mailbox.writing.delay_queue import delay_fields
 from broker_node.mailbox.writing.mixed_sends import Sender
@@ -26,7 +29,7 @@ from broker_node.partitions.partition import Partition
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import value, without
-from mq9.protocol.options import IN_MEMORY
+from mq9.protocol.options import IN_MEMORY, NEW_TASK
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
 
@@ -55,6 +58,11 @@ def handle(request: Request) -> None:
         offer.options = options = replace(options, idempotency_id=b"")  # its index is its idempotency id
     elif options.is_imported and not options.context_bytes:
         offer.options = options = replace(options, session=b"")
+    signal = take_signal(request, offer) if options.signal else None
+    if options.task == NEW_TASK and is_chosen(options.idempotency_id):
+        done = partial(_on_sent, request) if signal is None else partial(on_sent, request, signal)
+        if partition.sends.reply_if_taken(mailbox, options.idempotency_id, done):
+            return
     if options.reference:
         offer.is_exempt = not attach_upload(request, offer)
     if (
@@ -62,17 +70,19 @@ def handle(request: Request) -> None:
         and not offer.is_exempt
         and not (options.idempotency_id and partition.writer.ids.find(mailbox, options.idempotency_id))
     ):
-        find_input_files(request, offer, partial(_send, request, offer))
+        find_input_files(request, offer, partial(_send, request, offer, signal))
     else:
-        _send(request, offer)
+        _send(request, offer, signal)
 
 
-def _send(request: Request, offer: Offer) -> None:
+def _send(request: Request, offer: Offer, signal: Signal | None) -> None:
     partition, mailbox, options, mailboxes = request.partition, offer.source, offer.options, request.partition.mailboxes
     message = admit(mailboxes, offer) if mailboxes.access.checks is None else _admit_or_hold(request, offer)
     if message is None:
         return
-    if options.task or options.session:
+    if signal is not None:
+        send_with_signal(request, message, signal)
+    elif options.task or options.session:
         if not partition.sends.open_task(mailbox, message, request.finish):
             partition.sends.send(mailbox, message, partial(_on_sent, request))
     elif options.reference:

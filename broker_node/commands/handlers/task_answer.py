@@ -9,7 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.answers import Answer
 from broker_node.mailbox.tasks.task_store import OWN_NODE, Task
@@ -41,7 +42,7 @@ def handle(request: Request) -> None:
     body = decode(_decoder, request.payload)
     partition, mailbox, request_id = request.partition, request.mailbox(), request.request_id()
     partition.check_level(SUBTASKS, "answers with TASK.ANSWER")
-    task = partition.tasks.get(mailbox, id_in(request.argument))
+    task = partition.tasks.get(mailbox, task_in(request))
     node_id, generation = _parse_id(body.id) if body.id else (_oldest(request, mailbox, task), None)
     node = own_node(mailbox, task.id, task.head) if node_id == OWN_NODE else latest_node(mailbox, task.id, node_id)
     if node is None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from broker_node.commands.content import screen_reason
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import decode, task_cancel_decoder
 
@@ -11,7 +12,7 @@ from mq9.protocol.requests import decode, task_cancel_decoder
 def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the new state is durable. The worker gets TASK_ENDED for its next request."""
     body = decode(task_cancel_decoder, request.payload)
-    task = id_in(request.argument)
+    task = task_in(request)
     mailbox = request.mailbox()
     reason = screen_reason(request, mailbox, short_reason(body.reason or ""))
     request.partition.tasks.cancel(mailbox, task, reason, request.finish)

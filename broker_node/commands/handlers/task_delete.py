@@ -1,12 +1,48 @@
-"""TASK.DELETE.{address}.{task}: remove the record and the events of a task that has ended."""
+"""TASK.DELETE.{address}.{task}: remove a task that has ended, with its messages, subtasks and copies."""
 
 from __future__ import annotations
 
+from functools import partial
+
+from broker_node.base.callbacks import Done
+from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
+from broker_node.commands.task_names import task_in
+from broker_node.mailbox.tasks.erasure import STEP_ROWS
+from mq9.errors import error
+from mq9.features import TASK_LABELS
 
 
 def handle(request: Request) -> None:
-    """The body is ignored. Reply: `{error:""}`, once the deletion is durable."""
-    task = id_in(request.argument)
-    mailbox = request.mailbox()
-    request.partition.tasks.delete(mailbox, task, request.finish)
+    """The body is ignored. Reply: `{error:""}`, once the deletion is durable. Other mailboxes follow in the background."""
+    id_in(request.argument)
+    partition, mailbox, request_id = request.partition, request.mailbox(), request.request_id()
+    if request_id and partition.writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: request.finish(failure)):
+        return
+    task = task_in(request)
+    scan = delete(request, task, request.finish, request_id=request_id)
+    partition.run_after_task(mailbox, task, partial(partition.run_scan, request, mailbox, scan), request.fail)
+
+
+def delete(request: Request, task_id: bytes, done: Done, *, request_id: bytes = b"") -> Scan:
+    """Raises an error before any change if the task cannot be deleted now."""
+    partition, tasks, mailbox = request.partition, request.partition.tasks, request.mailbox()
+    task = tasks.get(mailbox, task_id)
+    if not task.head.has_ended:
+        raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
+    tasks.cleanups.check_ended(mailbox, task)
+    if partition.feature_level < TASK_LABELS:  # older brokers do not know the notes
+        if task.staged or task.head.cancel_after is not None:
+            raise error("UNAVAILABLE", reason="the task has just ended; retry")
+        tasks.store.delete(mailbox, task, done)
+        return
+    with mailbox.backend.commit.atomic():
+        has_more = tasks.erasure.step(mailbox, task)
+        if request_id:
+            partition.writer.ids.stage(mailbox, request_id, 0, partition.clock.wall_ms() + partition.writer.dedup_window_ms)
+    while has_more:
+        yield STEP_ROWS
+        mailbox = request.mailbox()
+        rest = tasks.store.find(mailbox, task_id)
+        has_more = rest is not None and tasks.erasure.step(mailbox, rest)
+    mailbox.backend.commit.then(done)

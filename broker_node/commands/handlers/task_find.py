@@ -1,23 +1,25 @@
 """TASK.FIND: the tasks of all mailboxes, for operators; in a tenant, those of its mailboxes.
 
-There is no index. One request gets a page of MAILBOX.LS, and runs TASK.LIST for these mailboxes with the rights of its client.
+One request gets a page of MAILBOX.LS, and runs TASK.LIST for these mailboxes with the rights of its client.
 """
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
+from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.gate import authorize
 from broker_node.commands.handlers.mailbox_ls import check_search, may_list
-from broker_node.commands.handlers.task_list import page_limit, parse_states
+from broker_node.commands.handlers.task_list import has_newer_filter, page_limit
 from broker_node.commands.request import Request
 from broker_node.mailbox.reports.listing import Page, Search
+from broker_node.mailbox.reports.task_search import parse_states
 from mq9.errors import Mq9Error, error
+from mq9.features import TASK_LABELS
 from mq9.limits import TASK_FIND_MAILBOXES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskListRequest, decode
@@ -43,10 +45,9 @@ def handle(request: Request) -> None:
     """Reply: that of TASK.LIST, with `mail_address` and `agent` in each task. A page can be empty before the end."""
     check_search(request)
     body = decode(_decoder, request.payload)
-    try:
-        cursor = msgspec.msgpack.decode(base64.urlsafe_b64decode(body.after), type=_Cursor) if body.after else _Cursor()
-    except (ValueError, RecursionError, msgspec.DecodeError):
-        raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None
+    cursor = decode_cursor(body.after, _Cursor())
+    if has_newer_filter(body) and request.broker.feature_level < TASK_LABELS:
+        raise error("UNAVAILABLE", reason="these filters need the newest release on all brokers")
     search = Search(is_of_all=True, task_states=parse_states(body.state))
     page = Page(
         after=cursor.page,
@@ -105,7 +106,7 @@ class _Finder:
             self._list_next()
 
     def _reply(self, cursor: _Cursor | None) -> None:
-        following = {} if cursor is None else {"next": base64.urlsafe_b64encode(msgspec.msgpack.encode(cursor)).decode()}
+        following = {} if cursor is None else {"next": encode_cursor(cursor)}
         self._request.respond(success(tasks=self._tasks, **following))
 
 

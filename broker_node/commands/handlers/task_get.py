@@ -10,7 +10,8 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.base.scans import Scan
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from broker_node.commands.visibility import visible_routing
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.crowding import has_backlog, is_blocked
@@ -20,7 +21,7 @@ from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
-from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore, snapshot_key
+from broker_node.mailbox.tasks.task_store import Labels, Task, TaskEvent, TaskHead, TaskStore, snapshot_key
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
@@ -41,7 +42,7 @@ def handle(request: Request) -> None:
     """Reply: `{error, task, state, generation, attempt, created_ms, updated_ms, events, ...}`."""
     body = decode(task_get_decoder, request.payload)
     partition = request.partition
-    task = id_in(request.argument)
+    task = task_in(request)
     mailbox = request.mailbox()
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     after = bounded("after", body.after, 0, 0, _GENERATION_MAX)
@@ -181,7 +182,8 @@ def _respond(request: Request, mailbox: Mailbox, task: bytes, fields: dict[str, 
     """Reply with these fields and the result. `is_read`: for its caller, and not for somebody who inspects the task."""
     if (result := TaskStore.read_json(mailbox, task, TaskRow.RESULT)) is not None:
         fields["result"] = result
-    if is_read and fields["state"] is TaskState.COMPLETED and _can_store(request.partition, mailbox):
+    is_lookup = not request.argument.endswith(task)  # by msg_id: the caller reads the result with its next request
+    if is_read and not is_lookup and fields["state"] is TaskState.COMPLETED and _can_store(request.partition, mailbox):
         request.partition.tasks.store.mark_read(mailbox, task)
     request.respond(success(**fields))
 
@@ -260,4 +262,15 @@ def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
         fields["result_files"] = True
     if head.is_trimmed:
         fields["trimmed"] = True
-    return fields
+    return fields if head.labels is None and not head.running else fields | _names(head)
+
+
+def _names(head: TaskHead) -> dict[str, object]:
+    """What the caller and the worker have named."""
+    labels, has_worker = head.labels or Labels(), bool(head.attempts) and head.attempts[-1].outcome is None
+    fields = {
+        "msg_id": labels.msg_id.decode("utf-8", "replace"),
+        "tags": [tag.decode("utf-8", "replace") for tag in labels.tag_list],
+        "running": head.running if has_worker else (),
+    }
+    return {name: value for name, value in fields.items() if value}

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from broker_node.commands.delays import parse_move
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from mq9.features import DELAY_IDS
 
 
 def handle(request: Request) -> None:
     """Reply: `{error, due_ms}`, once the change is durable."""
-    task, mailbox = id_in(request.argument), request.mailbox()
+    task, mailbox = task_in(request), request.mailbox()
     request.partition.check_level(DELAY_IDS, "delayed tasks")
     request.partition.tasks.postpone(mailbox, task, *parse_move(request))

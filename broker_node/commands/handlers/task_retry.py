@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_update import reply_with_state
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.labels import check_rerun
 from broker_node.mailbox.tasks.ledger import evicted
 from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
 from broker_node.mailbox.tasks.steps import number_of, read_steps
@@ -34,7 +37,7 @@ class TaskRetryRequest(msgspec.Struct):
     """TASK.RETRY."""
 
     if_generation: int | None = None
-    from_step: str | None = None
+    from_step: str | Annotated[int, msgspec.Meta(ge=1, le=1 << 53)] | None = None  # a name, or a number
 
 
 class _Start(NamedTuple):
@@ -50,16 +53,28 @@ _decoder: Final = msgspec.json.Decoder(TaskRetryRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, state, generation}`, once the new state is durable."""
     body = decode(_decoder, request.payload)
-    partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
+    partition, task, mailbox = request.partition, task_in(request), request.mailbox()
     partition.check_level(SUBTASKS, "tasks that run again")
-    if body.from_step:
+    if body.from_step and isinstance(body.from_step, str):
         partition.check_level(STEPS, "steps")
-        partition.run_scan(request, mailbox, _search(request, task, body, body.from_step))
+        partition.run_scan(request, mailbox, _search_and_commit(request, task, body, body.from_step))
     else:
         _commit(request, task, body, _Start())
 
 
-def _search(request: Request, task: bytes, body: TaskRetryRequest, name: str) -> Scan:
+def retry(request: Request, task: bytes, from_step: str | None, done: Done) -> Scan:
+    """Retry one of many tasks. Raises an Mq9Error before any change."""
+    start = (yield from _search(request, task, from_step)) if from_step else _Start()
+    mailbox = request.mailbox()
+    with mailbox.backend.commit.atomic():
+        _stage(request, mailbox, task, TaskRetryRequest(from_step=from_step), start, done)
+
+
+def _search_and_commit(request: Request, task: bytes, body: TaskRetryRequest, name: str) -> Scan:
+    _commit(request, task, body, (yield from _search(request, task, name)))
+
+
+def _search(request: Request, task: bytes, name: str) -> Generator[int, None, _Start]:
     """Read the steps until one has this name. A task that has ended gets no new ones."""
     store = request.partition.tasks.store
     start = _Start(0, store.get_durable(request.mailbox(), task).generation)
@@ -71,8 +86,7 @@ def _search(request: Request, task: bytes, body: TaskRetryRequest, name: str) ->
         start = start._replace(number=number_of(rows, name))
         yield len(rows) + sum(map(len, rows)) // SCAN_ROW_BYTES
         if start.number or not after:
-            break
-    _commit(request, task, body, start)
+            return start
 
 
 def _commit(request: Request, task: bytes, body: TaskRetryRequest, start: _Start) -> None:
@@ -89,18 +103,24 @@ def _check(task: Task, if_generation: int | None) -> None:
         raise error("TASK_CHANGED", task=task.id.decode(), generation=head.generation)
     if head.state is TaskState.COMPLETED or head.moved_to:
         raise error("TASK_ENDED", task=task.id.decode(), state=head.state)
+    if head.erase_after is not None:
+        raise error("TASK_NOT_FOUND", task=task.id.decode())
     if head.is_trimmed:
         raise evicted(task.id, "steps")
     if head.cancel_after is not None:
         raise error("UNAVAILABLE", reason="the subtasks are being canceled; retry")
 
 
-def _first_dropped(task: Task, from_step: str | None, start: _Start) -> int:
+def _first_dropped(task: Task, from_step: str | int | None, start: _Start) -> int:
     """The number from which the steps are dropped; 0: all of them stay. Raises an error if the step is unknown."""
     if from_step is None:
         return 1 if task.head.cleanup else 0  # the clean-up has undone what the steps have done
     if not from_step:
         return 1
+    if isinstance(from_step, int):
+        if task.head.log is None or not any(first <= from_step <= last for first, last in task.head.log.ranges):
+            raise error("INVALID_REQUEST", reason=f"the task has no step with the number {from_step}")
+        return from_step
     _check(task, start.generation)
     if not start.number:
         raise error("INVALID_REQUEST", reason=short_reason(f"the task has no step with the name {from_step!r}"))
@@ -112,6 +132,7 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
     writer.check_overdraft(mailbox, 0)  # first, because it can delete the task or its input
     task = tasks.get(mailbox, task_id)
     _check(task, body.if_generation)
+    check_rerun(mailbox, task)
     if task.head.task_group:
         request.partition.check_level(RESUMED_TASKS, "retries in task groups")
         tasks.groups.check_rerun(mailbox, task)
@@ -133,6 +154,6 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
     if dropped and request.partition.feature_level >= STEPS:  # without steps, it still needs new keys and subtasks
         drop_steps(mailbox, task.head.ensure_log(), dropped, request.partition.clock.wall_ms())
         task.head.has_new_keys = True
-    task.head.cleanup = b""
+    task.head.retire_cleanup()
     tasks.reruns.begin(mailbox, task, first.tier, mailbox.last_id, options.ttl_ms)
     mailbox.backend.commit.then(done)

@@ -8,7 +8,8 @@ from typing import Final
 import msgspec
 
 from broker_node.commands.content import screen_values
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.tasks.overdraft import check_task_room
@@ -42,36 +43,47 @@ _decoder: Final = msgspec.json.Decoder(TaskSignalRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, number, duplicate?}`, once the signal is durable."""
     body = decode(_decoder, request.payload)
-    partition, task_id, mailbox = request.partition, id_in(request.argument), request.mailbox()
+    partition, task_id, mailbox = request.partition, task_in(request), request.mailbox()
     partition.check_level(STEPS, "signals")
-    signal = Signal(body.name, bytes(body.value), partition.clock.wall_ms(), digest_of_id(request.request_id()))
-    check_name(signal.name, "the name of a signal")
-    check_utf8(signal.value, "the value of a signal")
-    if len(signal.value) > TASK_EVENT_BYTES_MAX:
-        raise error("PAYLOAD_TOO_LARGE", size=len(signal.value), limit=TASK_EVENT_BYTES_MAX)
+    signal = parse_signal(request, body, request.request_id())
     # The first message shows whether the task is sealed.
     partition.run_when_visible(mailbox, partial(_store, request, mailbox, task_id, signal), request.fail)
 
 
 def _store(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -> None:
-    partition, tasks, commit = request.partition, request.partition.tasks, mailbox.backend.commit
+    with mailbox.backend.commit.atomic():
+        number, is_duplicate = stage_signal(request, mailbox, task_id, signal)
+        reply = success(number=number, duplicate=True) if is_duplicate else success(number=number)
+        mailbox.backend.commit.then(request.finish, reply)
+
+
+def parse_signal(request: Request, body: TaskSignalRequest, request_id: bytes) -> Signal:
+    """Raises an Mq9Error."""
+    signal = Signal(body.name, bytes(body.value), request.partition.clock.wall_ms(), digest_of_id(request_id))
+    check_name(signal.name, "the name of a signal")
+    check_utf8(signal.value, "the value of a signal")
+    if len(signal.value) > TASK_EVENT_BYTES_MAX:
+        raise error("PAYLOAD_TOO_LARGE", size=len(signal.value), limit=TASK_EVENT_BYTES_MAX)
+    return signal
+
+
+def stage_signal(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -> tuple[int, bool]:
+    """Returns its number, and whether it is a duplicate. Needs an atomic block, and raises an Mq9Error before any change."""
+    partition, tasks = request.partition, request.partition.tasks
     if number := find_signal(mailbox, tasks.get(mailbox, task_id), signal.digest):
         request.broker.counters.duplicates += 1
-        commit.then(request.finish, success(number=number, duplicate=True))
-        return
+        return number, True
     task = tasks.get_open(mailbox, task_id)
     tasks.signals.check_count(task)
-    _check_content(request, mailbox, task, signal)
+    check_content(request, mailbox, _first_header(request, mailbox, task), signal)
     check_task_room(partition.writer, mailbox, task, _ROW_BYTES + len(signal.name) + len(signal.value))
-    with commit.atomic():
-        number = tasks.signals.add(mailbox, task, signal)
-        commit.then(request.finish, success(number=number))
     request.broker.counters.signals += 1
+    return tasks.signals.add(mailbox, task, signal), False
 
 
-def _check_content(request: Request, mailbox: Mailbox, task: Task, signal: Signal) -> None:
+def check_content(request: Request, mailbox: Mailbox, first_header: bytes, signal: Signal) -> None:
     """The content policy reads a plain signal like an answer, because it comes from outside and goes to a model."""
-    if not is_sealed(_first_header(request, mailbox, task)):
+    if not is_sealed(first_header):
         offer = Offer(_ORIGIN, mailbox, mailbox.address, _HEADER, b"", signal.content, author=request.author, request=request)
         admit(request.partition.mailboxes, offer)
     elif is_sealed_value(signal.value):

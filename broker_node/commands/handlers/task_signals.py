@@ -8,7 +8,8 @@ from typing import Final
 import msgspec
 
 from broker_node.base.scans import Scan
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.signals import read_signals
 from broker_node.mailbox.tasks.step_log import NUMBER_MAX
@@ -34,7 +35,7 @@ _decoder: Final = msgspec.json.Decoder(TaskSignalsRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, signals, next, now_ms, more?}`."""
     body = decode(_decoder, request.payload)
-    partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
+    partition, task, mailbox = request.partition, task_in(request), request.mailbox()
     partition.check_level(STEPS, "signals")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     after = bounded("after", body.after, 0, 0, NUMBER_MAX)

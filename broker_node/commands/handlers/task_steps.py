@@ -9,7 +9,8 @@ import msgspec
 
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_get import snapshot_fields
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT, NUMBER_MAX
 from broker_node.mailbox.tasks.steps import read_steps, shown_steps
@@ -35,7 +36,7 @@ _decoder: Final = msgspec.json.Decoder(TaskStepsRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, steps, count, now_ms, round, retried_at, next?}`."""
     body = decode(_decoder, request.payload)
-    partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
+    partition, task, mailbox = request.partition, task_in(request), request.mailbox()
     partition.check_level(STEPS, "steps")
     run = partial(partition.run_scan, request, mailbox, _reply(request, mailbox, task, body))
     partition.run_after_task(mailbox, task, run, request.fail)

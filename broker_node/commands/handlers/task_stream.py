@@ -11,7 +11,8 @@ import msgspec
 
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_emit import omit_repeated_event
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.ledger import evicted, missing_task
 from broker_node.mailbox.tasks.output import QUESTION, RESTART, Item, Output
@@ -60,7 +61,7 @@ _decoder: Final = msgspec.json.Decoder(TaskStreamRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, parts, next, ended, moved_to?}`."""
     body = decode(_decoder, request.payload)
-    task = id_in(request.argument)
+    task = task_in(request)
     partition, mailbox = request.partition, request.mailbox()
     partition.check_level(LIVE_OUTPUT, "parts of live output")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)

@@ -103,7 +103,8 @@ class _Call:
         request, mailbox, parent = self.request, self.mailbox, self.parent()
         offer = offer_of(_ORIGIN, request, mailbox, items[0])
         self.address = offer.address
-        is_serial = offer.address == mailbox.address and mailbox.definition.key_limit == 1
+        limit = mailbox.definition.key_limit
+        is_serial = offer.address == mailbox.address and (limit == 1 or (limit and mailbox.definition.hold_key))
         if is_serial and offer.options.fair_key == request.partition.tasks.inputs.options_of(mailbox, parent).get(b"fair-key"):
             raise error("INVALID_REQUEST", reason="the subtask could never start: its parent has the only place of this fair key")
         admit_with_objects(request, [offer], parent.head.kept_id or parent.current, self._on_admitted)
@@ -133,6 +134,7 @@ class _Call:
         shown = key if screen_reason(self.request, mailbox, key) == key else ""
         opening = partition.tasks.subtasks.add(mailbox, parent, self.address, self.node, replace(child.opening, key=shown))
         if opening.task != child.opening.task:  # it runs again
+            copies = tuple(replace(each, header=each.header.replace(child.opening.task, opening.task)) for each in copies)
             child = replace(child, header=with_task(child.header, opening.task), delay_ms=0)
         for each in [partition.transfers.hold(mailbox, each) for each in (replace(child, opening=opening), *copies)]:
             partition.transfers.stage(mailbox, each)

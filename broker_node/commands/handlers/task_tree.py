@@ -10,7 +10,8 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.base.scans import Scan
-from broker_node.commands.request import Request, id_in
+from broker_node.commands.request import Request
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.task_store import OWN_NODE, TaskHead, TaskStore
@@ -39,7 +40,7 @@ def handle(request: Request) -> None:
     after = decode(_decoder, request.payload).after
     if after and not _is_node(after):
         raise error("INVALID_REQUEST", reason="after must be the value of `next` in an earlier reply")
-    partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
+    partition, task, mailbox = request.partition, task_in(request), request.mailbox()
     run = partial(partition.run_scan, request, mailbox, _reply(request, mailbox, task, int(after or "0", 16)))
     partition.run_after_task(mailbox, task, run, request.fail)
 

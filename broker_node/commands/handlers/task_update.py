@@ -21,8 +21,8 @@ from broker_node.mailbox.tasks.wait_terms import Pause, check_name, parse_wait
 from broker_node.storage.object_rows import Link
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
-from mq9.features import JOURNALS, STEPS, SUBTASKS
-from mq9.limits import STEPS_MAX, TASK_EVENT_BYTES_MAX
+from mq9.features import JOURNALS, STEPS, SUBTASKS, TASK_LABELS
+from mq9.limits import RUNNING_STEPS_MAX, STEPS_MAX, TASK_EVENT_BYTES_MAX
 from mq9.protocol.options import is_task_id
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
@@ -92,6 +92,10 @@ def _commit(
         _add_steps_and_wait(request, body, update)
     if (body.pause or body.free or body.question_key) and partition.feature_level >= JOURNALS:
         _add_journal_fields(request, body, mailbox, update)
+    if body.running is not None and update.fence and partition.feature_level >= TASK_LABELS:
+        update.running = tuple(body.running[:RUNNING_STEPS_MAX])
+        for name in update.running:
+            check_name(name, "the name of a running step")
     update.link, beginning = _link_of(request, mailbox, task, update)
     if request.broker.access.checks is not None:
         screen_with_files(request, mailbox, update, beginning, beginnings)

@@ -17,6 +17,7 @@ from broker_node.mailbox.reading.key_places import KeyPlaces
 from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error
 from mq9.limits import SCAN_ROWS
+from mq9.protocol.headers import task_in
 from mq9.protocol.message import Fetched
 
 # The result of a FETCH: (error or None, messages).
@@ -108,7 +109,7 @@ class FetchBatch:
 
     def take_place(self, delivery: Delivery, header: bytes) -> bool:
         """Whether `key_limit` lets the group get a READY message. If not, the message waits for a place."""
-        if self.places is None or self.places.take(delivery, digest_in(header)):
+        if self.places is None or self.places.take(delivery, digest_in(header), task_in(header)):
             return True
         self.is_key_limited = True
         return False

@@ -4,7 +4,8 @@ A message keeps its place until it is acknowledged or gone, also while it waits 
 never starts before an earlier one is tried again, and the worker of an expired lease can still continue.
 
 Most messages without a place stay on disk (key_turns.py). One that the group has reached is *parked*: it is DELAYED until it gets
-the next free place. The DELIVERY rows are the durable form of the places.
+the next free place. The DELIVERY rows are the durable form of the places. A task that waits can hold its place
+without a message (held_places.py).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import CLAIMED, LEASED, Delivery
 from broker_node.mailbox.reading.fair_index import digest_of
 from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.held_places import HeldPlaces
 
 _SLACK: Final = 16  # messages that are gone, and may stay in a heap
 _position: Final = attrgetter("tier", "msg_id")
@@ -26,7 +28,7 @@ _position: Final = attrgetter("tier", "msg_id")
 
 @dataclass(slots=True)
 class _Key:
-    """One fair key with at least one place in use."""
+    """One fair key with a message that has a place, or is parked."""
 
     used: int = 0
     parked: list[tuple[int, int]] = field(default_factory=list)  # heap of (tier, msg_id); some may be gone
@@ -39,6 +41,7 @@ class KeyPlaces:
         """`on_free` gets the digest of a key whose next message can be delivered."""
         self.limit = mailbox.definition.key_limit
         self.holders: dict[int, bytes] = {}  # the messages with a place: their digests
+        self.held = HeldPlaces(mailbox, group.name)
         self._parked: set[int] = set()
         self._keys: dict[bytes, _Key] = {}
         self._group = group
@@ -63,9 +66,10 @@ class KeyPlaces:
     def is_full(self, digest: bytes) -> bool:
         """Whether the key has no free place."""
         key = self._keys.get(digest)
-        return key is not None and key.used >= self.limit
+        free = self.limit - (key.used if key is not None else 0)
+        return free <= 0 or self.held.count(digest) >= free
 
-    def take(self, delivery: Delivery, digest: bytes) -> bool:
+    def take(self, delivery: Delivery, digest: bytes, task: bytes) -> bool:
         """Whether the group may get a READY message: it has no key, has a place, or gets one now. Otherwise it is parked."""
         msg_id = delivery.msg_id
         if not digest:
@@ -74,7 +78,7 @@ class KeyPlaces:
             if self._keys[self.holders[msg_id]].used <= self.limit:
                 return True
             self._free(msg_id)  # the limit was lowered while a worker had the message
-        if not self.is_full(digest):
+        if not self.is_full(digest) or self.held.has(digest, task):
             self._parked.discard(msg_id)
             self._hold(msg_id, digest)
             return True
@@ -82,7 +86,7 @@ class KeyPlaces:
         delivery.lease = None
         if msg_id not in self._parked:
             self._parked.add(msg_id)
-            parked = self._keys[digest].parked
+            parked = self._keys.setdefault(digest, _Key()).parked
             heappush(parked, _position(delivery))
             if len(parked) > _SLACK + 2 * len(self._parked):
                 parked[:] = [each for each in parked if each[1] in self._parked]
@@ -100,19 +104,23 @@ class KeyPlaces:
             self._free(msg_id)
 
     def _free(self, msg_id: int) -> None:
-        """Take the place from a message, if it has one. The first parked message of its key gets it."""
+        """Take the place from a message, if it has one."""
         digest = self.holders.pop(msg_id, None)
         if digest is None:
             return
-        key = self._keys[digest]
-        key.used -= 1
-        while key.parked and key.used < self.limit:
+        self._keys[digest].used -= 1
+        self.offer(digest)
+
+    def offer(self, digest: bytes) -> None:
+        """The key may have a free place. Its first parked message gets it."""
+        key = self._keys.setdefault(digest, _Key())
+        while key.parked and not self.is_full(digest):
             next_id = heappop(key.parked)[1]
             if next_id in self._parked:
                 self._parked.remove(next_id)
                 self._hold(next_id, digest)
                 self._group.end_delay([self._group.separate_by_id()[next_id]])
-        if not key.used:
+        if not (key.used or key.parked):
             del self._keys[digest]
         self._on_free(digest)
 

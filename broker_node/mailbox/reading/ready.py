@@ -18,7 +18,10 @@ def has_ready(mailbox: Mailbox, group: Group, fair: FairTaker) -> bool:
     """Whether messages have returned to the group, or it has not reached some, and `key_limit` permits one of them."""
     places = fair.fairness_of(mailbox, group).places if mailbox.definition.key_limit or group.fair is not None else None
     for each in (delivery for cursor in group.tiers for _, delivery in cursor.ready if delivery.state == READY):
-        if places is None or each.msg_id in places.holders or not places.is_full(digest_of(mailbox, each.tier, each.msg_id)):
+        if places is None or each.msg_id in places.holders:
+            return True
+        digest = digest_of(mailbox, each.tier, each.msg_id)
+        if not places.is_full(digest) or places.held.count(digest):  # it can be the message that continues the holder
             return True
     try:
         return any(count and _has_unread(mailbox, group, tier) for tier, count in enumerate(mailbox.counts))

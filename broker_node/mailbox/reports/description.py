@@ -34,6 +34,7 @@ def describe(mailbox: Mailbox, groups: GroupStore, clock: Clock, *, for_owner: b
         "retry_delay": [each / 1000 for each in definition.retry_delay_ms],
         "attempt_timeout": definition.attempt_timeout_ms / 1000,
         "key_limit": definition.key_limit,
+        **({"hold_key": True} if definition.hold_key else {}),
         "rate_limit": definition.rate_limit,
         "overtake_limit": definition.overtake_limit,
         "retention": mailbox.shown_retention,

@@ -24,6 +24,10 @@ from broker_node.mailbox.writing.retention import Retention
 from mq9.clock import shown_ms
 from mq9.protocol.task_states import ASKING, TaskState
 
+CODES: Final = (
+    "answer", CHILDREN, SIGNAL, SLEEP, PAUSED, "delayed", "retry", "moving", "key_in_use", "rate_limit", "queued", "workers_busy",
+    "no_worker", "old_worker", "missing_grant", "webhook_failing",
+)  # fmt: skip
 _GROUPS_MAX: Final = 100  # among which the group of a new task is searched
 
 Reason = dict[str, Any]  # `code`, `text`, and the fields of the code
@@ -171,17 +175,19 @@ class Reasons:
     def _key_in_use(self, task: Task, group: Group) -> Reason | None:
         places = self._partition.fetcher.taker.fair.fairness_of(self._mailbox, group).places
         digest = digest_of(self._mailbox, *task.head.messages[0])
-        if places is None or task.current in places.holders or not places.is_full(digest):
+        if places is None or task.current in places.holders or task.head.held_key or not places.is_full(digest):
             return None
         if group not in self._holders:
             self._holders[group] = dict(zip(places.holders.values(), places.holders, strict=True))
-        holder = self._holders[group][digest]
-        delivery, stored = group.separate_by_id().get(holder), group.stored.get(holder)
-        if delivery is None or delivery.state == READY:  # it waits for a worker too
-            return None
+        if (holder := self._holders[group].get(digest)) is None:
+            other = places.held.any_task(digest).decode()
+        else:
+            delivery, stored = group.separate_by_id().get(holder), group.stored.get(holder)
+            if delivery is None or delivery.state == READY:  # it waits for a worker too
+                return None
+            other = stored.task.decode() if stored is not None else ""
         key = key_of(self._partition, self._mailbox, task)
-        if self._is_receiver and stored is not None and stored.task:
-            other = stored.task.decode()
+        if self._is_receiver and other:
             return _reason("key_in_use", f"its key {key} is in use by task {other}", key=key, task=other)
         return _reason("key_in_use", f"its key {key} is in use by other work", key=key)
 

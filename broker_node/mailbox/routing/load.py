@@ -11,6 +11,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import NO_CONNECTION
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.tasks.labels import holder_of
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.errors import CapacityError, Mq9Error
@@ -81,9 +82,13 @@ def _load(writer: MessageWriter, mailbox: Mailbox, query: LoadQuery) -> Load:
         backlog=backlog,
         has_workers=bool(backlogs) or mailbox.waiters.has_subscribers,
         newest=(mailbox.last_ms, mailbox.last_id),
-        has_id=bool(query.idempotency_id and writer.ids.find(mailbox, query.idempotency_id)),
+        has_id=bool(query.idempotency_id) and _has_id(writer, mailbox, query.idempotency_id),
         refusal=_refusal(writer, mailbox),
     )
+
+
+def _has_id(writer: MessageWriter, mailbox: Mailbox, idempotency_id: bytes) -> bool:
+    return bool(writer.ids.find(mailbox, idempotency_id) or holder_of(mailbox, idempotency_id, writer.mailboxes.clock.wall_ms()))
 
 
 def _is_working(group: Group) -> bool:

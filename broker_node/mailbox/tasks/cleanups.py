@@ -11,6 +11,7 @@ from typing import Final
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.reading.attempts import OVERDUE
 from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.labels import add_labels
 from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
@@ -72,6 +73,8 @@ class Cleanups:
         if journal := ended.head.ensure_log().journal:
             head.log = StepLog(journal=journal)
         task = Task(task_id, head)
+        if ended.head.labels is not None:
+            add_labels(mailbox, task, idempotency_id=b"", tags=old.tags, first_id=msg_id)
         if (link := self._inputs.link_of(mailbox, ended, first)) is not None:
             self._objects.attach(mailbox, message_link_key(mailbox.id, msg_id), self._objects.hold(mailbox, link))
         files = [self._objects.hold(mailbox, each) for each in self._store.files(mailbox, ended, ObjectRow.FILE)]
@@ -131,7 +134,7 @@ class Cleanups:
                 drop_steps(mailbox, head.log, 1, now_ms)
                 self._store.drop_stale_snapshot(mailbox, task)
                 head.has_new_keys = True
-                head.cleanup = b""
+                head.retire_cleanup()
                 self._store.stage(mailbox, task, None)
         return max(head.not_before_ms - now_ms, 0)
 

@@ -67,9 +67,8 @@ class Eviction:
 
     def _is_settled(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the store has all its rows, and no caller waits for its turn to get them."""
-        stored = self._store.read_head(mailbox, task.id) if task.staged else task.head
-        is_durable = stored is not None and stored.generation == task.head.generation
-        return is_durable and task.id not in mailbox.waiters.task_watches
+        is_in_use = task.id in mailbox.waiters.task_watches or task.head.erase_after is not None
+        return not is_in_use and self._store.has_durable_events(mailbox, task)
 
     # --- Building the ledger --------------------------------------------------------------------------------------
 

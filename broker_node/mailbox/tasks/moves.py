@@ -127,7 +127,12 @@ class Moves:
         address, *others = head.opening.alternatives
         choice = old.choice and next_agent.moved(old.choice, address.decode("utf-8", "replace"), is_rejected=head.is_rejected)
         opening = msgspec.structs.replace(
-            head.opening, alternatives=tuple(others), generation=head.generation + 1, is_by_grant=True, choice=choice
+            head.opening,
+            alternatives=tuple(others),
+            generation=head.generation + 1,
+            is_by_grant=True,
+            choice=choice,
+            moved_from=mailbox.address,
         )
         offers = self._messages_for(address, mailbox, task, opening) if failure is None else []
         try:  # The conditions that count messages have counted these when the task was opened.

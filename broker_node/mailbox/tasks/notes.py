@@ -38,6 +38,7 @@ class Dismiss(Note, frozen=True, tag=3):
 
     reason: str
     is_released: bool  # its parent will not need it again
+    is_freed: bool = False  # and has deleted its node
 
 
 class LetterStored(Note, frozen=True, tag=4):
@@ -87,6 +88,23 @@ class MovedSignal(Note, frozen=True, tag=8):
     signal: Signal
 
 
+class Erase(Note, frozen=True, tag=20):
+    """To a task: delete it with all its data. If it has expired, its messages are between these times."""
+
+    since_ms: int = 0
+    until_ms: int = 0
+
+
+class DropCopies(Note, frozen=True, tag=21):
+    """To a mailbox that may have data of a deleted task."""
+
+    since_ms: int = 0
+    until_ms: int = 0  # 0: now
+    source: bytes = b""  # this field and the next: the mailbox and the messages of the task
+    original_ids: tuple[int, ...] = ()
+    are_subtasks: bool = False  # the data are its freed children, and not messages
+
+
 decode_note: Final = msgspec.msgpack.Decoder(
-    Report | Cancel | Dismiss | LetterStored | DropLetter | Probe | Lost | MovedSignal
+    Report | Cancel | Dismiss | LetterStored | DropLetter | Probe | Lost | MovedSignal | Erase | DropCopies
 ).decode

@@ -8,6 +8,7 @@ import msgspec
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.model import Mailbox, Receipt
+from broker_node.mailbox.tasks.labels import on_rerun
 from broker_node.mailbox.tasks.notes import DropLetter, LetterStored
 from broker_node.mailbox.tasks.task_store import Letter, Task, TaskEvent, TaskStore
 from broker_node.mailbox.writing.transfers import Transfers
@@ -40,6 +41,7 @@ class Reruns:
         if head.is_released:  # it has no parent any more
             head.opening = msgspec.structs.replace(head.opening, ancestors=())
         self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=tier, msg_id=msg_id))
+        on_rerun(mailbox, task)
         if letter is not None:
             self._transfers.send_note(mailbox.backend, mailbox.address, letter.address, DropLetter(task.id, letter))
 

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
+from broker_node.mailbox.tasks.labels import label_as_freed
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
 from broker_node.mailbox.tasks.task_store import Family, Task, TaskEvent, TaskHead, TaskStore, put_row
@@ -176,7 +177,9 @@ class Subtasks:
         found = filter(None, [latest_node(mailbox, task.id, each) for each in children])
         freed = [node for node in found if node.state in ENDED and node.parent == own]
         for node in freed:
-            self._transfers.send_note(mailbox.backend, mailbox.address, node.address, Dismiss(node.task, "", is_released=True))
+            note = Dismiss(node.task, "", is_released=True, is_freed=True)
+            self._transfers.send_note(mailbox.backend, mailbox.address, node.address, note)
+            family.freed_in |= {node.address}
         below = _nodes_by_parent(mailbox, task) if 0 < len(freed) < family.descendants else {}
         while freed:
             node = freed.pop()
@@ -313,6 +316,8 @@ class Subtasks:
         head = task.head
         if isinstance(note, Dismiss):
             head.is_released |= note.is_released
+            if note.is_freed and head.opening.ancestors:
+                label_as_freed(mailbox, task)
             head.dismissal, head.check_ms = note.reason, self._clock.wall_ms() + 1
             self._store.stage(mailbox, task, None)
         elif not head.has_ended:

@@ -43,6 +43,7 @@ from broker_node.storage.layout import (
     task_key,
     task_order_key,
     task_range,
+    without_owner,
 )
 from broker_node.storage.object_rows import Link, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
@@ -54,6 +55,7 @@ from mq9.protocol.usage import Usage
 
 OWN_NODE: Final = 0  # names a task in its own tree
 _ROWS_BYTES: Final = 256  # the head, its EXPIRY row and its TASK_ORDER row, about
+_CLEANUPS_KEPT: Final = 100
 _RECENT_MAX: Final = 4096  # tasks without staged changes that stay in memory
 _RECENT_IN_SLOT_MAX: Final = 128  # the same for each slot of a shard
 _LAZY_BYTES_MAX: Final = 32 * 1024  # of changes that wait for the commit of another request
@@ -113,6 +115,23 @@ class Letter(msgspec.Struct, array_like=True, frozen=True):
     msg_id: int
 
 
+class Labels(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """By what a task is indexed (labels.py). Stored as a msgpack array: append fields with defaults."""
+
+    idempotency_id: bytes = b""  # with its owner
+    tags: bytes = b""  # joined with commas
+    freed_by: bytes = b""  # the parent that has no node for it any more
+
+    @property
+    def msg_id(self) -> bytes:
+        """As the caller has written it."""
+        return without_owner(self.idempotency_id)
+
+    @property
+    def tag_list(self) -> list[bytes]:
+        return self.tags.split(b",") if self.tags else []
+
+
 class Family(msgspec.Struct, array_like=True):
     """The counters of a task that has children or questions. Stored as a msgpack array: append fields with defaults."""
 
@@ -124,6 +143,7 @@ class Family(msgspec.Struct, array_like=True):
     usage: Usage | None = None  # the sum of all descendants
     has_crowded_child: bool = False  # the mailbox of a finished child needs space
     freed: int = 0  # descendants that a snapshot has replaced
+    freed_in: frozenset[bytes] = frozenset()  # the mailboxes of those that were its children
 
     def set_question(self, node: int, *, is_open: bool) -> None:
         """The earlier question of a node is closed, and it may have a new one."""
@@ -190,6 +210,18 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     failed_attempts: int = 0  # those that were retried. `attempt` also counts the runs after a wait or a hand-over
     pause: Pause | None = None
     keyed_question: KeyedQuestion | None = None
+    labels: Labels | None = None
+    running: tuple[str, ...] = ()  # the steps that the worker of its latest attempt has announced, and not stored
+    backoff_ms: int = 0  # when the latest pause between two tries of a step ends
+    held_key: tuple[str, bytes] | None = None  # group and digest: see key_holds.py
+    erase_after: int | None = None  # it is being deleted, and its descendants behind this node do not know that yet
+    earlier_cleanups: tuple[bytes, ...] = ()  # those before its retries
+
+    def retire_cleanup(self) -> None:
+        """The task runs again. Its clean-up task still has a copy of the input."""
+        if self.cleanup:
+            self.earlier_cleanups = (*self.earlier_cleanups[1 - _CLEANUPS_KEPT :], self.cleanup)
+            self.cleanup = b""
 
     def ensure_log(self) -> StepLog:
         """`log`, which is new if the task had none."""
@@ -286,6 +318,17 @@ def snapshot_key(mailbox: Mailbox, task: bytes) -> bytes:
 
 def _file_key(mailbox: Mailbox, task: bytes, kind: int, position: int) -> bytes:
     return link_key(mailbox.id, kind, b"%b %d" % (task, position))
+
+
+def task_ids(mailbox: Mailbox, *, after: bytes, limit: int, prefix: bytes = b"") -> list[bytes]:
+    """The next ids of durable tasks, in ascending order."""
+    found: list[bytes] = []
+    first = pack_u64(mailbox.id) + prefix
+    start, stop = max(first, task_range(mailbox.id, after)[1]), first + b"\xff"
+    while len(found) < limit and start < stop and (keys := mailbox.backend.store.keys(_TASK, start, stop, 1)):
+        found.append(keys[0][8:].partition(b"\0")[0])
+        start = task_range(mailbox.id, found[-1])[1]
+    return found
 
 
 def latest_row(mailbox: Mailbox, task: bytes, kind: TaskRow, number: int) -> bytes:
@@ -399,6 +442,11 @@ class TaskStore:
         if log.is_trimmed:
             raise evicted(task, "steps and signals")
         return log
+
+    def has_durable_events(self, mailbox: Mailbox, task: Task) -> bool:
+        """Whether the store has all events of the task."""
+        stored = self.read_head(mailbox, task.id) if task.staged else task.head
+        return stored is not None and stored.generation == task.head.generation
 
     def has_open_cleanup(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the task has a clean-up task that has not ended."""
@@ -636,7 +684,9 @@ class TaskStore:
     def _schedule(self, mailbox: Mailbox, task: Task) -> None:
         """Update the EXPIRY row, if the next time has changed."""
         head = task.head
-        if head.cancel_after is not None:
+        if head.erase_after is not None:
+            due_ms = head.check_ms or self._clock.wall_ms() + 1
+        elif head.cancel_after is not None:
             due_ms = head.check_ms
         elif head.state in ENDED:
             due_ms = 0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)  # its group deletes it

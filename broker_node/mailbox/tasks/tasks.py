@@ -20,6 +20,7 @@ messages: at once those that it has reached, also if a worker has one, and the o
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
@@ -33,19 +34,34 @@ from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.routing.fitness import FindFit
 from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.tasks.attempt_log import put_traceback
+from broker_node.mailbox.tasks.backfill import Backfill
 from broker_node.mailbox.tasks.cleanups import Cleanups
+from broker_node.mailbox.tasks.copies import begin_sweep
+from broker_node.mailbox.tasks.erasure import STEP_ROWS, Erasure
 from broker_node.mailbox.tasks.events import SessionCopies
 from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.key_holds import advance_waiting_message, hold_place, note_backoffs, release_place
+from broker_node.mailbox.tasks.labels import add_labels, id_in_header, remove_labels
 from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.moves import Moves
-from broker_node.mailbox.tasks.notes import DropLetter, LetterStored, Lost, MovedSignal, Probe, Report, decode_note
+from broker_node.mailbox.tasks.notes import (
+    DropCopies,
+    DropLetter,
+    Erase,
+    LetterStored,
+    Lost,
+    MovedSignal,
+    Probe,
+    Report,
+    decode_note,
+)
 from broker_node.mailbox.tasks.overdraft import check_task_room
 from broker_node.mailbox.tasks.questions import KeyedQuestion
 from broker_node.mailbox.tasks.ranking import Ranking
 from broker_node.mailbox.tasks.reruns import Reruns
 from broker_node.mailbox.tasks.signals import Signals, free_signals
 from broker_node.mailbox.tasks.step_log import free_steps
-from broker_node.mailbox.tasks.steps import Steps
+from broker_node.mailbox.tasks.steps import Step, Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import inherit, options_in
@@ -60,8 +76,8 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import Link, ObjectRow
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import STEPS, SUBTASKS
-from mq9.limits import TASK_ATTEMPTS_KEPT, TASK_MESSAGES_MAX
+from mq9.features import STEPS, SUBTASKS, TASK_LABELS
+from mq9.limits import RECLAIM_PER_TICK, TASK_ATTEMPTS_KEPT, TASK_MESSAGES_MAX
 from mq9.protocol.headers import task_in, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.options import SendOptions
@@ -95,6 +111,8 @@ class Tasks:
         self._objects = writer.mailboxes.large_objects
         self._transfers = transfers
         self.delays = transfers.delay_queue
+        self.backfill = Backfill(writer.mailboxes, self.store, self.inputs, self.delays)
+        self.erasure = Erasure(writer, self.store, transfers)
 
     def get(self, mailbox: Mailbox, task_id: bytes) -> Task:
         """The task with its latest changes. Raises TASK_NOT_FOUND or TASK_EVICTED."""
@@ -122,7 +140,9 @@ class Tasks:
     def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
         if task.head.entry is not None:
             self.ranking.remove(mailbox, task)
-        if task.head.has_parent and task.head.state is TaskState.COMPLETED:
+        if task.head.labels is not None:
+            remove_labels(mailbox, task, task.head.labels, self._clock.wall_ms())
+        if task.head.has_parent and (task.head.state is TaskState.COMPLETED or task.head.erase_after is not None):
             self.subtasks.on_deleted(mailbox, task)
 
     def _on_node(self, mailbox: Mailbox, task: Task, node: Node) -> None:
@@ -138,6 +158,8 @@ class Tasks:
             self._withdraw(mailbox, group, task)
         if task.head.log is not None and event.state in ENDED:
             self._waits.remove_continuation(mailbox, task.head.log)
+        if task.head.held_key is not None and event.state in ENDED:
+            release_place(mailbox, task)
         if event.state in UNFINISHED:
             self._keep_input(mailbox, task)
             self.cleanups.on_unfinished(mailbox, task)
@@ -193,13 +215,13 @@ class Tasks:
             task.head.ask.check(message.header, message.payload)
         return task
 
-    def open(self, mailbox: Mailbox, opening: TaskOpening, tier: int, msg_id: int, ttl_ms: int) -> int:
+    def open(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int) -> int:
         """A staged message opens a task, or another mailbox has passed on the task. Returns the generation.
 
         The `msg_id` of a delayed message is its negative delay id.
         """
-        task = self.store.find(mailbox, opening.task) or self._new(mailbox, opening, msg_id, ttl_ms)
-        return self._begin(mailbox, task, tier, msg_id)
+        task = self.store.find(mailbox, opening.task) or self._new(mailbox, opening, options, msg_id)
+        return self._begin(mailbox, task, options.tier, msg_id)
 
     def add_files(self, mailbox: Mailbox, task_id: bytes, links: tuple[Link, ...]) -> None:
         """Give a task the files of its input, in the atomic block that opens it. The links are from `hold`."""
@@ -207,14 +229,15 @@ class Tasks:
         self.store.set_files(mailbox, task, ObjectRow.FILE, links)
         self.store.stage(mailbox, task, None)
 
-    def open_new(self, mailbox: Mailbox, opening: TaskOpening, tier: int, msg_id: int) -> None:
+    def open_new(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int) -> None:
         """`open` in an atomic block, for a new id and a message without a delay, a deadline and alternatives."""
-        head = TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, opening, messages=[(tier, msg_id)])
-        self.store.stage(mailbox, Task(opening.task, head), TaskEvent(head.state, tier=tier, msg_id=msg_id))
+        head = TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, opening, messages=[(options.tier, msg_id)])
+        task = self._labelled(mailbox, head, options, msg_id)
+        self.store.stage(mailbox, task, TaskEvent(head.state, tier=options.tier, msg_id=msg_id))
 
     def open_member(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int, refusal: str) -> int:
         """`open` for a task of a task group. With a `refusal` it has no message, and ends at once."""
-        task = self._new(mailbox, opening, msg_id, options.ttl_ms)
+        task = self._new(mailbox, opening, options, msg_id)
         task.head.task_group, task.head.index = options.task_group, options.task_index
         self.groups.add(mailbox, options.task_group, options.task_index, Member(task.id, msg_id))
         if not refusal:
@@ -222,14 +245,20 @@ class Tasks:
         self.store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason=refusal))
         return task.head.generation
 
-    def _new(self, mailbox: Mailbox, opening: TaskOpening, msg_id: int, ttl_ms: int) -> Task:
+    def _new(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int) -> Task:
         head = TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), opening.generation, opening)
         if msg_id < DELAYED_ID:
             head.delay_id, head.delayed_ms = -msg_id, self.delays.find(mailbox, -msg_id).due_ms
         elif opening.alternatives:
             head.start_by_ms = head.created_ms + opening.start_within_ms
-        head.deadline_ms = (head.delayed_ms or head.created_ms) + ttl_ms if ttl_ms else 0
-        return Task(opening.task, head)
+        head.deadline_ms = (head.delayed_ms or head.created_ms) + options.ttl_ms if options.ttl_ms else 0
+        return self._labelled(mailbox, head, options, msg_id)
+
+    def _labelled(self, mailbox: Mailbox, head: TaskHead, options: SendOptions, msg_id: int) -> Task:
+        task = Task(head.opening.task, head)
+        if mailbox.definition.has_task_index or self._writer.mailboxes.owner.feature_level >= TASK_LABELS:
+            add_labels(mailbox, task, idempotency_id=options.idempotency_id, tags=options.tags, first_id=msg_id)
+        return task
 
     def _begin(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int) -> int:
         if msg_id > 0:
@@ -264,7 +293,9 @@ class Tasks:
             return
         child = self.store.find(mailbox, opening.task) if opening.ancestors else None
         if child is None:
-            self.open(mailbox, opening, transfer.tier, msg_id, transfer.ttl_ms)
+            given_id = id_in_header(opening, transfer.header)
+            options = SendOptions(transfer.tier, ttl_ms=transfer.ttl_ms, tags=transfer.tags, idempotency_id=given_id)
+            self.open(mailbox, opening, options, msg_id)
         elif child.head.state in UNFINISHED:
             child.head.opening = replace(opening, choice=child.head.opening.choice)
             self.reruns.begin(mailbox, child, transfer.tier, msg_id, transfer.ttl_ms)
@@ -291,6 +322,10 @@ class Tasks:
             self.signals.on_moved(mailbox, note.task, note.signal)
         elif isinstance(note, LetterStored):
             self.reruns.on_letter_stored(mailbox, note)
+        elif isinstance(note, Erase):
+            self.erasure.on_note(mailbox, note)
+        elif isinstance(note, DropCopies):
+            begin_sweep(mailbox, note, self._clock.wall_ms())
         elif isinstance(note, DropLetter):
             self.reruns.drop_letter(None, mailbox, note)
         else:
@@ -387,6 +422,9 @@ class Tasks:
             )
             head.attempts = (*head.attempts[1 - TASK_ATTEMPTS_KEPT :], attempt)
             head.start_by_ms = 0
+            head.running = ()
+            if head.held_key is not None:
+                release_place(mailbox, task)
             if head.state in ASKING:  # a message that has come before the question answers it
                 head.keyed_question = None
             was_paused, head.pause = head.pause is not None, None
@@ -511,6 +549,9 @@ class Tasks:
             self._waits.begin(mailbox, task, update.wait, update.signals_after)
         elif update.pause is not None or (update.steps and any(step.usage for step in update.steps)):
             self.subtasks.report_work(mailbox, task)
+        if task.head.held_key is not None and task.current and task.head.continued is None:
+            advance_waiting_message(mailbox, task)
+            self.store.stage(mailbox, task, None)
         mailbox.backend.commit.then(done)
 
     def _stage_attachments(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
@@ -519,6 +560,10 @@ class Tasks:
         if update.steps:
             link = None if has_value else update.link  # a request has one object, which belongs to the value first
             self._steps.append(mailbox, task, update.steps, link=link)
+            if task.head.running:
+                task.head.running = _still_running(task.head.running, update.steps)
+        if update.running is not None:
+            task.head.running = update.running
         if update.free is not None:
             log, now_ms = task.head.ensure_log(), self._clock.wall_ms()
             free_steps(mailbox, log, update.free.steps, now_ms)
@@ -567,6 +612,8 @@ class Tasks:
         group, delivery, lease = self._delivery_of(mailbox, task, update.fence)
         task = mailbox.staged.tasks.get(task.id, task)  # its lease has perhaps continued, which changes the task
         head = task.head
+        if update.steps and mailbox.definition.key_limit:
+            note_backoffs(task, update.steps)
         if update.pause is not None:
             self.versions.pause(mailbox, head, update.pause, group=group, delivery=delivery)
             return task, state
@@ -578,6 +625,8 @@ class Tasks:
             return task, state
         if update.question_key or head.keyed_question is not None:
             state = self._update_question(mailbox, task, group, update)
+        if state not in ENDED and self._writer.mailboxes.owner.feature_level >= TASK_LABELS:
+            hold_place(mailbox, task, update.wait)
         GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
         self._fetcher.on_room(mailbox, group)
         if state is TaskState.REJECTED and head.opening.alternatives and not head.processed:
@@ -648,16 +697,6 @@ class Tasks:
             self.store.change(mailbox, self.get_open(mailbox, task_id), TaskEvent(TaskState.CANCELED, reason=reason))
         mailbox.backend.commit.then(done)
 
-    def delete(self, mailbox: Mailbox, task_id: bytes, done: Done) -> None:
-        """Delete the record of a task that has ended."""
-        task = self.get(mailbox, task_id)
-        if not task.head.has_ended:
-            raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
-        if task.staged or task.head.cancel_after is not None:
-            raise error("UNAVAILABLE", reason="the task has just ended; retry")
-        self.cleanups.check_ended(mailbox, task)
-        self.store.delete(mailbox, task, done)
-
     # --- Delayed tasks --------------------------------------------------------------------------------------------
 
     def postpone(self, mailbox: Mailbox, task_id: bytes, due_ms: int, done: Done) -> None:
@@ -709,6 +748,8 @@ class Tasks:
             return 1
         head = task.head
         head.due_ms = 0
+        if head.erase_after is not None:
+            return RECLAIM_PER_TICK if self.erasure.step(mailbox, task) else STEP_ROWS
         if head.cancel_after is not None:
             return self.subtasks.cancel_next(mailbox, task)
         if head.has_ended and not head.has_parent:
@@ -753,6 +794,11 @@ class Tasks:
 def _is_progress(head: TaskHead, update: TaskUpdate) -> bool:
     """A worker without a journal format can store the same work in each attempt, and would retry for ever."""
     return bool(head.attempts and head.attempts[-1].journal) and any(step.is_progress for step in update.steps or ())
+
+
+def _still_running(names: tuple[str, ...], stored: list[Step]) -> tuple[str, ...]:
+    ended = Counter(step.name for step in stored if step.kind in ("step", "failure"))
+    return tuple((Counter(names) - ended).elements())
 
 
 def _skip(mailbox: Mailbox, group: Group, delivery: Delivery) -> None:

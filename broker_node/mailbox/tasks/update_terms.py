@@ -35,6 +35,7 @@ class TaskUpdate(msgspec.Struct):
     pause: Pause | None = None
     free: Freed | None = None
     question_key: str = ""
+    running: tuple[str, ...] | None = None
 
     @property
     def is_event(self) -> bool:
@@ -44,4 +45,4 @@ class TaskUpdate(msgspec.Struct):
     @property
     def changes_rows(self) -> bool:
         """Whether it contains something that is stored without an event."""
-        return bool(self.snapshot or self.traceback or self.steps or self.wait)
+        return self.running is not None or bool(self.snapshot or self.traceback or self.steps or self.wait)

@@ -18,7 +18,9 @@ from broker_node.base.scans import Scan
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.routing.pins import Pins
+from broker_node.mailbox.tasks.copies import continue_sweep
 from broker_node.mailbox.tasks.keep_changes import continue_keep_change
+from broker_node.mailbox.tasks.labels import expire_identity
 from broker_node.mailbox.tasks.ledger import set_tombstone, tombstone_end_ms
 from broker_node.mailbox.tasks.pressure import Pressure
 from broker_node.mailbox.tasks.step_log import delete_dropped
@@ -49,7 +51,7 @@ _MAILBOX_TABLES: Final = (
 )  # fmt: skip
 _OF_MAILBOX: Final = (
     ExpiryKind.TASK, ExpiryKind.TASK_GROUP, ExpiryKind.STEPS, ExpiryKind.UPLOAD, ExpiryKind.DELAYED, ExpiryKind.TOMBSTONE,
-    ExpiryKind.OPENED, ExpiryKind.KEEP_CHANGE,
+    ExpiryKind.OPENED, ExpiryKind.KEEP_CHANGE, ExpiryKind.IDENTITY, ExpiryKind.SWEEP,
 )  # fmt: skip
 
 _TURN: Final = 100  # rows that are examined between two checks of the time
@@ -63,6 +65,7 @@ class Reclaimer:
 
     def __init__(self, writer: MessageWriter, archiver: Archiver, tasks: Tasks, pressure: Pressure, pins: Pins) -> None:
         self.mailboxes = mailboxes = writer.mailboxes
+        self.writer = writer
         self.deleter = writer.deleter
         self.archiver = archiver
         self.tasks = tasks
@@ -248,6 +251,8 @@ class Reclaimer:
             return self.tasks.groups.on_due(mailbox, key[8:])
         if kind == ExpiryKind.STEPS:
             return delete_dropped(self.mailboxes, mailbox, key)
+        if kind == ExpiryKind.SWEEP:
+            return continue_sweep(self.writer, mailbox, key, self.tasks.erasure.on_note)
         if kind == ExpiryKind.UPLOAD:
             self.mailboxes.large_objects.on_upload_due(mailbox, key[8:])
             return ROWS_PER_LINK
@@ -256,6 +261,8 @@ class Reclaimer:
             return continue_keep_change(self.tasks, mailbox, key, now_ms)
         if kind == ExpiryKind.DELAYED:
             self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
+        elif kind == ExpiryKind.IDENTITY:
+            expire_identity(mailbox, key, now_ms)
         elif kind == ExpiryKind.OPENED:
             expire_block(mailbox, key, now_ms)
         elif 0 < tombstone_end_ms(mailbox, key[8:]) <= now_ms:

@@ -21,6 +21,9 @@ from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.excerpts import only_permitted
 from broker_node.mailbox.context.session_turns import SessionTurns, Turn, TurnKey
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.tasks.copies import OF_TASK_LINE
+from broker_node.mailbox.tasks.labels import holder_of
+from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.tasks.overdraft import check_task_room
 from broker_node.mailbox.tasks.task_options import inherit
 from broker_node.mailbox.tasks.task_rights import is_by_grant
@@ -43,6 +46,7 @@ from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDo
 from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import Link, message_link_key
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
+from mq9.features import TASK_LABELS
 from mq9.protocol.address import new_secret
 from mq9.protocol.broker_headers import SCHEDULE_LINES
 from mq9.protocol.headers import context_in, header_dict, task_in, with_context, with_lines, with_task, without, without_lines
@@ -67,6 +71,7 @@ class _Send:
     done: ReplyDone
     context: bytes = b""  # JSON
     refusal: str = ""  # why the task of a task group gets no message
+    signal: Signal | None = None  # for a new task
 
     @property
     def turn_key(self) -> TurnKey:
@@ -90,12 +95,12 @@ class Sends:
 
     # --- SEND -----------------------------------------------------------------------------------------------------
 
-    def send(self, mailbox: Mailbox, message: NewMessage, done: ReplyDone) -> None:
+    def send(self, mailbox: Mailbox, message: NewMessage, done: ReplyDone, *, signal: Signal | None = None) -> None:
         """Store a message that belongs to a task or a session. Raises LIMIT_EXCEEDED if too many wait for a context."""
         options = message.options
         if options.delay_ms:
             message = replace(message, header=without_delay(message.header))
-        send = _Send(mailbox, message, done)
+        send = _Send(mailbox, message, done, signal=signal)
         if not options.session:
             self._store(send, None)
         elif options.context_bytes or send.turn_key in self._turns:
@@ -105,6 +110,21 @@ class Sends:
             self._turns.add(send.turn_key, turn)
         else:
             self._check_session(send, partial(self._store, send))
+
+    def reply_if_taken(self, mailbox: Mailbox, idempotency_id: bytes, done: ReplyDone) -> bool:
+        """If a task has this id, reply as to a duplicate, and return True. Raises UNAVAILABLE while this is not known."""
+        if self._mailboxes.owner.feature_level < TASK_LABELS:
+            return False
+        self._tasks.backfill.require(mailbox)
+        holder = holder_of(mailbox, idempotency_id, self._mailboxes.clock.wall_ms())
+        if holder is None:
+            return False
+        task = self._tasks.store.find(mailbox, holder.task)
+        generation = task.head.generation if task is not None else 0
+        fields = {**delay_fields(holder.first_id), "duplicate": True, "task": holder.task.decode(), "generation": generation}
+        self._mailboxes.counters.duplicates += 1
+        mailbox.backend.commit.then(self._bound(done), fields)
+        return True
 
     def _check_session(self, send: _Send, done: Done) -> None:
         message = send.message
@@ -136,7 +156,7 @@ class Sends:
                 writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + writer.task_dedup_window_ms)
             mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
             opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=message.author, choice=message.choice)
-            self._tasks.open_new(mailbox, opening, options.tier, msg_id)
+            self._tasks.open_new(mailbox, opening, options, msg_id)
         return True
 
     def _on_opened(self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, task: bytes, done: TaskDone) -> None:
@@ -252,6 +272,7 @@ class Sends:
         if not msg_id:
             return  # the same message with the same key exists
         lines = b"mq9-original-id: %d\r\n" % msg_id if msg_id > 0 else b""
+        lines += OF_TASK_LINE % task_id if task_id else b""
         if session:
             copy = admit(self._mailboxes, copy_for_session(SESSION_COPY, mailbox, message, session, lines)).transfer()
             self._transfers.stage(mailbox, self._transfers.hold(mailbox, copy))
@@ -276,11 +297,14 @@ class Sends:
             if options.task_group:
                 generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)
             else:
-                generation = self._tasks.open(mailbox, opening, options.tier, msg_id, options.ttl_ms)
+                generation = self._tasks.open(mailbox, opening, options, msg_id)
             if message.files:
                 links = [self._mailboxes.large_objects.hold(mailbox, each) for each in message.files]
                 self._tasks.add_files(mailbox, task_id, tuple(links))
             fields.update(task=task_id.decode(), generation=generation)
+            if send.signal is not None:
+                fields["signal"] = self._tasks.signals.add(mailbox, self._tasks.get(mailbox, task_id), send.signal)
+                self._mailboxes.counters.signals += 1
             if send.refusal:
                 fields.update(state=TaskState.REJECTED, reason=send.refusal)
 

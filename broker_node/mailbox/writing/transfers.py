@@ -41,6 +41,7 @@ import msgspec
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
+from broker_node.mailbox.tasks.labels import holder_of
 from broker_node.mailbox.writing.admission import Offer, admit, from_transfer
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from broker_node.mailbox.writing.restored_transfers import RestoredTransfers
@@ -647,6 +648,8 @@ class Transfers:
         accept = self.delay_queue.accept if transfer.delay_ms else self._writer.accept
         last_id = mailbox.last_id
         try:
+            if transfer.opening is not None and holder_of(mailbox, transfer.idempotency_id, self._mailboxes.clock.wall_ms()):
+                return False
             delayed = accept(mailbox, message)
         except StorageError as failure:  # the row of its key or its idempotency id is damaged
             self._mailboxes.report_damage(mailbox, failure)

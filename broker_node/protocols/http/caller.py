@@ -16,9 +16,9 @@ from broker_node.protocols.http.connections import HttpConnection
 from broker_node.protocols.http.login import unauthorized
 from mq9.access.principal import Identity
 from mq9.errors import Mq9Error, RequestError, error
-from mq9.limits import HTTP_HEAD_BYTES_MAX
+from mq9.limits import HTTP_HEAD_BYTES_MAX, MSG_ID_HEADER_BYTES_MAX
 from mq9.nats.subjects import is_valid_publication
-from mq9.protocol.options import is_task_id
+from mq9.protocol.task_names import quote_msg_id
 from mq9.shares import Shares
 
 HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff", "Cross-Origin-Resource-Policy": "same-origin"}
@@ -61,9 +61,9 @@ class HttpCaller:
         """`run` for the mailbox and the task in the path. Names of agents work as in decision 0085."""
         if not (self._is_address or _looks_like_address(self.address)):
             await self._resolve()
-        task = self.task.encode(errors="replace") if command.startswith("TASK.") else b""
+        task = quote_msg_id(self.task).encode() if command.startswith("TASK.") else b""
         argument = self.address.encode(errors="replace") + (task and b"." + task)
-        if task and not is_task_id(task):
+        if len(task) > 3 * MSG_ID_HEADER_BYTES_MAX:
             raise error("TASK_NOT_FOUND", task=task.decode())
         if not is_valid_publication(argument):
             raise error("MAILBOX_NOT_FOUND", name=self.address.encode(errors="replace").decode())

@@ -13,7 +13,7 @@ from broker_node.protocols.http.shapes import Failure
 _REFERENCE: Final = "#/components/schemas/{name}"
 _IN_PATH: Final = {
     "address": "The address of a mailbox, or the name of an agent.",
-    "task": "The id of the task.",
+    "task": "The id of the task, or the Idempotency-Key with which it was submitted.",
     "id": "The `id` of the reference. Its `mailbox` is the address.",
     "name": "The name of the signal.",
     "token": "The token of the task. The request needs no other credentials.",
@@ -25,7 +25,7 @@ _OF_MESSAGES: Final = {
     "mq9-tags": "Tags, separated by commas.",
 }
 _FILE: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
-_WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer", "page_answer", "signal", "retry")
+_WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer", "page_answer", "signal", "retry", "delete")
 
 
 @cache

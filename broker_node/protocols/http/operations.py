@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
@@ -13,9 +14,10 @@ from broker_node.protocols.http import pages, shapes, steps
 from broker_node.protocols.http.caller import HttpCaller
 from broker_node.protocols.http.files import download
 from broker_node.protocols.http.headers import capability_lines, command_header, message_header
+from broker_node.protocols.http.search import search
 from broker_node.protocols.http.tasks import find_task, follow, read_task, with_address
-from mq9.errors import error
-from mq9.protocol.requests import decode
+from mq9.errors import NotFound, error
+from mq9.protocol.requests import TaskBulkRequest, TaskCountRequest, decode
 from mq9.protocol.routing import Routing
 
 _NEW_TASK: Final = b"mq9-task: new\r\n"
@@ -87,6 +89,12 @@ async def _relay(command: str, caller: HttpCaller, _: object) -> bytes:
     return await caller.on_mailbox(command, caller.body, command_header(caller))
 
 
+async def _delete(caller: HttpCaller, _: object) -> bytes:
+    with suppress(NotFound):  # a repeated request can still succeed
+        await find_task(caller)
+    return await caller.on_mailbox("TASK.DELETE", b"", command_header(caller))
+
+
 async def _token(caller: HttpCaller, _: object) -> bytes:
     await find_task(caller)
     return await caller.on_mailbox("TASK.TOKEN", caller.body)
@@ -147,6 +155,10 @@ OPERATIONS: Final = (
     ),
     Operation("retry", f"{_TASK}/retry", "Run a task again", steps.retry, shapes.Retry),
     Operation("resume", f"{_TASK}/resume", "Resume a paused task", steps.resume),
+    Operation("delete", f"{_TASK}/delete", "Delete a task with all its data", _delete, shapes.Strict),
+    Operation("search", f"{_BOX}/task-search", "List the tasks that match a filter", search, shapes.Search, shapes.Found),
+    Operation("count", f"{_BOX}/task-count", "Count them", partial(_relay, "TASK.COUNT"), TaskCountRequest, shapes.Totals),
+    Operation("bulk", f"{_BOX}/task-bulk", "Change all of them", partial(_relay, "TASK.BULK"), TaskBulkRequest, shapes.Progress),
     Operation("update", f"{_TASK}/update", "End a fetched task, store steps, wait, report, or ask", steps.update, shapes.Update),
     Operation("subtask", f"{_TASK}/subtasks", "Start or find a subtask", steps.start_subtask, shapes.Subtask, shapes.Started),
     Operation("emit", f"{_TASK}/output", "Add live output to a fetched task", partial(_relay, "TASK.EMIT"), shapes.Output),

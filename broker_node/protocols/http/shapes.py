@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from mq9.errors import Mq9Error
 from mq9.limits import OBJECT_PARTS_MAX
-from mq9.protocol.requests import AskRequest, CreateRequest, SendItem
+from mq9.protocol.requests import AskRequest, CreateRequest, SendItem, TaskCountRequest
 from mq9.protocol.routing import Routing, RoutingCandidate
 from mq9.protocol.usage import StepUsage, Usage
 
@@ -94,6 +94,7 @@ class Update(Strict):
     state: Literal["working", "input-required", "auth-required", "completed", "failed", "rejected"] | None = None
     steps: list[NewStep] | None = None
     wait: WaitFor | None = None
+    running: list[Text] | None = None
     result: Any = UNSET
     event: Any = UNSET
     reason: str | None = None
@@ -130,9 +131,15 @@ class Subtask(Strict):
 
 
 class Retry(Strict):
-    """The task keeps its steps. `from_step` drops the step with this name and all later ones; an empty text drops all."""
+    """The task keeps its steps. `from_step` drops the step with this name or number and all later ones; an empty text, all."""
 
-    from_step: str | None = None
+    from_step: str | int | None = None
+
+
+class Search(TaskCountRequest):
+    """`after` is the `next` of the previous page."""
+
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 100
 
 
 class Answer(Strict):
@@ -306,6 +313,52 @@ class Task(PageTask, kw_only=True):
     task: str
     waiting: Waiting | None = None
     routing: Routing | None = None
+    msg_id: str = ""
+    tags: list[str] = []
+    running: list[str] = []
+
+
+class Listed(Reply):
+    task: str
+    state: str
+    updated_ms: int
+    msg_id: str = ""
+    tags: list[str] = []
+    input_preview: str = ""
+    reason: str = ""
+    waiting: Waiting | None = None
+
+
+class Found(Reply):
+    """The last page has no `next`. An earlier one can be empty."""
+
+    tasks: list[Listed]
+    next: str = ""
+
+
+class ErrorGroup(Reply):
+    group: str
+    count: int
+
+
+class Totals(Reply):
+    """Repeat the request with `after` until there is no `next`. The last reply has the result."""
+
+    total: int
+    states: dict[str, int]
+    errors: list[ErrorGroup]
+    next: str = ""
+
+
+class Progress(Reply):
+    """Wait for `pause_ms`, and repeat the request with `after` until there is no `next`. The first request only counts."""
+
+    total: int
+    done: int
+    failed: int
+    failures: list[dict[str, str]]
+    pause_ms: int
+    next: str = ""
 
 
 class Token(Reply):

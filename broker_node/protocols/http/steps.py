@@ -23,7 +23,7 @@ _WEBHOOK_ID: Final = b"webhook-id"  # the idempotency key of senders that follow
 
 async def update(caller: HttpCaller, body: shapes.Update) -> bytes:
     """All values keep their text, because decoding could round their numbers."""
-    if not (body.state or body.steps or body.wait):
+    if not (body.state or body.steps or body.wait or body.running):
         raise error("INVALID_REQUEST", reason="an update needs `state`, `steps` or `wait`")
     fields: dict[str, object] = dict(decode(_fields, caller.body))
     if body.steps:

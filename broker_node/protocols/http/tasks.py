@@ -29,6 +29,7 @@ class _State(msgspec.Struct):
     events: list[msgspec.Raw]
     questions: list[msgspec.Raw] = []
     moved_to: str = ""
+    task: str = ""
 
 
 class _Output(msgspec.Struct):
@@ -53,7 +54,9 @@ def with_address(caller: HttpCaller, reply: bytes) -> bytes:
 
 async def _get(caller: HttpCaller, limit: int = 0, **fields: object) -> tuple[_State, bytes]:
     reply = await caller.on_mailbox("TASK.GET", encode({"limit": limit, **fields}))
-    return decode(reply, type=_State), reply
+    state = decode(reply, type=_State)
+    caller.task = state.task or caller.task  # the path can have a msg_id
+    return state, reply
 
 
 def _move(caller: HttpCaller, task: _State, moves: int) -> int:

@@ -410,6 +410,7 @@ class MailboxInfo(msgspec.Struct, frozen=True):
     ack_wait_s: float = msgspec.field(name="ack_wait", default=0)
     retry_delay_s: tuple[float, ...] = msgspec.field(name="retry_delay", default=())
     task_keep_s: int = msgspec.field(name="task_keep", default=0)
+    hold_key: bool = False
     ttl = RenamedAttribute("ttl_s")
 
 

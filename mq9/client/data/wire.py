@@ -100,6 +100,7 @@ class MailboxSettings(TypedDict, total=False):
 
     `key_limit` is the number of messages with one fair key that a group processes at the same time. `rate_limit` is in
     deliveries per second to each group. After `overtake_limit` more urgent messages, a less urgent one is delivered.
+    With `hold_key`, a task counts for `key_limit` also while it waits or asks.
     A finished task stays for `task_keep_s`. Without it, it stays for 7 days, or until the broker needs its space.
     """
 
@@ -109,6 +110,7 @@ class MailboxSettings(TypedDict, total=False):
     retry_delay_s: Iterable[Duration] | Duration | None
     attempt_timeout_s: Duration | None
     key_limit: int | None
+    hold_key: bool | None
     rate_limit: float | None
     overtake_limit: int | None
     task_keep_s: Duration | None
@@ -177,13 +179,25 @@ class DiscoverFilters(TypedDict, total=False):
     clusters: bool  # also the agents of other clusters, see docs/run/federation.md
 
 
-class TaskFilters(TypedDict, total=False):
-    """The filters of a TASK.LIST: one or several states, or `open` for all tasks that have not ended. `since` is in
-    seconds or milliseconds since 1970, and `after` is the `next` of the previous page."""
+class TaskSelection(TypedDict, total=False):
+    """Selects the tasks that match all fields. Times are in seconds or milliseconds since 1970."""
 
-    state: str | list[str] | None
+    state: str | list[str] | None  # `open`: all that have not ended
     session: str | None
-    since: float | None
+    since: float | None  # this field and the next: of the latest change
+    until: float | None
+    id: str | None  # the beginning of a task id, or a msg_id
+    key: str | None  # the fair key
+    msg_id: str | None
+    tags: str | list[str] | None
+    waiting: str | None  # a `waiting_code`
+    error: str | None  # a part of the reason, in any case
+    error_group: str | None  # from `task_count`
+
+
+class TaskFilters(TaskSelection, total=False):
+    """The fields of a TASK.LIST. `after` is the `next` of the previous page."""
+
     limit: int | None
     after: str | None
 

@@ -106,6 +106,10 @@ class TaskStatus(msgspec.Struct, frozen=True):
     routing: Routing | None = None
     failed_attempts: int = 0
     unread_signals: tuple[UnreadSignal, ...] = ()
+    msg_id: str = ""  # if its caller has chosen one
+    tags: tuple[str, ...] = ()
+    running: tuple[str, ...] = ()  # the steps that have been running for more than a second
+    input_preview: str = ""  # only in lists
 
     @property
     def has_ended(self) -> bool:

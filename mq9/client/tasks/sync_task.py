@@ -94,7 +94,7 @@ class SyncTask:
         """Send a named value to the function; see `Task.signal`."""
         return self._wait(self._task.signal(name, value, msg_id=msg_id))
 
-    def retry(self, *, from_step: str | None = None) -> None:
+    def retry(self, *, from_step: str | int | None = None) -> None:
         """Run a failed task again; see `Task.retry`."""
         self._wait(self._task.retry(from_step=from_step))
 
@@ -105,6 +105,10 @@ class SyncTask:
     def token(self, *, ttl_s: Duration = TOKEN_TTL_S, may_answer: bool = False, typed: bool = False) -> str:
         """A text with which a web page can read this task; see `Task.token`."""
         return self._wait(self._task.token(ttl_s=ttl_s, may_answer=may_answer, typed=typed))
+
+    def delete(self) -> None:
+        """Delete the task and all its data; see `Task.delete`."""
+        self._wait(self._task.delete())
 
     def cancel(self, reason: str = "") -> None:
         """Cancel the task; see `Task.cancel`."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.data.content import Content
-from mq9.client.data.sealing import SEALED, header, is_sealed_value, new_head, new_id, stored_name
+from mq9.client.data.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id, stored_name
 from mq9.client.data.times import Duration, Moment, due_fields, seconds
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import Payload, SendOptions, message_from
@@ -233,7 +233,7 @@ class Task:
             )
         elif is_sealed_value(event):
             raise error("NO_KEY", reason="the task is sealed: an answer needs the complete id that `submit` has returned")
-        headers = {"mq9-task": self.reader.name, "mq9-if-generation": str(generation)}
+        headers = {"mq9-task": status.get("task", self.reader.name), "mq9-if-generation": str(generation)}
         try:
             await self._client.post(self.reader.address, payload, options, headers, None, head)
         except (TaskChanged, TaskEnded):
@@ -269,28 +269,22 @@ class Task:
 
         Signals with the same `msg_id` count once. Returns False if the task has ended.
         """
-        check_name(name, "signal")
+        fields, msg_id = signal_fields(self._client, self.reader.seal, name, value), msg_id or self._client.next_id()
         await self.reader.get(limit=0)  # finds the current address
-        sent: Any = msgspec.Raw(encode_json(value, "value"))
-        if self.reader.seal is not None:
-            name, head = self._stored_name(name), new_head("signal", self.reader.seal.address, new_id(), self.reader.seal.id)
-            sent = self._client.sealer.seal_value(
-                self.reader.seal.agent, head, msgspec.json.encode({"name": name, "value": sent})
-            )
-        fields, msg_id = {"name": name, "value": sent}, msg_id or self._client.next_id()
         try:
             await self._client.command("TASK.SIGNAL", self.reader.address, self.reader.name, fields=fields, msg_id=msg_id)
         except TaskEnded:
             return False
         return True
 
-    async def retry(self, *, from_step: str | None = None) -> None:
+    async def retry(self, *, from_step: str | int | None = None) -> None:
         """Run a failed, rejected or canceled task again, under its id. Raises TaskChanged if it is open, or TaskEnded.
 
         The task keeps its steps. With `from_step`, it forgets the first one with this name and all later ones; with "", all.
+        A number selects the step with this `number`.
         """
         await self.reader.get(limit=0)  # finds the current address
-        fields = {"from_step": from_step and self._stored_name(from_step)}
+        fields = {"from_step": self._stored_name(from_step) if from_step and isinstance(from_step, str) else from_step}
         await self._client.command(
             "TASK.RETRY", self.reader.address, self.reader.name, fields=fields, msg_id=self._client.next_id()
         )
@@ -322,6 +316,11 @@ class Task:
             "TASK.CANCEL", self.reader.address, self.reader.name, fields={"reason": short_reason(str(reason)) or None}
         )
 
+    async def delete(self) -> None:
+        """Delete a task that has ended, with its input, steps, files, subtasks, dead letter and copies in its conversation."""
+        await self.reader.get(limit=0)  # finds the current address
+        await self._client.command("TASK.DELETE", self.reader.address, self.reader.name, fields={}, msg_id=self._client.next_id())
+
     async def move(self, *, delay_s: Duration | None = None, at: Moment | None = None) -> int:
         """Make a delayed task due in `delay_s` seconds, or `at` a time. Returns the new time in milliseconds since 1970.
 
@@ -329,6 +328,16 @@ class Task:
         """
         reply = await self._client.command("TASK.MOVE", self.reader.address, self.reader.name, fields=due_fields(delay_s, at))
         return int(reply["due_ms"])
+
+
+def signal_fields(client: CommandClient, seal: TaskSeal | None, name: str, value: Any) -> dict[str, Any]:
+    """A signal as the broker gets it."""
+    check_name(name, "signal")
+    fields = {"name": stored_name(seal.id if seal else "", name), "value": msgspec.Raw(encode_json(value, "value"))}
+    if seal is None:
+        return fields
+    head = new_head("signal", seal.address, new_id(), seal.id)
+    return fields | {"value": client.sealer.seal_value(seal.agent, head, msgspec.json.encode(fields))}
 
 
 def submitted_task(client: CommandClient, address: str, name: str, agent: str | None = None, sealed_id: str = "") -> Task:

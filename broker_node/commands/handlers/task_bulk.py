@@ -1,0 +1,181 @@
+"""TASK.BULK.{address}: retry, cancel, resume or delete the tasks that match a filter.
+
+The first requests count, and each later one changes a batch. So the client has the start time before anything changes, and
+a repeated request finds only what is left of its batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker_node.access.control import Need
+from broker_node.base.scans import Scan
+from broker_node.commands.content import screen_reason
+from broker_node.commands.cursors import decode_cursor, encode_cursor
+from broker_node.commands.handlers.task_delete import delete
+from broker_node.commands.handlers.task_retry import retry
+from broker_node.commands.request import Permission, Request
+from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch
+from broker_node.mailbox.tasks.task_store import Task
+from mq9.errors import Mq9Error, NotLoaded, error
+from mq9.features import TASK_LABELS
+from mq9.limits import BULK_BATCH_TASKS, BULK_FAILURES_SHOWN, TASK_SEARCH_CHUNKS
+from mq9.protocol.reason import short_reason
+from mq9.protocol.replies import success
+from mq9.protocol.requests import Count, TaskBulkRequest, decode, tag_list
+from mq9.protocol.task_states import ENDED, UNFINISHED, TaskState
+
+_ROWS_PER_CHANGE: Final = 40
+_BATCHES_PER_S: Final = 10  # with a rate limit
+
+
+class _Action(NamedTuple):
+    """What an action needs, and to which tasks it applies."""
+
+    permission: Permission
+    states: frozenset[TaskState]
+    can_recur: bool  # a task can match again after the action
+
+
+_ACTIONS: Final = {
+    "retry": _Action(Permission.SEND, UNFINISHED, can_recur=True),
+    "cancel": _Action(Permission.SEND, frozenset(TaskState) - ENDED, can_recur=False),
+    "resume": _Action(Permission.SEND, frozenset({TaskState.WORKING}), can_recur=True),
+    "delete": _Action(Permission.MANAGE, frozenset(TaskState), can_recur=False),  # an open task is reported as a failure
+}
+
+
+class _Cursor(msgspec.Struct, array_like=True):
+    """The state of an operation."""
+
+    started_ms: Count
+    position: bytes = b""
+    is_counted: bool = False
+    total: Count = 0
+    done: Count = 0
+    failed: Count = 0
+    failures: list[dict[str, str]] = []
+
+
+_decoder: Final = msgspec.json.Decoder(TaskBulkRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, total, done, failed, failures, pause_ms, next?}`, once the changes are durable."""
+    body, mailbox = decode(_decoder, request.payload), request.mailbox()
+    request.partition.check_level(TASK_LABELS, "bulk operations")
+    _check(body)
+    need = Need(_ACTIONS[body.action].permission, mailbox.address, bool(request.owner_hash))
+    if (refusal := request.broker.access.refusal(request.author, [need])) is not None:
+        raise error("FORBIDDEN", reason=refusal.reason)
+    if request.event is not None:
+        request.event.detail = f"{body.action}, dry run" if body.dry_run else body.action
+    body.reason = screen_reason(request, mailbox, short_reason(body.reason or ""))
+    request.partition.run_scan(request, mailbox, _Batch(request, body).run())
+
+
+def _check(body: TaskBulkRequest) -> None:
+    """An empty variable in a script must not select more tasks."""
+    given = {name: value for name, value in msgspec.structs.asdict(body.filter).items() if value is not None}
+    if not given:
+        raise error("INVALID_REQUEST", reason="a bulk operation needs at least one filter")
+    for name, value in given.items():
+        is_empty = value == [] or any(not str(each).strip() for each in (value if isinstance(value, list) else [value]))
+        if (is_empty and name != "error_group") or (name == "tags" and not tag_list(value)):
+            raise error("INVALID_REQUEST", reason=f"the filter {name} is empty")
+    if body.from_step is not None and body.action != "retry":
+        raise error("INVALID_REQUEST", reason="from_step needs the action retry")
+
+
+class _Batch:
+    """The work of one request."""
+
+    def __init__(self, request: Request, body: TaskBulkRequest) -> None:
+        self._request, self._body = request, body
+        self._tasks = request.partition.tasks
+        self._action = _ACTIONS[body.action]
+        self._cursor = decode_cursor(body.after, _Cursor(request.partition.clock.wall_ms()))
+        self._search = TaskSearch(request.partition, request.mailbox(), body.filter, self._cursor.position)
+        self._search.states &= self._action.states
+        self._search.is_exhaustive = True
+        self._commits: list[Mq9Error | None] = []
+
+    def run(self) -> Scan:
+        cursor, search, body = self._cursor, self._search, self._body
+        done_before = cursor.done
+        yield from self._change_batch() if cursor.is_counted and not body.dry_run else self._count()
+        cursor.position, has_more = search.position, not search.has_ended
+        if search.has_ended and cursor.total and not (cursor.is_counted or body.dry_run):
+            cursor.position, cursor.is_counted, has_more = b"", True, True
+        reply = success(
+            total=cursor.total,
+            done=cursor.done,
+            failed=cursor.failed,
+            failures=cursor.failures,
+            pause_ms=round(1000 * (cursor.done - done_before) / body.rate) if body.rate else 0,
+            **({"next": encode_cursor(cursor)} if has_more else {}),
+        )
+        self._request.mailbox().backend.commit.then(self._on_durable, reply)
+
+    def _on_durable(self, failure: Mq9Error | None, reply: bytes) -> None:
+        self._request.finish(next(filter(None, self._commits), failure), reply)
+
+    def _is_selected(self, task: Task) -> bool:
+        head, action = task.head, self._body.action
+        if (head.updated_ms if self._action.can_recur else head.created_ms) > self._cursor.started_ms:
+            return False
+        if action == "resume":
+            return head.pause is not None
+        if action == "cancel":
+            return not head.cleanup_of  # or a second operation would stop the compensation that the first one has caused
+        return not (action == "retry" and head.moved_to)
+
+    def _select(self, limit: int | None) -> Generator[int, None, list[bytes]]:
+        found: list[bytes] = []
+        for _ in range(TASK_SEARCH_CHUNKS):
+            tasks = filter(self._is_selected, self._search.next_tasks(self._request.mailbox()))
+            found += [task.id for task in islice(tasks, limit and limit - len(found))]
+            yield CHUNK_ROWS
+            if self._search.has_ended or len(found) == limit:
+                break
+        return found
+
+    def _count(self) -> Scan:
+        self._cursor.total += len((yield from self._select(None)))
+
+    def _change_batch(self) -> Scan:
+        rate, cursor = self._body.rate, self._cursor
+        limit = min(max(int(rate / _BATCHES_PER_S), 1), BULK_BATCH_TASKS) if rate else BULK_BATCH_TASKS
+        for task_id in (yield from self._select(limit)):
+            yield _ROWS_PER_CHANGE
+            mailbox = self._request.mailbox()
+            task = self._tasks.store.find(mailbox, task_id)  # it may have changed since the search
+            if task is None or not (self._is_selected(task) and self._search.matches(mailbox, task)):
+                continue
+            try:
+                yield from self._change(task)
+                cursor.done += 1
+            except NotLoaded:
+                raise  # the broker repeats the request
+            except Mq9Error as failure:
+                cursor.failed += 1
+                if len(cursor.failures) < BULK_FAILURES_SHOWN:
+                    cursor.failures.append({"task": task_id.decode(), "code": failure.code, "error": failure.text})
+
+    def _change(self, task: Task) -> Scan:
+        request, body, done = self._request, self._body, self._commits.append
+        if body.action == "retry":
+            yield from retry(request, task.id, body.from_step, done)
+        elif body.action == "delete":
+            yield from delete(request, task.id, done)
+        elif body.action == "cancel":
+            self._tasks.cancel(request.mailbox(), task.id, body.reason or "", done)
+        else:
+            mailbox = request.mailbox()
+            with mailbox.backend.commit.atomic():
+                self._tasks.versions.resume(mailbox, task.id)
+                mailbox.after_ack_commit(done)

@@ -1,0 +1,68 @@
+"""A SEND with mq9-signal: the task with its msg_id gets the signal, and is opened in the same commit if there is none."""
+
+from __future__ import annotations
+
+import dataclasses
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.commands.handlers.task_signal import TaskSignalRequest, check_content, parse_signal, stage_signal
+from broker_node.commands.request import Request
+from broker_node.mailbox.tasks.labels import is_chosen
+from broker_node.mailbox.tasks.notes import Signal
+from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer
+from mq9.errors import Mq9Error, error
+from mq9.protocol.headers import without
+from mq9.protocol.options import NEW_TASK
+from mq9.protocol.replies import success
+from mq9.protocol.requests import decode
+
+_HEADER: Final = "mq9-signal"
+_ORIGIN: Final = dataclasses.replace(CLIENT, name="a task with a signal", can_review=False)
+
+
+class _SignalHeader(TaskSignalRequest, forbid_unknown_fields=True):
+    id: str | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(_SignalHeader)
+
+
+def take_signal(request: Request, offer: Offer) -> Signal:
+    """Remove the signal from a prepared message. Raises an Mq9Error."""
+    options = offer.options
+    if options.task != NEW_TASK or not is_chosen(options.idempotency_id) or options.alternatives:
+        reason = "needs `mq9-task: new` and mq9-msg-id, without a task group or alternatives"
+        raise error("INVALID_HEADER", name=_HEADER, reason=reason)
+    try:
+        body = decode(_decoder, options.signal)
+    except Mq9Error as failure:
+        raise error("INVALID_HEADER", name=_HEADER, reason=failure.text) from None
+    offer.origin, offer.header = _ORIGIN, without(offer.header, _HEADER)
+    return parse_signal(request, body, request.owned_id((body.id or "").strip().encode()))
+
+
+def send_with_signal(request: Request, message: NewMessage, signal: Signal) -> None:
+    """Open the task. Another request can be faster while this one waits for its session."""
+    mailbox = request.mailbox()
+    check_content(request, mailbox, message.header, signal)
+    request.partition.sends.send(mailbox, message, partial(on_sent, request, signal), signal=signal)
+
+
+def on_sent(request: Request, signal: Signal, failure: Mq9Error | None, fields: dict[str, Any]) -> None:
+    """A new task has the signal already. An earlier one gets it now."""
+    if failure is not None or "signal" in fields:
+        request.finish(failure, success(**fields))
+        return
+    try:
+        request.partition.check_open()
+        if "task" not in fields:
+            raise error("INVALID_HEADER", name="mq9-msg-id", reason="a message without a task has this id")
+        mailbox = request.mailbox()
+        with mailbox.backend.commit.atomic():
+            number, _ = stage_signal(request, mailbox, fields["task"].encode(), signal)
+            mailbox.backend.commit.then(request.finish, success(**fields, signal=number))
+    except Mq9Error as refusal:
+        request.fail(refusal)

@@ -1,0 +1,43 @@
+"""The task that the subject of a command names: by its id, or by the msg_id of its caller."""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from broker_node.base.subjects import FROM_PEER
+from broker_node.commands.request import Request, id_in, id_owner
+from broker_node.mailbox.tasks.labels import identity_of, tasks_of_all_users
+from broker_node.storage.layout import has_owner
+from mq9.errors import error
+from mq9.features import TASK_LABELS
+from mq9.protocol.options import is_task_id
+
+_ROWS_MAX: Final = 256  # of one msg_id, among which a reader finds the task of another user
+
+
+def task_in(request: Request) -> bytes:
+    """The id of the task, which need not exist. Raises an Mq9Error."""
+    name, mailbox, partition = id_in(request.argument), request.mailbox(), request.partition
+    is_id = is_task_id(name)
+    if is_id and partition.tasks.store.find(mailbox, name) is not None:
+        return name
+    msg_id = unquote_to_bytes(name).strip()
+    # All users of another cluster are one user here, so they could guess the ids of each other.
+    is_searched = partition.feature_level >= TASK_LABELS and not request.subject.startswith(FROM_PEER)
+    if is_searched and not has_owner(msg_id) and (task := _by_msg_id(request, msg_id)):
+        return task
+    if not is_id:
+        raise error("TASK_NOT_FOUND", task=msg_id.decode("utf-8", "replace"))
+    return name
+
+
+def _by_msg_id(request: Request, msg_id: bytes) -> bytes:
+    mailbox = request.mailbox()
+    request.partition.tasks.backfill.require(mailbox)
+    if (own := identity_of(mailbox, id_owner(request.author) + msg_id)) is not None:
+        return own.task
+    others = tasks_of_all_users(mailbox, msg_id, _ROWS_MAX) if request.is_receiver(mailbox) else []
+    if len(others) > 1:
+        raise error("INVALID_REQUEST", reason="several users have a task with this msg_id; list them, and use a task id")
+    return others[0] if others else b""

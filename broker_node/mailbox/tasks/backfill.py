@@ -1,0 +1,79 @@
+"""Indexes the tasks that an earlier release has stored (labels.py). After a restart, it begins again."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker_node.base.callbacks import ignore_result
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.labels import add_labels, id_in_header
+from broker_node.mailbox.tasks.task_store import TaskStore, task_ids
+from broker_node.mailbox.writing.delay_queue import DelayQueue
+from mq9.errors import Mq9Error, StorageError, error
+
+_STEP_TASKS: Final = 100  # so many changes delay other requests for some milliseconds
+
+
+class Backfill:
+    """For one partition."""
+
+    def __init__(self, mailboxes: Mailboxes, store: TaskStore, inputs: Inputs, delays: DelayQueue) -> None:
+        self._mailboxes = mailboxes
+        self._store = store
+        self._inputs = inputs
+        self._delays = delays
+
+    def require(self, mailbox: Mailbox) -> None:
+        """Raise UNAVAILABLE until the index has all tasks of the mailbox. This needs the feature level TASK_LABELS."""
+        if not (mailbox.definition.has_task_index or mailbox.hints.is_indexing):
+            mailbox.hints.is_indexing = True
+            if mailbox.staged.tasks:  # they may have no labels either
+                mailbox.after_ack_commit(self._on_committed, mailbox, b"")
+            else:
+                self._step(mailbox, b"")
+        if not mailbox.definition.has_task_index:
+            raise error("UNAVAILABLE", reason="the broker is indexing the tasks that an earlier release has stored; retry")
+
+    def _step(self, mailbox: Mailbox, after: bytes) -> None:
+        mailbox.hints.is_indexing = False
+        if self._mailboxes.by_id.get(mailbox.id) is not mailbox or mailbox.is_removed:
+            return
+        ids = task_ids(mailbox, after=after, limit=_STEP_TASKS)
+        with mailbox.backend.commit.atomic():
+            for task_id in ids:
+                try:
+                    self._index(mailbox, task_id)
+                except StorageError as failure:
+                    self._mailboxes.report_damage(mailbox, failure)
+            if len(ids) == _STEP_TASKS:
+                mailbox.hints.is_indexing = True
+                mailbox.after_ack_commit(self._on_committed, mailbox, ids[-1])
+            else:
+                mailbox.define(replace(mailbox.definition, has_task_index=True))
+                self._mailboxes.stage_definition(mailbox)
+                mailbox.after_commit(ignore_result)  # searches wait for it
+
+    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, after: bytes) -> None:
+        if failure is None:
+            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._step, mailbox, after)
+        else:
+            mailbox.hints.is_indexing = False
+
+    def _index(self, mailbox: Mailbox, task_id: bytes) -> None:
+        task = self._store.find(mailbox, task_id)
+        if task is None or task.head.labels is not None:
+            return
+        if task.head.delayed_ms:
+            first_id, message = -task.head.delay_id, self._delays.read(mailbox, task.head.delay_id)
+        elif (first := self._inputs.find(mailbox, task, may_have_expired=True)) is not None:
+            first_id, message = first.msg_id, first.message
+        else:
+            return
+        given_id = id_in_header(task.head.opening, message.header)
+        add_labels(mailbox, task, idempotency_id=given_id, tags=message.tags, first_id=first_id)
+        if task.head.labels:
+            self._store.stage(mailbox, task, None)

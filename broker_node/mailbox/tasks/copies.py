@@ -1,0 +1,122 @@
+"""A *sweep* searches a mailbox for the messages of a deleted task, and for their copies. The reclaimer runs it in steps.
+
+STEP    mailbox, SWEEP, random number   CopySweep
+EXPIRY  its next step
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from broker_node.base.callbacks import ignore_result
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.labels import TAG_TIME_BYTES, freed_tag, tag_prefix
+from broker_node.mailbox.tasks.notes import DropCopies, Erase
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import TIERS, ExpiryKind, StepRow, step_key
+from broker_node.storage.records import seal, unseal
+from mq9.errors import NotFound, NotLoaded
+from mq9.limits import RECLAIM_PER_TICK, SCAN_ROW_BYTES
+from mq9.protocol.headers import value, values
+from mq9.protocol.message import StoredMessage
+
+OF_TASK_LINE: Final = b"mq9-of-task: %b\r\n"
+_ROWS_PER_REMOVAL: Final = 10
+
+
+class CopySweep(msgspec.Struct, array_like=True):
+    """Stored as a msgpack array: append fields with defaults."""
+
+    order: DropCopies
+    last_id: int  # of the mailbox at the beginning
+    tier: int = 0
+    after_id: int | None = None  # None: this tier has not begun
+    position: bytes = b""  # among the freed children
+
+
+_decode: Final = msgspec.msgpack.Decoder(CopySweep).decode
+
+
+def begin_sweep(mailbox: Mailbox, order: DropCopies, now_ms: int) -> None:
+    """Call this in an atomic block."""
+    if not mailbox.definition.stream:
+        _plan(mailbox, step_key(mailbox.id, StepRow.SWEEP, 0, secrets.randbits(63)), CopySweep(order, mailbox.last_id), now_ms)
+        mailbox.after_ack_commit(ignore_result)
+
+
+def _plan(mailbox: Mailbox, key: bytes, sweep: CopySweep, now_ms: int) -> None:
+    mailbox.backend.commit.batch.put(Table.STEP, key, seal(key, msgspec.msgpack.encode(sweep)))
+    mailbox.backend.put_expiry(now_ms + 1, ExpiryKind.SWEEP, key)
+
+
+def continue_sweep(writer: MessageWriter, mailbox: Mailbox, key: bytes, erase: Callable[[Mailbox, Erase], None]) -> int:
+    """Returns the work for the reclaimer, in rows."""
+    row = mailbox.backend.store.get(Table.STEP, key)
+    if row is None:
+        return 0
+    sweep, work = _decode(unseal(key, row)), 0
+    with mailbox.backend.commit.atomic():
+        try:
+            while sweep.tier < TIERS and work < RECLAIM_PER_TICK:
+                work += (
+                    _sweep_subtasks(mailbox, sweep, erase) if sweep.order.are_subtasks else _sweep_tier(writer, mailbox, sweep)
+                )
+        except NotLoaded as missing:
+            missing.load(ignore_result, mailbox.definition.account)
+        if sweep.tier < TIERS:
+            _plan(mailbox, key, sweep, writer.mailboxes.clock.wall_ms())
+        else:
+            mailbox.backend.commit.batch.delete(Table.STEP, key)
+    return work
+
+
+def _sweep_subtasks(mailbox: Mailbox, sweep: CopySweep, erase: Callable[[Mailbox, Erase], None]) -> int:
+    prefix = tag_prefix(mailbox, freed_tag(sweep.order.task))
+    keys = mailbox.backend.store.keys(Table.STEP, prefix + sweep.position + b"\0", prefix + b"\xff" * (TAG_TIME_BYTES + 1), 1)
+    if keys:
+        sweep.position = keys[0].removeprefix(prefix)
+        erase(mailbox, Erase(sweep.position[TAG_TIME_BYTES:]))
+    else:
+        sweep.tier = TIERS
+    return _ROWS_PER_REMOVAL
+
+
+def _sweep_tier(writer: MessageWriter, mailbox: Mailbox, sweep: CopySweep) -> int:
+    reader, order, work = writer.fetcher.reader, sweep.order, 0
+    if sweep.after_id is None:
+        sweep.after_id = reader.first_id_at(mailbox, order.since_ms) - 1 if mailbox.counts[sweep.tier] else 0
+    for msg_id, _, message, size in reader.tier(mailbox, sweep.tier, sweep.after_id):
+        if isinstance(message, NotLoaded):
+            raise message
+        if msg_id > sweep.last_id or (message is not None and 0 < order.until_ms < message.create_ms):
+            break
+        if message is not None and _belongs(message, order):
+            with suppress(NotFound):  # its removal is staged
+                writer.deleter.delete(mailbox, msg_id, ignore_result)
+            work += _ROWS_PER_REMOVAL
+        sweep.after_id = msg_id
+        work += 1 + size // SCAN_ROW_BYTES
+        if work >= RECLAIM_PER_TICK:
+            return work
+    sweep.tier, sweep.after_id = sweep.tier + 1, None
+    return work
+
+
+def _belongs(message: StoredMessage, order: DropCopies) -> bool:
+    """The copy of an event names its task in the payload. A copy from an earlier release names only its original."""
+    named = values(message.header, "mq9-task", "mq9-of-task", "mq9-dead-letter-task")
+    if b"mq9-task" in named:
+        return named[b"mq9-task"] == order.task
+    if named:
+        return order.task in named.values()
+    if not order.source or value(message.header, "mq9-to") != order.source:
+        return False
+    if original := value(message.header, "mq9-original-id"):
+        return original.isdigit() and int(original) in order.original_ids
+    return message.payload.startswith(b'{"mail_address":') and b',"task":"%b","generation":' % order.task in message.payload

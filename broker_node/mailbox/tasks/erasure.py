@@ -1,0 +1,136 @@
+"""Deletes a task with all that contains its data. Expiry and eviction, in contrast, remove only its own rows.
+
+    what                                  how
+    its messages                          in the commit that deletes the task
+    descendants, clean-up, earlier agent  the note Erase; such a task is canceled if it is open, and its clean-up runs first
+    its dead letter                       the note DropLetter
+    session copies, freed children        the note DropCopies (copies.py)
+
+`TaskHead.erase_after` makes the progress durable, so the reclaimer finishes what a request has begun.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from broker_node.base.callbacks import ignore_result
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.copies import begin_sweep
+from broker_node.mailbox.tasks.notes import DropCopies, DropLetter, Erase, Note
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
+from broker_node.mailbox.tasks.tree import read_nodes
+from broker_node.mailbox.writing.opened_tasks import remember_task
+from broker_node.mailbox.writing.transfers import Transfers
+from broker_node.mailbox.writing.writer import MessageWriter
+from mq9.errors import NotFound
+from mq9.limits import FETCH_BYTES_MAX, TASK_EVENTS_MAX
+from mq9.protocol.task_states import TaskState
+
+STEP_ROWS: Final = 100  # the work of one step, about
+_STEP_NODES: Final = 32
+_CLEANUP_POLL_MS: Final = 5000
+_SKEW_MS: Final = 60_000  # between the clocks of two brokers, and for a dead letter on its way
+_MARGIN_MS: Final = 1000  # between the times of a message and of its event
+
+
+class Erasure:
+    """For one partition."""
+
+    def __init__(self, writer: MessageWriter, store: TaskStore, transfers: Transfers) -> None:
+        self._writer = writer
+        self._clock = writer.mailboxes.clock
+        self._store = store
+        self._transfers = transfers
+
+    def on_note(self, mailbox: Mailbox, note: Erase) -> None:
+        """It changes no state, because the task may be in the middle of a change."""
+        task = self._store.find(mailbox, note.task)
+        if task is not None:
+            task.head.is_released = True
+            self._plan(mailbox, task, 1)
+        elif note.until_ms:  # it has expired before its messages
+            sweep = DropCopies(note.task, since_ms=note.since_ms - _MARGIN_MS, until_ms=note.until_ms + _MARGIN_MS)
+            begin_sweep(mailbox, sweep, self._clock.wall_ms())
+
+    def step(self, mailbox: Mailbox, task: Task) -> bool:
+        """Begin or continue. Returns whether another step can follow at once."""
+        head = task.head
+        with mailbox.backend.commit.atomic():
+            if not head.has_ended:
+                self._store.stage(mailbox, task, TaskEvent(TaskState.CANCELED, reason="its parent was deleted"))
+            if self._store.has_open_cleanup(mailbox, task):
+                self._plan(mailbox, task, _CLEANUP_POLL_MS)
+            elif not self._store.has_durable_events(mailbox, task):
+                self._plan(mailbox, task, 1)
+            elif self._tell_descendants(mailbox, task):
+                self._plan(mailbox, task, 1)
+                return True
+            else:
+                self._delete(mailbox, task)
+        return False
+
+    def _plan(self, mailbox: Mailbox, task: Task, pause_ms: int) -> None:
+        task.head.erase_after = task.head.erase_after or 0
+        task.head.check_ms = self._clock.wall_ms() + pause_ms
+        self._store.stage(mailbox, task, None)
+
+    def _tell_descendants(self, mailbox: Mailbox, task: Task) -> bool:
+        """Returns whether there were more. Only the root asks for a sweep, which each ancestor would repeat."""
+        head = task.head
+        nodes = read_nodes(mailbox, task.id, head.erase_after or 0, _STEP_NODES) if head.family is not None else []
+        for node in nodes:
+            note = Erase(node.task) if head.is_released else Erase(node.task, node.created_ms, node.updated_ms)
+            self._send(mailbox, node.address, note)
+            head.erase_after = node.id
+        return bool(nodes)
+
+    def _delete(self, mailbox: Mailbox, task: Task) -> None:
+        head = task.head
+        copies = DropCopies(task.id, since_ms=head.created_ms - _SKEW_MS)
+        msg_ids = self._delete_messages(mailbox, task, copies)
+        head.erase_after = head.erase_after or 0
+        self._store.delete(mailbox, task, ignore_result)
+        for cleanup in filter(None, (head.cleanup, *head.earlier_cleanups)):
+            self.on_note(mailbox, Erase(cleanup))
+        self._drop_letters(mailbox, task, copies)
+        for address in head.family.freed_in if head.family is not None else ():
+            self._send(mailbox, address, DropCopies(task.id, are_subtasks=True))
+        if head.moved_to and not head.is_released:
+            return  # only its reference to the next agent is deleted
+        if head.opening.moved_from:
+            self._send(mailbox, head.opening.moved_from, Erase(task.id))
+        if head.opening.session:
+            note = DropCopies(task.id, since_ms=copies.since_ms, source=mailbox.address, original_ids=msg_ids)
+            self._send(mailbox, head.opening.session, note)
+
+    def _delete_messages(self, mailbox: Mailbox, task: Task, copies: DropCopies) -> tuple[int, ...]:
+        """Returns their ids."""
+        head, writer = task.head, self._writer
+        events = self._store.read_events(mailbox, task.id, 0, head.generation, TASK_EVENTS_MAX, FETCH_BYTES_MAX)
+        if len(events) < head.generation - head.opening.generation:
+            begin_sweep(mailbox, copies, self._clock.wall_ms())
+        places = {(event.tier, event.msg_id) for _, event in events if event.msg_id}
+        places.update(filter(None, (head.first, head.input, *head.messages)))
+        for tier, msg_id in places:
+            if (message := writer.fetcher.reader.read(mailbox, tier, msg_id, 0)) is not None:
+                remember_task(writer.mailboxes, mailbox, msg_id, message.header, message.create_ms)
+                with suppress(NotFound):  # it has expired, or its removal is staged
+                    writer.deleter.delete(mailbox, msg_id, ignore_result)
+        return tuple(msg_id for _, msg_id in places)
+
+    def _drop_letters(self, mailbox: Mailbox, task: Task, copies: DropCopies) -> None:
+        """A task knows neither a letter that is on its way, nor those of other consumer groups."""
+        head, address = task.head, mailbox.definition.dead_letter.encode()
+        if head.letter is not None:
+            self._send(mailbox, head.letter.address, DropLetter(task.id, head.letter))
+        if not mailbox.groups_loaded:
+            self._writer.fetcher.groups.load(mailbox)
+        has_just_failed = head.state is TaskState.FAILED and self._clock.wall_ms() < head.updated_ms + _SKEW_MS
+        if address and (len(mailbox.groups) > 1 or (has_just_failed and head.letter is None)):
+            self._send(mailbox, address, copies)
+
+    def _send(self, mailbox: Mailbox, address: bytes, note: Note) -> None:
+        outbox = self._transfers.outbox
+        if outbox is None or not outbox.is_remote(address):
+            self._transfers.send_note(mailbox.backend, mailbox.address, address, note)

@@ -1,0 +1,213 @@
+"""The index of tasks by their *labels*: the msg_id that their caller has chosen, and their tags. Decision 0146 has the reasons.
+
+    STEP    mailbox, IDENTITY, msg_id, user          Identity of the latest task with this id
+            mailbox, IDENTITY, msg_id, user, task    the same for an earlier one
+            mailbox, TAG, tag, inverse time, task    empty
+    EXPIRY  the end of the deduplication window of a deleted task
+
+Keys contain only digests of labels and users. The functions that change rows need an atomic block.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import Mailbox, TaskOpening
+from broker_node.mailbox.tasks.task_store import Labels, Task, TaskHead, TaskStore
+from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import ExpiryKind, StepRow, owner_of_ids, pack_u64, without_owner
+from broker_node.storage.records import seal, unseal
+from mq9.errors import error
+from mq9.limits import TASK_DEDUP_WINDOW_S
+from mq9.protocol.headers import value
+
+TAG_TIME_BYTES: Final = 8
+_USER_BYTES: Final = len(owner_of_ids(""))
+_ROW_BYTES: Final = 64  # of each label, about
+_WINDOW_MS: Final = TASK_DEDUP_WINDOW_S * 1000
+_STEP, _IDENTITY, _TAG = Table.STEP, bytes((StepRow.IDENTITY,)), bytes((StepRow.TAG,))
+_is_generated: Final = re.compile(rb"[12][0-9a-f]{22}0[0-9a-f]{7}").fullmatch  # a time, a random number and a counter
+
+
+class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Stored as a msgpack array: append fields with defaults."""
+
+    task: bytes
+    first_id: int  # of its first message, or its negative delay id
+    until_ms: int = 0  # the task is deleted, and has the id until this time
+
+
+_decode: Final = msgspec.msgpack.Decoder(Identity).decode
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def is_chosen(idempotency_id: bytes) -> bool:
+    """Whether an application has chosen this id, and not its client library."""
+    return bool(idempotency_id) and not _is_generated(without_owner(idempotency_id))
+
+
+def id_in_header(opening: TaskOpening, header: bytes) -> bytes:
+    """The idempotency id of a stored first message, with its owner."""
+    msg_id, author = value(header, "mq9-msg-id"), opening.author
+    return owner_of_ids(author.name) + msg_id if msg_id and author is not None else msg_id
+
+
+# --- Keys -------------------------------------------------------------------------------------------------------------
+
+
+def identity_prefix(mailbox: Mailbox, msg_id: bytes) -> bytes:
+    """What the rows of all users with this id begin with."""
+    return pack_u64(mailbox.id) + _IDENTITY + blake2b(msg_id, digest_size=16).digest()
+
+
+def tag_prefix(mailbox: Mailbox, tag: bytes) -> bytes:
+    """What the rows of a tag begin with. The newest task is first."""
+    return pack_u64(mailbox.id) + _TAG + blake2b(tag, digest_size=16).digest()
+
+
+def freed_tag(parent: bytes) -> bytes:
+    """The tag of the children that a snapshot of their parent has replaced. No tag of a client contains a comma."""
+    return b"," + parent
+
+
+def _identity_key(mailbox: Mailbox, idempotency_id: bytes) -> bytes:
+    msg_id = without_owner(idempotency_id)
+    return identity_prefix(mailbox, msg_id) + idempotency_id.removesuffix(msg_id).ljust(_USER_BYTES, b"\0")
+
+
+def _tag_keys(mailbox: Mailbox, task: Task, labels: Labels) -> list[bytes]:
+    end = pack_u64((1 << 64) - 1 - task.head.created_ms) + task.id
+    tags = [*labels.tag_list, freed_tag(labels.freed_by)] if labels.freed_by else labels.tag_list
+    return [tag_prefix(mailbox, tag) + end for tag in tags]
+
+
+# --- Reading ----------------------------------------------------------------------------------------------------------
+
+
+def read_identity(mailbox: Mailbox, key: bytes) -> Identity | None:
+    """The latest value of a row."""
+    row = read_row(mailbox, _STEP, key)
+    return None if row is None else _decode(unseal(key, row))
+
+
+def identity_of(mailbox: Mailbox, idempotency_id: bytes) -> Identity | None:
+    """The latest task of one user with this id."""
+    return read_identity(mailbox, _identity_key(mailbox, idempotency_id)) if idempotency_id else None
+
+
+def holder_of(mailbox: Mailbox, idempotency_id: bytes, now_ms: int) -> Identity | None:
+    """`identity_of`, if a new task with this id would be a duplicate."""
+    found = identity_of(mailbox, idempotency_id)
+    if found is None:
+        return None
+    head = _head_of(mailbox, found)
+    if head is None:
+        return found if found.until_ms > now_ms else None
+    may_be_open = not head.has_ended or head.moved_to
+    return found if may_be_open or head.updated_ms + _WINDOW_MS > now_ms else None
+
+
+def tasks_of_all_users(mailbox: Mailbox, msg_id: bytes, limit: int) -> list[bytes]:
+    """The latest task of each user with this id, among so many rows."""
+    prefix = identity_prefix(mailbox, msg_id)
+    keys = mailbox.backend.store.keys(_STEP, prefix, prefix + b"\xff", limit)
+    staged = [key for table, key in mailbox.staged.rows if table is _STEP and key.startswith(prefix)]
+    found = [read_identity(mailbox, key) for key in {key[: len(prefix) + _USER_BYTES] for key in (*keys, *staged)}]
+    return [each.task for each in found if each is not None and not each.until_ms]
+
+
+def _head_of(mailbox: Mailbox, identity: Identity | None) -> TaskHead | None:
+    if identity is None or identity.until_ms:
+        return None
+    staged = mailbox.staged.tasks.get(identity.task)
+    return TaskStore.read_head(mailbox, identity.task) if staged is None else staged.head
+
+
+# --- Changing ---------------------------------------------------------------------------------------------------------
+
+
+def add_labels(mailbox: Mailbox, task: Task, *, idempotency_id: bytes, tags: bytes, first_id: int) -> None:
+    """Index a task without labels. The caller then stages it."""
+    head = task.head
+    has_identity = is_chosen(idempotency_id) and not (head.task_group or head.cleanup_of)
+    if not (has_identity or tags):
+        return
+    labels = head.labels = Labels(idempotency_id if has_identity else b"", tags)
+    keys = _tag_keys(mailbox, task, labels) if tags else []
+    for key in keys:
+        mailbox.backend.commit.batch.put(_STEP, key, seal(key, b""))
+    if has_identity:
+        _claim(mailbox, _identity_key(mailbox, idempotency_id), Identity(task.id, first_id), head)
+    size = len(labels.idempotency_id) + len(tags) + _ROW_BYTES * (len(keys) + has_identity)
+    head.extra_size += size
+    mailbox.resize(size)
+
+
+def label_as_freed(mailbox: Mailbox, task: Task) -> None:
+    """Let the deletion of its parent find a subtask without a node. The caller then stages it."""
+    head = task.head
+    head.labels = msgspec.structs.replace(head.labels or Labels(), freed_by=head.opening.ancestors[-1][1])
+    key = _tag_keys(mailbox, task, head.labels)[-1]
+    mailbox.backend.commit.batch.put(_STEP, key, seal(key, b""))
+
+
+def _claim(mailbox: Mailbox, key: bytes, new: Identity, head: TaskHead) -> None:
+    """Of two tasks with one id, the open or else the newer one is the latest."""
+    old = read_identity(mailbox, key)
+    other = _head_of(mailbox, old)
+    if old is not None and other is not None:
+        if (not other.has_ended, other.created_ms) > (not head.has_ended, head.created_ms):
+            old, new = new, old
+        _put(mailbox, key + old.task, old)
+    _put(mailbox, key, new)
+
+
+def _put(mailbox: Mailbox, key: bytes, identity: Identity | None) -> None:
+    stage_rows(mailbox, {(_STEP, key): None if identity is None else seal(key, _encode(identity))})
+
+
+def check_rerun(mailbox: Mailbox, task: Task) -> None:
+    """Raise INVALID_REQUEST if a retry would open a second task with the same id."""
+    labels = task.head.labels
+    latest = _head_of(mailbox, identity_of(mailbox, labels.idempotency_id)) if labels is not None else None
+    if latest is not None and not latest.has_ended:
+        raise error("INVALID_REQUEST", reason="another task with the same msg_id is open")
+
+
+def on_rerun(mailbox: Mailbox, task: Task) -> None:
+    """An earlier task that is open again becomes the latest one."""
+    if task.head.labels is None:
+        return
+    key = _identity_key(mailbox, task.head.labels.idempotency_id)
+    if (earlier := read_identity(mailbox, key + task.id)) is not None:
+        _put(mailbox, key + task.id, None)
+        _claim(mailbox, key, earlier, task.head)
+
+
+def remove_labels(mailbox: Mailbox, task: Task, labels: Labels, now_ms: int) -> None:
+    """The task is deleted."""
+    for key in _tag_keys(mailbox, task, labels):
+        mailbox.backend.commit.batch.delete(_STEP, key)
+    if not labels.idempotency_id:
+        return
+    key, until_ms = _identity_key(mailbox, labels.idempotency_id), task.head.updated_ms + _WINDOW_MS
+    latest = read_identity(mailbox, key)
+    if latest is None or latest.task != task.id:
+        _put(mailbox, key + task.id, None)
+    elif until_ms <= now_ms:
+        _put(mailbox, key, None)
+    else:
+        _put(mailbox, key, Identity(task.id, latest.first_id, until_ms))
+        mailbox.backend.put_expiry(until_ms, ExpiryKind.IDENTITY, key)
+
+
+def expire_identity(mailbox: Mailbox, key: bytes, now_ms: int) -> None:
+    """Delete a row, unless a new task has it."""
+    found = read_identity(mailbox, key)
+    if found is not None and 0 < found.until_ms <= now_ms:
+        _put(mailbox, key, None)

@@ -1,0 +1,135 @@
+"""Finds tasks by the ids and tags of their callers, counts them, and changes many at once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Any, Final, Literal, Unpack
+
+import msgspec
+
+from mq9.client.data.sealing import new_id
+from mq9.client.data.wire import TaskFilters, TaskSelection, check_options
+from mq9.client.requests.commands import CommandClient
+from mq9.client.tasks.status import TaskPage, task_status
+from mq9.client.tasks.task import Task, submitted_task
+from mq9.errors import error
+from mq9.protocol.address import public_address
+from mq9.protocol.task_names import quote_msg_id
+
+_NEWER_FILTERS: Final = ("msg_id", "tags", "waiting", "error", "error_group")  # a broker before release 0.7 ignores them
+
+BulkAction = Literal["retry", "cancel", "resume", "delete"]
+
+
+class ErrorGroup(msgspec.Struct, frozen=True):
+    """Failed tasks whose reasons differ only in numbers and ids. `group` is a value for the filter `error_group`."""
+
+    group: str
+    count: int
+
+
+class TaskCount(msgspec.Struct, frozen=True):
+    """How many tasks match a filter. `errors` has the largest groups first."""
+
+    total: int
+    states: dict[str, int] = {}
+    errors: tuple[ErrorGroup, ...] = ()
+
+
+class BulkFailure(msgspec.Struct, frozen=True):
+    """Why a bulk operation has not changed a task. `task` is an id for `Client.task`."""
+
+    task: str
+    code: str
+    error: str
+
+
+class BulkResult(msgspec.Struct, frozen=True):
+    """`total` tasks matched at the start. `failures` explains the first of those that have `failed`."""
+
+    total: int
+    done: int = 0
+    failed: int = 0
+    failures: tuple[BulkFailure, ...] = ()
+
+
+class SearchCommands(CommandClient):
+    """A base of `Client`."""
+
+    async def find_task(
+        self, mail_address: str, msg_id: str, *, seal_for: str | None = None, timeout_s: float | None = None
+    ) -> Task:
+        """The latest task with this `msg_id`: `task = await client.find_task("shop", "order-4007")`. Raises NotFound.
+
+        With access control, it finds the tasks of this user, and for a reader of the mailbox also those of others.
+        """
+        if not msg_id:
+            raise error("INVALID_REQUEST", reason="msg_id is empty")
+        reply = await self.command("TASK.GET", mail_address, quote_msg_id(msg_id), fields={"limit": 0}, timeout_s=timeout_s)
+        return submitted_task(self, self.channel.destination(mail_address), reply["task"], seal_for, new_id(msg_id))
+
+    async def task_list(self, mail_address: str, *, timeout_s: float | None = None, **filters: Unpack[TaskFilters]) -> TaskPage:
+        """The tasks of a mailbox, the latest change first, without their results. A page can be empty before the last one."""
+        check_options(filters, TaskFilters)
+        fields = _given(filters)
+        reply = await self.command("TASK.LIST", mail_address, fields={**fields, "why": True}, timeout_s=timeout_s)
+        if not reply.get("filtered") and (ignored := [name for name in _NEWER_FILTERS if name in fields]):
+            raise error("UNKNOWN_COMMAND", subject=f"TASK.LIST with {', '.join(ignored)}; upgrade the broker")
+        tasks = (task_status(self._task_id(mail_address, each["task"]), each) for each in reply["tasks"])
+        return TaskPage(tuple(tasks), reply.get("next"))
+
+    async def task_count(
+        self, mail_address: str, *, timeout_s: float | None = None, **filters: Unpack[TaskSelection]
+    ) -> TaskCount:
+        """How many tasks match, by state and by error. `timeout_s` is the deadline of each request."""
+        check_options(filters, TaskSelection)
+        replies = [each async for each in self._replies("TASK.COUNT", mail_address, {"filter": _given(filters)}, timeout_s)]
+        return msgspec.convert(replies[-1], TaskCount)
+
+    async def task_bulk(  # noqa: PLR0913  # the options are keywords
+        self,
+        mail_address: str,
+        action: BulkAction,
+        *,
+        dry_run: bool = False,
+        rate: float | None = None,
+        from_step: str | None = None,
+        reason: str | None = None,
+        on_progress: Callable[[BulkResult], object] | None = None,
+        timeout_s: float | None = None,
+        **filters: Unpack[TaskSelection],
+    ) -> BulkResult:
+        """Retry, cancel, resume or delete all tasks that match: `await client.task_bulk("shop", "retry", error="timeout")`
+
+        `rate` is in tasks per second, and a `dry_run` only counts. If the call is interrupted, the same call does the rest.
+        `timeout_s` is the deadline of each request.
+        """
+        check_options(filters, TaskSelection)
+        options = {"dry_run": dry_run or None, "rate": rate, "from_step": from_step, "reason": reason}
+        fields, result = {"action": action, "filter": _given(filters), **options}, BulkResult(0)
+        async for reply in self._replies("TASK.BULK", mail_address, fields, timeout_s):
+            for each in reply.get("failures", ()):
+                each["task"] = self._task_id(mail_address, each["task"])
+            result = msgspec.convert(reply, BulkResult)
+            if on_progress is not None:
+                on_progress(result)
+        return result
+
+    async def _replies(
+        self, command: str, address: str, fields: Mapping[str, object], timeout_s: float | None
+    ) -> AsyncIterator[dict[str, Any]]:
+        after = None
+        while True:
+            reply = await self.command(command, address, fields={**fields, "after": after}, timeout_s=timeout_s)
+            yield reply
+            if not (after := reply.get("next")):
+                return
+            await asyncio.sleep(reply.get("pause_ms", 0) / 1000)
+
+    def _task_id(self, address: str, task: str) -> str:
+        return f"{public_address(self.channel.complete_address(address))}/{task}"
+
+
+def _given(filters: Mapping[str, object]) -> dict[str, object]:
+    return {name: value for name, value in filters.items() if value is not None}
