@@ -81,6 +81,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
 8. EVICTED_TASKS: a finished task can lose its steps and its result. Brokers of level 7 would repeat the steps in a retry.
    RESUMED_TASKS: a task of a task group can end twice, and a subtask has its round. Brokers of level 7 would miscount the group.
    JOURNALS: a task has a journal format, a pause and freed steps. Brokers of level 7 would give it to any worker.
+   CONVERSATIONS: history entries, queues of turns and claims of model calls. Brokers of level 7 would accept forged entries.
    TENANT_ADDRESSES: the default address of an agent in a tenant has the hash of its short name. Level 7 hashes the full one.
    AGENT_INSTANCES: an agent has a row for each of several instances. Brokers of level 7 would leave them behind.
    ROUTING: pins and tasks record the agent for a capability. Brokers of level 7 know neither the rows nor the requests.
@@ -165,6 +166,7 @@ CONNECTION_MOVES: Final = 7
 EVICTED_TASKS: Final = 8
 RESUMED_TASKS: Final = 8
 JOURNALS: Final = 8
+CONVERSATIONS: Final = 8
 TENANT_ADDRESSES: Final = 8
 AGENT_INSTANCES: Final = 8
 ROUTING: Final = 8

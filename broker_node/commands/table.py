@@ -50,6 +50,7 @@ from broker_node.commands.handlers import (
     task_find,
     task_flows,
     task_get,
+    task_history,
     task_list,
     task_move,
     task_resume,
@@ -61,6 +62,7 @@ from broker_node.commands.handlers import (
     task_submit,
     task_tree,
     task_update,
+    task_usage,
     taskgroup_cancel,
     taskgroup_create,
     taskgroup_get,
@@ -105,6 +107,8 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"TASK", b"CANCEL"): Command(task_cancel.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
     (b"TASK", b"UPDATE"): Command(task_update.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.WITH_ID, has_sends=True),
     (b"TASK", b"EMIT"): Command(task_emit.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS),
+    (b"TASK", b"HISTORY"): Command(task_history.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.WITH_ID),
+    (b"TASK", b"USAGE"): Command(task_usage.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS),
     (b"TASK", b"STREAM"): Command(
         task_stream.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True, is_long_poll=True
     ),

@@ -19,6 +19,7 @@ from broker_node.base.scans import Scan
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.archive.uploader import Uploader
 from broker_node.mailbox.context.context import Contexts
+from broker_node.mailbox.context.entries import Entries
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox, StorageBackend, Transfer
@@ -34,6 +35,7 @@ from broker_node.mailbox.reports.listing import Page
 from broker_node.mailbox.reports.waiting import Obstacle
 from broker_node.mailbox.routing.pins import Pins
 from broker_node.mailbox.tasks.answers import Answers
+from broker_node.mailbox.tasks.claims import Claims
 from broker_node.mailbox.tasks.eviction import Eviction
 from broker_node.mailbox.tasks.pressure import Pressure
 from broker_node.mailbox.tasks.tasks import Tasks
@@ -152,6 +154,8 @@ class Partition:
         self.pins = Pins(self.mailboxes)
         self.tasks = Tasks(self.writer, self.transfers, self.pins, fit=host.fit)
         self.contexts = Contexts(self.writer, self.transfers, host)
+        self.entries = Entries(self.writer, self.transfers, self.contexts)
+        self.claims = Claims(self.mailboxes, self.tasks.store, self.transfers)
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
         self.answers = Answers(self.mailboxes, self.tasks, self.sends)
         self.dead_letters = DeadLetters(self.ack_processor, self.deleter, self.transfers, self.tasks)

@@ -141,6 +141,7 @@ class StepRow(IntEnum):
     TAG = 13
     SWEEP = 14  # see mailbox/tasks/copies.py
     HELD = 15  # see mailbox/reading/held_places.py
+    OPEN_TURNS = 20  # see mailbox/tasks/turn_queue.py
 
 
 class Direction(IntEnum):

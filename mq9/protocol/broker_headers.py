@@ -14,6 +14,8 @@ NAMES: Final = (
     "from", "to", "original-id", "copied-from", "republished-by", "dead-letter-[!-9;-~]*", "scheduled", "context",
     # A task continues after a wait, or is the clean-up of another one.
     "continued", "cleanup",
+    # An entry in the conversation of an agent.
+    "history",
     # One delivery.
     "attempt", "create-time", "deliveries", "expires-at", "reply", "fence", "rate-limit", "count", "ack-wait", "pull", "reason",
     # An option that must not apply again if the recipient passes the message on.

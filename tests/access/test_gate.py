@@ -56,6 +56,8 @@ GRANTS: Final = {
     "TASK.STEPS": "send or receive ADDRESS",
     "TASK.TOKEN": "send ADDRESS",
     "TASK.SIGNAL": "send ADDRESS",
+    "TASK.HISTORY": "receive ADDRESS",
+    "TASK.USAGE": "receive ADDRESS",
     "TASK.SIGNALS": "send or receive ADDRESS",
     "TASK.RETRY": "send ADDRESS",
     "TASK.RESUME": "send ADDRESS",

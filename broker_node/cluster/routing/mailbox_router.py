@@ -35,11 +35,11 @@ from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.names import LOOK_UP, uses_of
 from broker_node.commands.request import Request, Scope
 from broker_node.commands.routing.in_flight import InFlight
-from broker_node.mailbox.context import context
+from broker_node.mailbox.context import context, entries
 from broker_node.mailbox.reports.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
 from broker_node.mailbox.routing.load import READ_LOAD, on_load_query
 from broker_node.mailbox.routing.pins import PIN
-from broker_node.mailbox.tasks import answers
+from broker_node.mailbox.tasks import answers, claims
 from broker_node.mailbox.writing import transfers
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
@@ -103,6 +103,8 @@ class MailboxRouter:
             transfers.CHECK: lambda slot, body, done: self.partition(slot).transfers.on_check(body, done),
             transfers.STORE: lambda slot, body, done: self.partition(slot).transfers.on_store(body, done),
             context.SELECT: lambda slot, body, done: self.partition(slot).contexts.on_request(body, done),
+            entries.READ_HISTORY: lambda slot, body, done: self.partition(slot).entries.on_request(body, done),
+            claims.CLAIM: lambda slot, body, done: self.partition(slot).claims.on_request(body, done),
             READ_FLOWS: lambda _, __, done: done(None, msgspec.msgpack.encode(broker.flows.report(broker.clock.wall_ms()))),
             LOOK_UP: self._on_look_up,
             answers.ANSWER: lambda slot, body, done: self.partition(slot).answers.on_request(body, done),

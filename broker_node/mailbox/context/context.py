@@ -124,11 +124,15 @@ class Contexts:
         slot = self._transfers.other_slot(source, options.session)
         if slot is None:
             self._begin(request, done)
-            return
+        else:
+            self.request_after_copies(source, slot, SELECT, msgspec.msgpack.encode(request), done)
+
+    def request_after_copies(self, source: Mailbox, slot: int, subject: bytes, body: bytes, done: ReplyDone) -> None:
+        """Send a request to the slot of a session, when it has all that `source` has sent to it."""
 
         def on_arrived(failure: Mq9Error | None) -> None:
             if failure is None:
-                self._owner.request_slot(slot, SELECT, msgspec.msgpack.encode(request), done)
+                self._owner.request_slot(slot, subject, body, done)
             else:
                 done(failure, b"")
 
@@ -151,7 +155,11 @@ class Contexts:
         request = msgspec.structs.replace(request, account=account)
         is_ranked_by_meaning = self._has_model and request.text
         scan = partial(self._embed_new, request, done) if is_ranked_by_meaning else partial(self._reply, request, None, done)
-        if session.staged_ops:  # earlier messages are not visible yet
+        self.scan_when_visible(session, account, scan, done)
+
+    def scan_when_visible(self, session: Mailbox, account: str, scan: Callable[[Mailbox], Scan], done: ReplyDone) -> None:
+        """Run a scan that sees the messages that are staged now. `done` gets its errors."""
+        if session.staged_ops:
             session.backend.commit.then(lambda _: self._run(session, account, scan, done))
         else:
             self._run(session, account, scan, done)
@@ -299,7 +307,7 @@ class Contexts:
 
     def _read(self, session: Mailbox, entry: Entry) -> Steps[Excerpt | None]:
         """The message of an entry, if it exists and has a text. Sets the time at which the entry expires."""
-        message = yield from self._load(session, entry)
+        message = yield from self.load(session, entry)
         text = text_of(message.header, message.payload) if message is not None else ""
         yield _TEXT_ROWS + (len(message.payload) // SCAN_ROW_BYTES if message is not None else 0)
         if message is None or not text:
@@ -309,7 +317,7 @@ class Contexts:
             entry.msg_id, shown_ms(self._clock, message.create_ms), recipient_of(message.header, session.address), text
         )
 
-    def _load(self, session: Mailbox, entry: Entry) -> Steps[StoredMessage | None]:
+    def load(self, session: Mailbox, entry: Entry) -> Steps[StoredMessage | None]:
         """An archived message may need a download."""
         while True:
             try:

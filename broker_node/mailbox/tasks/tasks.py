@@ -68,6 +68,7 @@ from broker_node.mailbox.tasks.task_options import inherit, options_in
 from broker_node.mailbox.tasks.task_store import OWN_NODE, Attempt, Task, TaskEvent, TaskHead, TaskStore, keep_ms, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.mailbox.tasks.tree import Node
+from broker_node.mailbox.tasks.turn_queue import TurnQueues
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.tasks.versions import Versions
 from broker_node.mailbox.tasks.waits import Waits, as_continued, is_continuation
@@ -101,6 +102,7 @@ class Tasks:
         self._steps = Steps(writer, self.inputs)
         self._waits = Waits(writer, self.store, self.inputs, self.subtasks)
         self.signals = Signals(self.store, self._waits)
+        self.turns = TurnQueues(self.store, self.signals, writer.mailboxes.clock)
         self.reruns = Reruns(writer, self.store, transfers)
         self.versions = Versions(writer.fetcher, self.store)
         self.sessions = SessionCopies(writer.mailboxes, transfers)
@@ -171,6 +173,8 @@ class Tasks:
             self._writer.mailboxes.events.pressure.on_finished(mailbox)
         if task.head.opening.session:
             self.sessions.copy_event(mailbox, task, event, result)
+            if event.state in ENDED:
+                self.turns.on_ended(mailbox, task)
 
     def _keep_input(self, mailbox: Mailbox, task: Task) -> None:
         """Other inputs stay until their mailbox needs the room. With a copy, a cancellation would make the mailbox fuller."""

@@ -46,10 +46,20 @@ from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDo
 from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import Link, message_link_key
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
-from mq9.features import TASK_LABELS
+from mq9.features import CONVERSATIONS, TASK_LABELS
 from mq9.protocol.address import new_secret
 from mq9.protocol.broker_headers import SCHEDULE_LINES
-from mq9.protocol.headers import context_in, header_dict, task_in, with_context, with_lines, with_task, without, without_lines
+from mq9.protocol.headers import (
+    context_in,
+    header_dict,
+    is_sealed,
+    task_in,
+    with_context,
+    with_lines,
+    with_task,
+    without,
+    without_lines,
+)
 from mq9.protocol.options import NEW_TASK, SendOptions, Trait, has_only_trait
 from mq9.protocol.priority import NORMAL
 from mq9.protocol.task_states import TaskState
@@ -307,6 +317,14 @@ class Sends:
                 self._mailboxes.counters.signals += 1
             if send.refusal:
                 fields.update(state=TaskState.REJECTED, reason=send.refusal)
+            self._queue_turn(send, task_id)
+
+    def _queue_turn(self, send: _Send, task_id: bytes) -> None:
+        if not send.message.options.session or send.message.options.delay_ms:
+            return
+        has_seal = is_sealed(send.message.header)
+        if (send.context or has_seal) and self._mailboxes.owner.feature_level >= CONVERSATIONS:
+            self._tasks.turns.add(send.mailbox, self._tasks.get(send.mailbox, task_id), is_sealed=has_seal)
 
     def _stage_message(self, send: _Send, message: NewMessage, task: Task | None, on_stored: SendDone) -> int:
         """`task`: the open one that gets the message. Returns the msg_id for `Tasks.open`; 0 if nothing is stored."""

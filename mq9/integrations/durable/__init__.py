@@ -1,8 +1,13 @@
 """What the adapters of all agent frameworks share. It imports no framework. docs/decisions/0126 has the reasons.
 
 agent_run.py       model calls and tool calls as steps, approvals as questions, other agents as subtasks
-budget.py          ends a task that calls models too often
-conversation.py    the history of the earlier tasks of a conversation
-failures.py        which errors end a task at once
+budget.py          the limits for model calls, and their headers
+meter.py           counts model calls, and ends a task that has used its budget
+conversation.py    reads the earlier turns from the session, and appends the own one
+turns.py           the format of these entries
+checkpointed.py    conversations of release 0.6
+transcript.py      for the owner of a session: read, trim, summarize and delete
+context_log.py     what tools write into the context of an agent
+failures.py        which errors end a task at once, and when the next attempt begins
 spans.py           OpenTelemetry
 """

@@ -11,30 +11,41 @@ import json
 import secrets
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from itertools import count
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, Literal, NamedTuple, TypedDict
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from mq9 import Capability, NotFound, RunningTask, TaskFailed, Usage, current_task
 from mq9.adapters import KeyedSteps, WaitInsideStep, encode_json, public_address, recipient_name, selection_of
 from mq9.errors import error
+from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.budget import Budget
-from mq9.integrations.durable.conversation import Earlier, read_earlier, store_history
-from mq9.integrations.durable.failures import Failures
+from mq9.integrations.durable.checkpointed import Earlier
+from mq9.integrations.durable.context_log import ContextLog
+from mq9.integrations.durable.conversation import Conversation, Upgrade
+from mq9.integrations.durable.failures import Failures, retry_after_s
+from mq9.integrations.durable.meter import Meter
 from mq9.integrations.durable.spans import gen_ai_span
 from mq9.integrations.tools import shown
 
 REFUSAL: Final = "The user has refused this call."  # for the model
-_ARGUMENT_CHARS_MAX: Final = 10_000  # with these, a question fits into an event
+_QUESTION_BYTES_MAX: Final = 44_000  # so much fits into an event, also with a seal
+_CUT_CHARS: Final = (16_000, 4000, 1000)  # for the texts in a larger question
 _PART_CHARS_MAX: Final = 4000  # with these, a part is below its limit, also as sealed JSON
+_CHANGES: Final = "$context"  # in the value of a step that has changed the context
 _NAME_CHARS_MAX: Final = 60  # of a tool in the name of a row
 
 _current: Final[ContextVar[AgentRun | None]] = ContextVar("agent_run", default=None)
 _scope: Final[ContextVar[str]] = ContextVar("scope", default="")
+_billed: Final[ContextVar[list[Usage]]] = ContextVar("billed")  # by the running model call; the last one counts
+_meters: Final[WeakValueDictionary[int, Meter]] = WeakValueDictionary()  # by the id of the RunningTask, which each keeps alive
+
+ItemsIn = Callable[[Any], list[Any]]  # what the conversation gets for the value of a step
 
 
 class AgentOptions(TypedDict, total=False):
@@ -42,12 +53,17 @@ class AgentOptions(TypedDict, total=False):
 
     `budget` limits the task. `tools_with_steps` names the tools that use `mq9.current_task()` to ask, wait or call: they are no
     steps themselves. Without `stream`, models return whole responses. `name` is that of the first step.
+    `if_busy` is what a message does that arrives during a turn. With `conversation=False`, the agent ignores the session.
+    `hold_text` keeps text from the live output until guardrails have passed; by default, if the adapter finds any.
     """
 
     budget: Budget
     tools_with_steps: Collection[str]
     stream: bool
     name: str
+    if_busy: Literal["wait", "interrupt", "refuse"]
+    conversation: bool
+    hold_text: bool
 
 
 class Framework(NamedTuple):
@@ -56,6 +72,7 @@ class Framework(NamedTuple):
     name: str
     final: tuple[type[Exception], ...]
     skips_steps: bool = False
+    upgrade: Upgrade = lambda history: (history, None) if isinstance(history, list) else ([], history)
 
 
 class ModelName(NamedTuple):
@@ -81,14 +98,28 @@ class ToolCall(NamedTuple):
     id: str
     arguments: str
 
-    @property
-    def shown_arguments(self) -> Any:
-        """For a person who decides about the call."""
-        text = shown(self.arguments, _ARGUMENT_CHARS_MAX)
+    def question(self, verb: str) -> dict[str, Any]:
+        """For a person who decides about the call. Raises TaskFailed.
+
+        If the arguments exceed an event, each of them stays, long texts lose their end, and the question says `cut`.
+        """
         try:
-            return msgspec.json.decode(text)
+            arguments = msgspec.json.decode(self.arguments)
         except (ValueError, RecursionError):
-            return text
+            arguments = self.arguments
+        for chars_max in (None, *_CUT_CHARS):
+            more = {"arguments": arguments} if chars_max is None else {"arguments": _cut(arguments, chars_max), "cut": True}
+            if len(encode_json(more, "the question")) <= _QUESTION_BYTES_MAX:
+                return {verb: self.name, **more}
+        raise TaskFailed(f"the arguments of {self.name} do not fit into a question of {_QUESTION_BYTES_MAX} bytes")
+
+
+def _cut(value: Any, chars_max: int) -> Any:
+    if isinstance(value, dict):
+        return {name: _cut(each, chars_max) for name, each in value.items()}
+    if isinstance(value, list):
+        return [_cut(each, chars_max) for each in value]
+    return shown(value, chars_max) if isinstance(value, str) else value
 
 
 class Refused(Exception):
@@ -106,6 +137,8 @@ def check_options(options: AgentOptions) -> None:
     names = options.get("tools_with_steps", ())
     if isinstance(names, str) or not all(isinstance(each, str) for each in names):
         raise error("INVALID_REQUEST", reason='`tools_with_steps` needs a list with the names of tools, such as ["ask_user"]')
+    if options.get("if_busy", "wait") not in ("wait", "interrupt", "refuse"):
+        raise error("INVALID_REQUEST", reason='`if_busy` must be "wait", "interrupt" or "refuse"')
 
 
 def split_options(options: dict[str, Any]) -> tuple[AgentOptions, dict[str, Any]]:
@@ -136,58 +169,124 @@ async def open_run(framework: Framework, agent_name: str, prompt: Any, options: 
     task = current_task()
     if not isinstance(task, RunningTask):
         raise error("INVALID_REQUEST", reason="an agent must run on the event loop of its worker: use a function with `async`")
-    run = AgentRun(task, framework, options, is_outermost=_current.get() is None)
+    run = AgentRun(task, framework, options, outer=_current.get())
     with gen_ai_span("invoke_agent", agent_name, {"gen_ai.agent.name": agent_name}):
         scope = await run.begin(prompt)
         with _setting(_current, run), _setting(_scope, scope):
             try:
                 yield run
             except Exception as failure:  # the program can catch the exceptions of its framework
-                run.failures.check()
-                if run.failures.is_final(failure):
-                    run.steps.make_final(failure)
+                await run.on_failed(failure)
                 raise
         run.failures.check()
 
 
 class AgentRun:
-    """`earlier` is the conversation before this task."""
+    """`outer` is the run in whose tool or hook this one runs."""
 
-    def __init__(self, task: RunningTask, framework: Framework, options: AgentOptions, *, is_outermost: bool) -> None:
+    def __init__(self, task: RunningTask, framework: Framework, options: AgentOptions, *, outer: AgentRun | None) -> None:
         self.task = task
         self.steps = KeyedSteps(task, repeats_output=not framework.skips_steps)
         self.failures = Failures(framework.final)
-        self.earlier = Earlier()
         self.streams = options.get("stream", True)
+        self.holds_text = options.get("hold_text")
+        self.budget: Budget = options.get("budget", Budget()).within(task.message.headers)
+        if outer is not None:
+            self.budget = self.budget.lower(outer.budget)
         self._name = options.get("name", "agent")
-        self._history_form = f"{framework.name} {self._name}" if is_outermost else ""
-        self._budget = options.get("budget", Budget()).within(task.message.headers)
+        form = f"{framework.name} {self._name}" if outer is None and options.get("conversation", True) else ""
+        if_busy = options.get("if_busy", "wait")
+        self.conversation = Conversation(task, self.steps, form=form, upgrade=framework.upgrade, if_busy=if_busy)
+        self._meter = _meters.setdefault(id(task), Meter(task, self.steps))
         self._tools_with_steps = frozenset(options.get("tools_with_steps", ()))
         self._numbers: defaultdict[str, set[int]] = defaultdict(set)  # by scope: of the model calls that have not failed
         self._decisions: dict[str, bool] = {}  # by the name of the question
-        self._used = Usage()  # by this run; inside a tool, the broker gets it only later
-        self._running_calls = 0
+        self._context: ContextLog | None = None
+
+    @property
+    def earlier(self) -> Earlier:
+        """For adapters that store one value as their history."""
+        conversation = self.conversation
+        history = conversation.items or conversation.state
+        return Earlier(conversation.earlier.session, history, conversation.quotation)
 
     async def begin(self, prompt: Any) -> str:
         """The first step. Returns the scope, which distinguishes this agent from others in the same task."""
         stored = await self.task.step(self._name, self._first_step, prompt, type=Any)
-        self.earlier = msgspec.convert(stored, Earlier)
+        await self.conversation.open(stored, stored["scope"])
         return str(stored["scope"])
 
     async def _first_step(self, _prompt: Any) -> dict[str, Any]:
-        earlier = await read_earlier(self.steps, self.task.message, self._history_form) if self._history_form else Earlier()
-        return {"scope": secrets.token_hex(8), **msgspec.to_builtins(earlier)}
+        return {"scope": secrets.token_hex(8), **await self.conversation.enter()}
 
-    async def end(self, history: Callable[[], Any]) -> None:
-        """The agent has its result. `history` returns the whole conversation as JSON."""
+    async def end(self, history: Callable[[], Any], state: Any = None) -> None:
+        """The agent has its result. `history` returns the items of all turns. `state` is the other thread state, as JSON."""
         self.failures.check()
-        if self.earlier.session:
-            await store_history(self.steps, self.earlier.session, self._history_form, history())
+        if self.conversation.is_open:
+            items = history()
+            await (self.conversation.end(items, state) if isinstance(items, list) else self.conversation.end([], items))
+
+    async def on_failed(self, failure: Exception) -> None:
+        """The framework has raised this."""
+        self.failures.check()
+        if self.failures.is_final(failure):
+            self.steps.make_final(failure)
+            if self.failures.is_of_call(failure):
+                await self.conversation.withdraw_refused()
+        elif pause_s := retry_after_s(failure):
+            self.steps.retry_after(failure, pause_s)
+
+    def track(self, context: Any) -> ContextLog:
+        """From now on, `call_tool` and `call_other` store what their functions write into this object."""
+        log = ContextLog(context, self._meter.run)
+        self._context = None if context is None else log
+        return log
+
+    async def _tracked_step(self, name: str, function: Callable[[], Awaitable[Any]], key: str) -> Any:
+        if not self.steps.can_store:  # the outer step has the changes
+            return await self.steps.step(name, function, key=key)
+        log, has_run = self._context, False
+
+        async def recorded() -> Any:
+            nonlocal has_run
+            has_run = True
+            with log.recording() if log is not None else nullcontext(list) as take_changes:
+                result, changes = await function(), take_changes()
+            return {_CHANGES: changes, "result": result} if changes or _has_changes(result) else result
+
+        value = await self.steps.step(name, recorded, key=key)
+        if not _has_changes(value):
+            return value
+        if log is not None and not has_run:
+            log.apply(value[_CHANGES])
+        return value["result"]
+
+    @asynccontextmanager
+    async def nested(self, prompt: Any) -> AsyncIterator[None]:
+        """Around another agent of the same framework that a hook runs: its calls get a scope of their own."""
+
+        async def new_scope(_prompt: Any) -> str:
+            return secrets.token_hex(8)
+
+        with _setting(_scope, await self.task.step("nested agent", new_scope, prompt)):
+            yield
+
+    async def _adding(self, function: Callable[[], Awaitable[Any]], items: ItemsIn | None, key: str) -> Any:
+        value = await function()
+        if items is not None and self.conversation.is_open:
+            await self.conversation.add(items(value), key=key)
+        return value
 
     # --- Models -----------------------------------------------------------------------------------------------
 
     async def call_model(
-        self, model: ModelName, request: Callable[[], Awaitable[ModelReply]], *, scope: str = "", prompt: str = ""
+        self,
+        model: ModelName,
+        request: Callable[[], Awaitable[ModelReply]],
+        *,
+        scope: str = "",
+        prompt: str = "",
+        items: ItemsIn | None = None,
     ) -> Any:
         """The stored response, or that of the request. Calls that can run at the same time in one scope need their `prompt`."""
         self.failures.check()
@@ -195,43 +294,47 @@ class AgentRun:
         numbers = self._numbers[scope]
         number = next(each for each in count(len(numbers)) if each not in numbers)
         numbers.add(number)
-        position, function = f"{scope} {number}", partial(self._request, model, request)
+        position = f"{scope} {number}"
+        function = partial(self._adding, partial(self._request, model, request), items, f"model {_digest(position)}")
+        keys = {"key": f"{scope} {prompt}", "position": position} if prompt else {"key": position}
         try:
             with self._watched():
-                if prompt:
-                    return await self.steps.step("model", function, key=f"{scope} {prompt}", position=position)
-                return await self.steps.step("model", function, key=position)
+                value = await self.steps.step("model", function, **keys)
         except BaseException:  # the next call takes the place of this one
             numbers.discard(number)
             raise
+        self._meter.has_response = True
+        return value
 
     async def _request(self, model: ModelName, request: Callable[[], Awaitable[ModelReply]]) -> Any:
-        if self._budget:
-            self._budget.check(await self._usage(), self._running_calls)
         attributes = {"gen_ai.provider.name": model.provider, "gen_ai.request.model": model.name}
-        self._running_calls += 1
+        billed, name = [Usage()], model.name
+        await self._meter.begin_call(self.budget)
         try:
-            with gen_ai_span("chat", model.name, attributes) as add_attributes, self._real_call():
+            with gen_ai_span("chat", model.name, attributes) as add_attributes, self._real_call(), _setting(_billed, billed):
                 reply = await request()
+                name = reply.model or name
+                self.on_billed(reply.input_tokens, reply.output_tokens)
                 add_attributes({
-                    "gen_ai.response.model": reply.model or model.name,
+                    "gen_ai.response.model": name,
                     "gen_ai.usage.input_tokens": reply.input_tokens,
                     "gen_ai.usage.output_tokens": reply.output_tokens,
                 })  # fmt: skip
         finally:
-            self._running_calls -= 1
-        self._used += Usage(1, reply.input_tokens, reply.output_tokens)
-        self.task.count_model_call(reply.model or model.name, input_tokens=reply.input_tokens, output_tokens=reply.output_tokens)
+            self._meter.end_call(used := billed[-1])
+            if used:
+                self.task.count_model_call(name, input_tokens=used.input_tokens, output_tokens=used.output_tokens)
         return reply.value
+
+    @staticmethod
+    def on_billed(input_tokens: int = 0, output_tokens: int = 0) -> None:
+        """Inside a request: the response has begun, so the call counts even if it fails."""
+        _billed.get([]).append(Usage(1, input_tokens, output_tokens))
 
     def emit_text(self, text: str) -> None:
         """Add tokens to the live output. Some models send their whole response at once. Any thread can call this."""
         for start in range(0, len(text), _PART_CHARS_MAX):
             self.task.emit(text[start : start + _PART_CHARS_MAX])
-
-    async def _usage(self) -> Usage:
-        stored = await self.steps.usage()
-        return stored if stored.model_calls >= self._used.model_calls else self._used
 
     # --- Tools ------------------------------------------------------------------------------------------------
 
@@ -239,7 +342,7 @@ class AgentRun:
         """Whether the program has said that this tool is no step itself."""
         return tool in self._tools_with_steps
 
-    async def call_tool(
+    async def call_tool(  # noqa: PLR0913  # keywords with defaults, which adapters of users pass too
         self,
         call: ToolCall,
         function: Callable[[], Awaitable[Any]],
@@ -248,6 +351,7 @@ class AgentRun:
         scope: str = "",
         variant: str = "",
         passing: tuple[type[Exception], ...] = (),
+        items: ItemsIn | None = None,
     ) -> Any:
         """The stored result, or that of the function; of a step, it must be JSON. Raises Refused.
 
@@ -255,16 +359,16 @@ class AgentRun:
         The exceptions in `passing` are no failures: they control the framework.
         """
         self.failures.check()
-        key = self._key_of(call, scope)
+        key = self.key_of(call, scope)
         with self._watched():
             if await self.was_refused(call):
                 raise Refused
             with _setting(_scope, key):
                 if not is_step:
-                    return await function()
+                    return await self._adding(function, items, key)
                 try:
-                    step = partial(self._run_tool, call, function, passing)
-                    return await self.steps.step(f"tool {call.name[:_NAME_CHARS_MAX]}", step, key=key + variant)
+                    step = partial(self._adding, partial(self._run_tool, call, function, passing), items, key)
+                    return await self._tracked_step(f"tool {call.name[:_NAME_CHARS_MAX]}", step, key + variant)
                 except _Passing as passed:
                     raise passed.args[0] from None
 
@@ -283,9 +387,17 @@ class AgentRun:
     async def call_other(self, name: str, function: Callable[[], Awaitable[Any]], *, key: str) -> Any:
         """A step for other code that the framework calls, such as a guardrail. Calls with the same key keep their order."""
         with self._watched():
-            return await self.steps.step(name[:_NAME_CHARS_MAX], function, key=f"{_scope.get()} {key}")
+            return await self._tracked_step(name[:_NAME_CHARS_MAX], function, f"{_scope.get()} {key}")
 
-    def _key_of(self, call: ToolCall, scope: str = "") -> str:
+    def has_tool_result(self, call: ToolCall, variant: str = "") -> bool:
+        """Whether `call_tool` would return a stored result."""
+        return self.steps.has_step(f"tool {call.name[:_NAME_CHARS_MAX]}", key=self.key_of(call) + variant)
+
+    def has_other(self, name: str, key: str) -> bool:
+        """The same for `call_other`."""
+        return self.steps.has_step(name[:_NAME_CHARS_MAX], key=f"{_scope.get()} {key}")
+
+    def key_of(self, call: ToolCall, scope: str = "") -> str:
         """Some providers use the same ids in each response."""
         scope = scope or _scope.get()
         return _digest(scope, len(self._numbers[scope]), *call)
@@ -297,9 +409,8 @@ class AgentRun:
         name = self._question_name("approve", call)
         if name not in self._decisions:
             described = call._replace(arguments=call.arguments or details)
-            question = {"approve": call.name, "arguments": described.shown_arguments}
             with self._watched():
-                self._decisions[name] = await self.task.ask(question, name=name, type=bool)
+                self._decisions[name] = await self.task.ask(described.question("approve"), name=name, type=bool)
         return self._decisions[name]
 
     def has_decision(self, call: ToolCall) -> bool:
@@ -314,18 +425,20 @@ class AgentRun:
     async def ask_for_result(self, call: ToolCall, **more: Any) -> Any:
         """Ask the caller for the result of a tool that runs elsewhere."""
         with self._watched():
-            question = {"call": call.name, "arguments": call.shown_arguments, **more}
+            question = call.question("call") | more
             return await self.task.ask(question, name=self._question_name("call", call))
 
     def _question_name(self, verb: str, call: ToolCall) -> str:
-        return f"{verb} {call.name[:_NAME_CHARS_MAX]} {self._key_of(call)}"
+        return f"{verb} {call.name[:_NAME_CHARS_MAX]} {self.key_of(call)}"
 
-    async def call_agent(self, agent: str, text: str) -> Any:
-        """The result of a subtask, which gets the rest of the budget. Raises TaskFailed."""
+    async def call_agent(self, agent: str, text: str, output: AgentOutput | None = None) -> Any:
+        """The result of a subtask, which shares the budget. `output` gets its live output. Raises TaskFailed."""
         scope = _scope.get()
         name = f"{public_address(agent)[:_NAME_CHARS_MAX]} {_digest(scope, len(self._numbers[scope]))}"
-        headers = self._budget.rest(await self._usage()).headers if self._budget else None
-        return await self.task.call(agent, text, name=name, headers=headers)
+        headers = await self._meter.headers_for_subtask(self.budget)
+        if output is None:
+            return await self.task.call(agent, text, name=name, headers=headers)
+        return await output.relay(await self.task.submit(agent, text, name=name, headers=headers), public_address(agent))
 
     @contextmanager
     def _watched(self) -> Iterator[None]:
@@ -344,11 +457,11 @@ class AgentRun:
             raise
 
 
-async def ask_agent(agent: str, text: str, *, is_hand_off: bool = False) -> str:
+async def ask_agent(agent: str, text: str, *, is_hand_off: bool = False, output: AgentOutput | None = None) -> str:
     """The result of another agent for the model. A model also gets its failure as text, but a hand-off fails the task."""
     run, name = current_run(), recipient_name(agent) if isinstance(agent, Capability) else agent
     try:
-        result = await (current_task().call(agent, text, name=name) if run is None else run.call_agent(agent, text))
+        result = await (current_task().call(agent, text, name=name) if run is None else run.call_agent(agent, text, output))
     except TaskFailed as failure:
         if is_hand_off:
             raise
@@ -369,6 +482,10 @@ def tool_name_for(agent: str, prefix: str) -> str:
     if isinstance(agent, Capability) and (name[64:] or selection_of(agent) or not agent.isascii()):  # two could get one name
         return f"{name[:51]}_{_digest(agent, selection_of(agent))}"
     return name[:64]
+
+
+def _has_changes(value: Any) -> bool:
+    return isinstance(value, dict) and _CHANGES in value
 
 
 def _digest(*parts: object) -> str:

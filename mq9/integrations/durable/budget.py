@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
+
+import msgspec
 
 from mq9 import TaskFailed, Usage
 from mq9.adapters import header
@@ -12,7 +14,10 @@ from mq9.errors import error
 
 CALLS_HEADER: Final = "budget-model-calls"
 TOKENS_HEADER: Final = "budget-tokens"
+_SHARED_HEADER: Final = "budget-shared"
 _DIGITS_MAX: Final = 15
+
+_Limit = Annotated[int, msgspec.Meta(ge=0)] | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,10 +43,11 @@ class Budget:
 
     def within(self, headers: Mapping[str, str]) -> Budget:
         """The lower limits of this budget and of that in the headers of a task. Raises TaskFailed."""
-        return Budget(
-            model_calls=_lower(self.model_calls, _limit_in(headers, CALLS_HEADER)),
-            tokens=_lower(self.tokens, _limit_in(headers, TOKENS_HEADER)),
-        )
+        return self.lower(Budget(model_calls=_limit_in(headers, CALLS_HEADER), tokens=_limit_in(headers, TOKENS_HEADER)))
+
+    def lower(self, other: Budget) -> Budget:
+        """The lower limits of both."""
+        return Budget(model_calls=_lower(self.model_calls, other.model_calls), tokens=_lower(self.tokens, other.tokens))
 
     def rest(self, used: Usage) -> Budget:
         """What is left for a subtask."""
@@ -50,16 +56,31 @@ class Budget:
             tokens=None if self.tokens is None else max(0, self.tokens - used.tokens),
         )
 
-    def check(self, used: Usage, running_calls: int) -> None:
-        """Raise TaskFailed unless the task may call a model once more."""
-        if self.model_calls is not None and used.model_calls + running_calls >= self.model_calls:
+    def check(self, used: Usage, *, has_response: bool) -> None:
+        """Raise TaskFailed unless the task may call a model once more. `used` includes this call."""
+        if self.model_calls is not None and used.model_calls > self.model_calls:
             raise TaskFailed(f"the task has used its budget of {self.model_calls} model calls")
         if self.tokens is None:
             return
         if used.tokens >= self.tokens:
             raise TaskFailed(f"the task has used {used.tokens} tokens, and its budget is {self.tokens}")
-        if used.model_calls and not used.tokens:
+        if has_response and not used.tokens:
             raise TaskFailed("the task has a budget of tokens, but its model reports none: turn on its usage for streams")
+
+
+def shared_headers(budgets: Mapping[int, Budget]) -> dict[str, str]:
+    """For a subtask: the budgets of its ancestors by their depth."""
+    limits = {depth: (each.model_calls, each.tokens) for depth, each in budgets.items() if each}
+    return {_SHARED_HEADER: msgspec.json.encode(limits).decode()}
+
+
+def shared_in(headers: Mapping[str, str]) -> dict[int, Budget]:
+    """The inverse of `shared_headers`. Raises TaskFailed."""
+    try:
+        limits = msgspec.json.decode(header(headers, _SHARED_HEADER) or "{}", type=dict[int, tuple[_Limit, _Limit]])
+    except msgspec.DecodeError as failure:
+        raise TaskFailed(f"the header {_SHARED_HEADER} is not valid: {failure}") from None
+    return {depth: Budget(model_calls=calls, tokens=tokens) for depth, (calls, tokens) in limits.items()}
 
 
 def _limit_in(headers: Mapping[str, str], name: str) -> int | None:

@@ -10,13 +10,24 @@ other code                                             gets another attempt
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
 from typing import Final
 
 from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 
 _REFUSED_STATUSES: Final = (400, 404, 413, 422)  # of HTTP: the request is too long or not valid, or the model does not exist
+_RETRY_AFTER_S_MAX: Final = 86_400  # daily quotas are the longest usual ones
+
+
+class Truncated(ConnectionError):
+    """The stream of a model has ended without its end marker."""
+
+    def __init__(self, reason: str = "the stream of the model has ended before its response was complete") -> None:
+        super().__init__(reason)
 
 
 class Failures:
@@ -52,6 +63,23 @@ class Failures:
         if of_calls:
             return all(getattr(each, "status_code", None) in _REFUSED_STATUSES for each in of_calls)
         return isinstance(failure, self._final)
+
+
+def retry_after_s(failure: BaseException) -> float:
+    """How long the provider wants to be left alone; 0 if it has not said so. Of several fallback models, the shortest time."""
+    sources = [source for each in _with_causes(failure) for source in (each, getattr(each, "response", None))]
+    pauses_s = [_pause_s(headers) for source in sources if isinstance(headers := getattr(source, "headers", None), Mapping)]
+    return min((min(each, _RETRY_AFTER_S_MAX) for each in pauses_s if each > 0), default=0)
+
+
+def _pause_s(headers: Mapping[str, str]) -> float:
+    values = {str(name).lower(): str(value) for name, value in headers.items()}
+    for name, unit_s in (("retry-after-ms", 0.001), ("retry-after", 1)):
+        with suppress(ValueError):
+            return float(values.get(name, "")) * unit_s
+    with suppress(ValueError):
+        return parsedate_to_datetime(values.get("retry-after", "")).timestamp() - time.time()
+    return 0
 
 
 def _with_causes(failure: BaseException | None) -> Iterator[BaseException]:

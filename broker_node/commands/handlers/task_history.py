@@ -1,0 +1,109 @@
+"""TASK.HISTORY.{address}.{task}: a worker reads the conversation of its task, or appends an entry."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, Literal
+
+import msgspec
+
+from broker_node.base.callbacks import Done
+from broker_node.commands.content import screen_snapshot, screen_values
+from broker_node.commands.references import link_of_snapshot
+from broker_node.commands.request import Request, id_in
+from broker_node.mailbox.context.entries import HistoryRequest, NewEntry
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.task_store import Task
+from broker_node.partitions.partition import Partition
+from mq9.errors import Mq9Error, error
+from mq9.features import CONVERSATIONS
+from mq9.protocol import headers
+from mq9.protocol.replies import success
+from mq9.protocol.requests import bounded, check_utf8, decode, parse_fence
+
+
+class TaskHistoryRequest(msgspec.Struct):
+    """TASK.HISTORY."""
+
+    fence: str
+    after: int | None = None
+    enter: bool | None = None
+    append: msgspec.Raw = msgspec.Raw()
+    key: str | None = None
+    if_busy: Literal["wait", "interrupt", "refuse"] | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(TaskHistoryRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, session?, entries?, summary?, next?, waits?, unsupported?}`."""
+    mailbox, partition, task_id = request.mailbox(), request.partition, id_in(request.argument)
+    body = decode(_decoder, request.payload)
+    partition.tasks.check_fence(mailbox, task_id, parse_fence(body.fence))
+    task, outbox = partition.tasks.get(mailbox, task_id), partition.transfers.outbox
+    is_sealed = _is_sealed_turn(partition, mailbox, task)
+    if is_sealed is None:
+        request.respond(success())
+    elif partition.feature_level < CONVERSATIONS or (outbox is not None and outbox.is_remote(task.head.opening.session)):
+        request.respond(success(unsupported=True))
+    elif not partition.tasks.sessions.may_copy(mailbox, task):
+        raise error("FORBIDDEN", reason="the caller of the task has lost its grant for the conversation")
+    elif body.append:
+        _append(request, body, mailbox, task, is_sealed=is_sealed)
+    else:
+        _read(request, body, mailbox, task, is_sealed=is_sealed)
+
+
+def _is_sealed_turn(partition: Partition, mailbox: Mailbox, task: Task) -> bool | None:
+    """None: the task is no turn. A context proves that its caller may read the session."""
+    if not task.head.opening.session or task.head.cleanup_of:
+        return None
+    for is_sealed in (False, True):
+        if partition.tasks.turns.has(mailbox, task, is_sealed=is_sealed):
+            return is_sealed
+    first = partition.tasks.inputs.find(mailbox, task)
+    header = first.message.header if first is not None else b""
+    if headers.is_sealed(header):
+        return True
+    return False if headers.context_in(header) else None
+
+
+def _read(request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> None:
+    partition, session = request.partition, task.head.opening.session
+    after = bounded("after", body.after, 0, 0, 1 << 62)
+    with mailbox.backend.commit.atomic():  # a task that was delayed, moved or retried has no place yet
+        partition.tasks.turns.add(mailbox, task, is_sealed=is_sealed)
+    task = partition.tasks.get_open(mailbox, task.id)
+    if body.enter and not partition.tasks.turns.enter(mailbox, task, is_sealed=is_sealed):
+        mailbox.backend.commit.then(request.finish, success(session=session.decode(), waits=True))
+        return
+    wanted = HistoryRequest(session, mailbox.address, is_sealed, after, submitted_ms=task.head.created_ms, actor=request.actor)
+    partition.entries.read(mailbox, wanted, request.finish)
+
+
+def _append(request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> None:
+    partition, value = request.partition, bytes(body.append)
+    check_utf8(value, "an entry")
+    link = link_of_snapshot(request, mailbox, task.id, value)
+    if link is None:
+        screen_values(request, mailbox, entry=value)
+    else:
+        screen_snapshot(request, mailbox, link, "entry")
+    entry = NewEntry(value, body.key or "", is_sealed, reference=headers.object_in(request.header), link=link)
+    transfer = partition.entries.admit(mailbox, task, entry)
+
+    def change(done: Done) -> None:
+        partition.tasks.check_fence(mailbox, task.id, parse_fence(body.fence))
+        partition.entries.stage(mailbox, transfer, done)
+        if body.if_busy:
+            partition.tasks.turns.set_policy(mailbox, task, body.if_busy, is_sealed=is_sealed)
+
+    def on_checked(failure: Mq9Error | None) -> None:
+        if failure is None:
+            finish = partial(request.finish, reply=success(session=transfer.address.decode()))
+            partition.sends.commit_with(mailbox, (), request.request_id(), change, finish)
+        else:  # the conversation has ended with its session
+            request.finish(None if failure.code == "MAILBOX_NOT_FOUND" else failure)
+
+    partition.transfers.check(mailbox, (transfer.address,), on_checked, account=transfer.account, is_accepted=True)

@@ -1,0 +1,148 @@
+"""The entries of a conversation: messages in a session that the workers of one mailbox append and read. See decision 0147."""
+
+from __future__ import annotations
+
+from functools import partial
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker_node.base.callbacks import Done
+from broker_node.base.scans import Scan
+from broker_node.mailbox.audit_log import AuditEvent, name_of
+from broker_node.mailbox.context.context import SUMMARY_KEY, Contexts, Steps
+from broker_node.mailbox.context.excerpts import text_of
+from broker_node.mailbox.context.histories import Entry
+from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.storage.object_rows import Link
+from mq9.access.principal import NO_ACTOR, Actor
+from mq9.limits import STEP_PAGE_BYTES, STEP_PAGE_MAX
+from mq9.protocol import headers
+from mq9.protocol.message import Fetched
+from mq9.protocol.options import SendOptions
+from mq9.protocol.replies import success
+
+READ_HISTORY: Final = b"$mq9.IN.HISTORY"  # the subject of a request to the leader of the session
+
+_TAG: Final = b"history"
+_CLOCK_SKEW_MS: Final = 5000  # between the leaders of a task and of its session
+_ORIGIN: Final = Origin(name="a history entry", permits=None, grant="send", policy="passed on", is_clean=True, is_counted=True)
+
+
+class NewEntry(NamedTuple):
+    """`reference` is the value of mq9-object, and `link` that of its upload."""
+
+    value: bytes
+    key: str
+    is_sealed: bool
+    reference: bytes
+    link: Link | None
+
+
+class HistoryRequest(msgspec.Struct, array_like=True, frozen=True):
+    """A READ_HISTORY request. Brokers send it as a msgpack array: append fields with defaults."""
+
+    session: bytes
+    reader: bytes  # the mailbox of the task
+    is_sealed: bool
+    after: int
+    submitted_ms: int  # a later mailbox at the address of the session can have another owner
+    actor: Actor | None = None  # for the audit log
+
+
+_requests: Final = msgspec.msgpack.Decoder(HistoryRequest)
+
+
+def _header_start(reader: bytes, *, is_sealed: bool) -> bytes:
+    """Only the broker writes these lines."""
+    return b"NATS/1.0\r\nmq9-history: %b\r\nmq9-to: %b\r\n" % (b"sealed" if is_sealed else b"plain", reader)
+
+
+class Entries:
+    """Those of the tasks and of the sessions of one partition."""
+
+    def __init__(self, writer: MessageWriter, transfers: Transfers, contexts: Contexts) -> None:
+        self._writer = writer
+        self._mailboxes = writer.mailboxes
+        self._transfers = transfers
+        self._contexts = contexts
+
+    # --- The partition of the task --------------------------------------------------------------------------------
+
+    def admit(self, mailbox: Mailbox, task: Task, entry: NewEntry) -> Transfer:
+        """Apply the grants of the caller and the content policy of the session. Raises an Mq9Error."""
+        opening, start = task.head.opening, _header_start(mailbox.address, is_sealed=entry.is_sealed)
+        key = b"history-" + blake2b(start + entry.key.encode(), digest_size=12).hexdigest().encode() if entry.key else b""
+        object_line = b"mq9-object: %b\r\n" % entry.reference if entry.link is not None else b""
+        header = b"%bmq9-of-task: %b\r\n%b\r\n" % (start, task.id, object_line)
+        offer = Offer(_ORIGIN, mailbox, opening.session, header, b"", entry.value, author=opening.author, link=entry.link)
+        offer.options = SendOptions(key=key, tags=_TAG)
+        return admit(self._mailboxes, offer).transfer()
+
+    def stage(self, mailbox: Mailbox, transfer: Transfer, done: Done) -> None:
+        """Send an admitted entry, in an atomic block. From now on, its object counts only for the session."""
+        objects, link = self._mailboxes.large_objects, transfer.link
+        if link is not None:  # while the request waited, the object may have got another owner
+            objects.find_upload(mailbox, link.digest, link.parts)
+        self._transfers.stage(mailbox, self._transfers.hold(mailbox, transfer))
+        if link is not None:
+            objects.remove_upload(mailbox, link.digest, None)
+            objects.close(mailbox.backend, link)
+        mailbox.backend.commit.then(done)
+
+    def read(self, mailbox: Mailbox, request: HistoryRequest, done: ReplyDone) -> None:
+        """Call `done` with the reply for the worker."""
+        slot = self._transfers.other_slot(mailbox, request.session)
+        if slot is None:
+            self._begin(request, done)
+        else:
+            self._contexts.request_after_copies(mailbox, slot, READ_HISTORY, msgspec.msgpack.encode(request), done)
+
+    # --- The partition of the session -----------------------------------------------------------------------------
+
+    def on_request(self, body: bytes, done: ReplyDone) -> None:
+        """The leader of another slot reads. Calls `done`, or raises an Mq9Error."""
+        self._begin(_requests.decode(body), done)
+
+    def _begin(self, request: HistoryRequest, done: ReplyDone) -> None:
+        session = self._mailboxes.lookup(request.session)
+        if session is None or session.definition.created_ms > request.submitted_ms + _CLOCK_SKEW_MS:
+            done(None, success())
+        else:
+            self._contexts.scan_when_visible(session, session.definition.account, partial(self._reply, request, done), done)
+
+    def _reply(self, request: HistoryRequest, done: ReplyDone, session: Mailbox) -> Scan:
+        found: list[Fetched] = []
+        reader, start = self._writer.fetcher.reader, _header_start(request.reader, is_sealed=request.is_sealed)
+        read_id = yield from reader.query(session, (_TAG,), request.after, STEP_PAGE_MAX, found, STEP_PAGE_BYTES)
+        found = [each for each in found if each.message.header.startswith(start)]
+        fields: dict[str, object] = {"session": session.name, "entries": list(map(_fields_of, found))}
+        if read_id < session.visible_id:
+            fields["next"] = read_id
+        elif not request.is_sealed and (summary := (yield from self._summary(session, request.reader))):
+            fields["summary"] = summary
+        if self._mailboxes.audit is not None and found:
+            event = AuditEvent(request.actor or NO_ACTOR, "CONTEXT", name_of(session))
+            event.set_messages(found)
+            self._mailboxes.audit.add(event)
+        done(None, success(**fields))
+
+    def _summary(self, session: Mailbox, reader: bytes) -> Steps[str]:
+        """Its whole text, if the content policy of the reader permits it."""
+        keyed = self._writer.stored_for_key(session, SUMMARY_KEY)
+        message = None if keyed is None else (yield from self._contexts.load(session, Entry(keyed.row.msg_id, keyed.row.tier)))
+        if message is None or not text_of(message.header, message.payload):
+            return ""
+        text = message.payload.decode("utf-8-sig", "replace")
+        check = self._mailboxes.access.other_line(session.address, reader)
+        return text if check is None or check.permits(text) else ""
+
+
+def _fields_of(entry: Fetched) -> dict[str, object]:
+    fields: dict[str, object] = {"id": entry.msg_id, "value": msgspec.Raw(entry.message.payload)}
+    return fields | {"object": True} if headers.object_in(entry.message.header) else fields

@@ -1,0 +1,134 @@
+"""The order of the open turns of each conversation. Decision 0147 has the reasons.
+
+STEP    mailbox, OPEN_TURNS, digest of the session      OpenTurns
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.notes import Signal
+from broker_node.mailbox.tasks.signals import Signals
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
+from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import StepRow, pack_u64
+from broker_node.storage.records import seal, unseal
+from mq9.clock import Clock
+from mq9.errors import error
+from mq9.limits import OPEN_TURNS_MAX
+from mq9.protocol.task_states import TaskState
+
+_SIGNAL: Final = "previous turn"
+_SIGNALS_MAX: Final = 64  # for one task
+_INTERRUPTED: Final = "a newer message of the conversation has interrupted this turn"
+_REFUSED: Final = "the agent is still answering an earlier message of the conversation"
+
+
+class OpenTurns(msgspec.Struct, array_like=True):
+    """Stored as a msgpack array: append fields with defaults."""
+
+    tasks: list[bytes] = []  # the first one may run
+    waiting: list[bytes] = []  # those of them that need the signal, once for each agent that waits in them
+    if_busy: str = ""  # the policy of the first one
+
+
+_decode: Final = msgspec.msgpack.Decoder(OpenTurns).decode
+
+
+class TurnQueues:
+    """Those of one partition. The methods that change a queue need an atomic block."""
+
+    def __init__(self, store: TaskStore, signals: Signals, clock: Clock) -> None:
+        self._store = store
+        self._signals = signals
+        self._clock = clock
+
+    @staticmethod
+    def has(mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bool:
+        """Whether the task is in this queue."""
+        return task.id in _read(mailbox, _key(mailbox, task, is_sealed=is_sealed)).tasks
+
+    def add(self, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> None:
+        """Append an open task, unless it has a place or the queue is full. A subtask could wait for its own parent."""
+        key = _key(mailbox, task, is_sealed=is_sealed)
+        turns = _read(mailbox, key)
+        needs_place = not (task.id in turns.tasks or task.head.opening.ancestors or task.head.has_ended)
+        if needs_place and len(turns.tasks) < OPEN_TURNS_MAX:
+            turns.tasks.append(task.id)
+            self._write_and_apply(mailbox, key, turns)
+
+    def enter(self, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bool:
+        """After `add`: whether the task may run. If not, it gets a signal later. Raises LIMIT_EXCEEDED."""
+        key = _key(mailbox, task, is_sealed=is_sealed)
+        turns = _read(mailbox, key)
+        if task.head.opening.ancestors or turns.tasks[:1] == [task.id]:
+            return True
+        if task.id not in turns.tasks:
+            raise error("LIMIT_EXCEEDED", reason=f"{OPEN_TURNS_MAX} open turns of one conversation")
+        if not is_sealed and turns.waiting.count(task.id) < _SIGNALS_MAX:  # a sealed task ignores the broker's signals
+            turns.waiting.append(task.id)
+            _write(mailbox, key, turns)
+        return False
+
+    def set_policy(self, mailbox: Mailbox, task: Task, if_busy: str, *, is_sealed: bool) -> None:
+        """The running turn says what happens to later ones."""
+        key = _key(mailbox, task, is_sealed=is_sealed)
+        turns = _read(mailbox, key)
+        if turns.tasks[:1] == [task.id] and turns.if_busy != if_busy:
+            turns.if_busy = if_busy
+            self._write_and_apply(mailbox, key, turns)
+
+    def on_ended(self, mailbox: Mailbox, task: Task) -> None:
+        """A task with a session has ended."""
+        for is_sealed in (False, True):
+            key = _key(mailbox, task, is_sealed=is_sealed)
+            turns = _read(mailbox, key)
+            if task.id in turns.tasks:
+                self._remove(mailbox, key, turns, task.id)
+
+    def _remove(self, mailbox: Mailbox, key: bytes, turns: OpenTurns, task_id: bytes) -> None:
+        if turns.tasks[0] == task_id:
+            turns.if_busy = ""
+        turns.tasks.remove(task_id)
+        woken = [each for each in turns.waiting if each in turns.tasks[:1]]
+        turns.waiting = [each for each in turns.waiting if each not in (task_id, *woken)]
+        _write(mailbox, key, turns)
+        for task in self._open_tasks(mailbox, woken):
+            self._signals.add(mailbox, task, Signal(_SIGNAL, b"null", self._clock.wall_ms(), 0))
+
+    def _write_and_apply(self, mailbox: Mailbox, key: bytes, turns: OpenTurns) -> None:
+        _write(mailbox, key, turns)
+        first, *later = turns.tasks
+        if turns.if_busy == "refuse":
+            for task in self._open_tasks(mailbox, later):
+                self._store.stage(mailbox, task, TaskEvent(TaskState.REJECTED, reason=_REFUSED))
+        elif turns.if_busy == "interrupt" and later:
+            for task in self._open_tasks(mailbox, [first]):
+                self._store.stage(mailbox, task, TaskEvent(TaskState.CANCELED, reason=_INTERRUPTED))
+
+    def _open_tasks(self, mailbox: Mailbox, task_ids: list[bytes]) -> Iterator[Task]:
+        tasks = (self._store.find(mailbox, each) for each in task_ids)
+        return (task for task in tasks if task is not None and not task.head.has_ended)
+
+
+def _key(mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bytes:
+    """The caller of a sealed task has not proved that it may read the session, so each user has a queue of its own."""
+    opening = task.head.opening
+    user = opening.author.name if opening.author is not None else ""
+    name = opening.session + b" " + user.encode() if is_sealed else opening.session
+    return pack_u64(mailbox.id) + bytes((StepRow.OPEN_TURNS,)) + blake2b(name, digest_size=16).digest()
+
+
+def _read(mailbox: Mailbox, key: bytes) -> OpenTurns:
+    row = read_row(mailbox, Table.STEP, key)
+    return OpenTurns() if row is None else _decode(unseal(key, row))
+
+
+def _write(mailbox: Mailbox, key: bytes, turns: OpenTurns) -> None:
+    stage_rows(mailbox, {(Table.STEP, key): seal(key, msgspec.msgpack.encode(turns)) if turns.tasks else None})

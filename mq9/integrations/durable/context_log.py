@@ -1,0 +1,254 @@
+"""What steps write into the context object of an agent, as JSON, so that a replay can write it again. No IO.
+
+It follows containers, and the public attributes of the context, of records and of objects without private attributes.
+Others, such as clients, are opaque. A part that another run in this process has changed outlives the run, so it is left alone.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import inspect
+import sys
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+import msgspec
+
+from mq9 import TaskFailed
+
+_VALUES: Final = (str, int, float, bytes, date, time, timedelta, Decimal, UUID, Enum, PurePath, type(None))
+_SEQUENCES: Final = (list, deque, tuple, set, frozenset)
+_WRITERS_MAX: Final = 1000
+
+Change = list[Any]  # the path of a container, a verb, and its arguments
+_writers: Final[OrderedDict[int, tuple[Any, object]]] = OrderedDict()  # by id: a changed container, and the first run to do so
+_lock: Final = threading.RLock()
+
+
+class _Node(NamedTuple):
+    """A snapshot. `members` is None for a value and for an opaque object."""
+
+    value: Any
+    members: dict[Any, _Node] | None
+
+
+class ContextLog:
+    """`run` is the same object for all agents in one run of a task. Any thread can use it."""
+
+    def __init__(self, context: Any, run: object) -> None:
+        self._context, self._run = context, run
+        self._known = _Node(None, None)
+        self._recording = 0
+
+    @contextmanager
+    def recording(self) -> Iterator[Callable[[], list[Change]]]:
+        """Around the function of a step. Yields a function for its end, which returns the changes that no other step has."""
+        with _lock:
+            if not self._recording:
+                self._known = _snapshot(self._context)
+            self._recording += 1
+        try:
+            yield self._take
+        finally:
+            with _lock:
+                self._recording -= 1
+
+    def _take(self) -> list[Change]:
+        with _lock:
+            old, self._known = self._known, _snapshot(self._context)
+            return [change for container, change in _changes(old, self._known, []) if self._is_own(container)]
+
+    def apply(self, changes: list[Change]) -> None:
+        """Raises TaskFailed."""
+        for path, verb, *arguments in changes:
+            try:
+                container = self._context
+                for key in map(_decode, path):
+                    container = container[key] if isinstance(container, dict | list | deque | tuple) else getattr(container, key)
+                if self._is_own(container):
+                    _apply(container, verb, arguments)
+            except (LookupError, AttributeError, TypeError, ValueError) as failure:
+                place = ".".join(map(str, ["context", *path, arguments[0]]))
+                raise TaskFailed(f"a replay cannot restore {place}, which a tool has written: {failure}") from None
+
+    def _is_own(self, container: Any) -> bool:
+        with _lock:
+            _, writer = _writers.setdefault(id(container), (container, self._run))
+            _writers.move_to_end(id(container))
+            if len(_writers) > _WRITERS_MAX:
+                _writers.popitem(last=False)
+        return writer is self._run
+
+
+def own_copy(context: Any) -> Any:
+    """For one task: a copy of the data in a context. Objects with methods, such as a database, stay shared."""
+    return _copied(_snapshot(context), {}, is_root=True)
+
+
+def _copied(node: _Node, copies: dict[int, Any], *, is_root: bool = False) -> Any:
+    value, members = node
+    is_data = isinstance(value, dict | list | deque | set) or (is_root and _is_record(value))
+    if id(value) in copies or members is None or isinstance(value, tuple | frozenset) or not (is_data or _lacks_methods(value)):
+        return copies.get(id(value), value)
+    own = copies[id(value)] = copy.copy(value)
+    for key, member in () if isinstance(value, set) else members.items():
+        _set(own, key, _copied(member, copies))
+    return own
+
+
+def _lacks_methods(value: Any) -> bool:
+    classes = [each for each in type(value).__mro__ if each.__module__ != "pydantic.main"]
+    return not any(inspect.isroutine(each) and name[0] != "_" for kind in classes for name, each in vars(kind).items())
+
+
+# --- Snapshots and their differences ----------------------------------------------------------------------------------
+
+
+def _is_record(value: Any) -> bool:
+    return dataclasses.is_dataclass(value) or isinstance(value, msgspec.Struct) or hasattr(type(value), "__pydantic_fields__")
+
+
+def _snapshot(value: Any, outer: tuple[int, ...] = ()) -> _Node:
+    members = None if isinstance(value, _VALUES) or id(value) in outer else _members_of(value, is_root=not outer)
+    if members is None:
+        return _Node(value, None)
+    outer = (*outer, id(value))
+    return _Node(value, {key: _snapshot(each, outer) for key, each in members.items()})
+
+
+def _members_of(value: Any, *, is_root: bool) -> dict[Any, Any] | None:
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, _SEQUENCES):
+        return dict(enumerate(value))
+    if callable(value):
+        return None
+    slots = [name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ()) if not name.startswith("__")]
+    attributes = {name: getattr(value, name) for name in slots if hasattr(value, name)} | getattr(value, "__dict__", {})
+    public = {name: each for name, each in attributes.items() if not name.startswith("_")}
+    is_plain = len(public) == len(attributes) and bool(slots or hasattr(value, "__dict__"))
+    return public if is_root or is_plain or _is_record(value) else None
+
+
+def _is_same(old: _Node, new: _Node) -> bool:
+    """Whether a container still has this member, which may have changed inside."""
+    is_value = isinstance(new.value, _VALUES) and type(old.value) is type(new.value)
+    return old.value is new.value or (is_value and old.value == new.value)
+
+
+def _changes(old: _Node, new: _Node, path: list[Any]) -> Iterator[tuple[Any, Change]]:
+    """Those between two snapshots of one object, each with its container."""
+    if old.members is None or new.members is None:
+        return
+    kept = [key for key, member in new.members.items() if key in old.members and _is_same(old.members[key], member)]
+    is_changed = not len(kept) == len(old.members) == len(new.members)
+    if is_changed and isinstance(new.value, _SEQUENCES):
+        kept = [] if isinstance(new.value, set) else [key for position, key in enumerate(kept) if key == position]
+        yield new.value, [path, "tail", len(kept), [_encode(each) for each in list(new.members.values())[len(kept) :]]]
+    elif is_changed:
+        for key in old.members.keys() - new.members.keys():
+            yield new.value, [path, "delete", _encode(_snapshot(key))]
+        same = set(kept)
+        for key in (each for each in new.members if each not in same):
+            yield new.value, [path, "set", _encode(_snapshot(key)), _encode(new.members[key])]
+    for key in kept:
+        if new.members[key].members is not None:
+            yield from _changes(old.members[key], new.members[key], [*path, _encode(_snapshot(key))])
+
+
+def _apply(container: Any, verb: str, arguments: list[Any]) -> None:
+    key = _decode(arguments[0])
+    if verb == "set":
+        _set(container, key, _decode(arguments[1]))
+    elif verb == "tail":
+        items = [*list(container)[:key], *map(_decode, arguments[1])]
+        container.clear()
+        (container.update if isinstance(container, set) else container.extend)(items)
+    elif isinstance(container, dict):
+        container.pop(key, None)
+    elif hasattr(container, key):
+        delattr(container, key)
+
+
+def _set(container: Any, key: Any, value: Any) -> None:
+    """Also in a frozen record."""
+    if isinstance(container, dict | list | deque):
+        container[key] = value
+    elif isinstance(container, msgspec.Struct):
+        msgspec.structs.force_setattr(container, key, value)
+    else:
+        object.__setattr__(container, key, value)
+
+
+# --- Values as JSON ---------------------------------------------------------------------------------------------------
+
+
+def _encode(node: _Node) -> Any:
+    value, kind = node.value, type(node.value)
+    if value is None or kind in (str, bool, int):
+        return value
+    if kind is list and node.members is not None:
+        return [_encode(each) for each in node.members.values()]
+    encoded: dict[str, Any] = {"type": _name_of(kind)}
+    if isinstance(value, Enum):
+        encoded["value"] = value.name
+    elif isinstance(value, str | int | float | PurePath):
+        encoded["value"] = str(value)
+    elif isinstance(value, _VALUES) and kind.__module__ in ("builtins", "datetime", "decimal", "uuid"):
+        encoded["value"] = msgspec.to_builtins(value)
+    elif node.members is not None and getattr(value, "default_factory", None) is getattr(value, "maxlen", None) is None:
+        encoded["members"] = [[_encode(_snapshot(key)), _encode(each)] for key, each in node.members.items()]
+    return encoded
+
+
+def _decode(encoded: Any) -> Any:
+    if not isinstance(encoded, dict):
+        return list(map(_decode, encoded)) if isinstance(encoded, list) else encoded
+    if encoded.keys() == {"type"}:
+        raise TypeError(f"a {encoded['type']} cannot be stored; create it before the run, or keep it in an attribute with `_`")
+    kind = _loaded_class(encoded["type"])
+    if "members" in encoded:
+        return _object_of(kind, {_decode(key): _decode(each) for key, each in encoded["members"]})
+    if issubclass(kind, Enum):
+        return kind[encoded["value"]]
+    return kind(encoded["value"]) if issubclass(kind, str | int | float | PurePath) else msgspec.convert(encoded["value"], kind)
+
+
+def _object_of(kind: Any, members: dict[Any, Any]) -> Any:
+    """No constructor of the program runs."""
+    if issubclass(kind, tuple):
+        return tuple.__new__(kind, members.values())
+    if kind in _SEQUENCES:
+        return kind(members.values())
+    if hasattr(kind, "model_construct"):
+        return kind.model_construct(**members)
+    value = kind.__new__(kind)
+    for key, member in members.items():
+        _set(value, key, member)
+    return value
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _loaded_class(name: str) -> Any:
+    """A stored name imports nothing. A class inside a function is found by a search: the newest one."""
+    module, _, attribute = name.rpartition(".")
+    if isinstance(found := getattr(sys.modules.get(module), attribute, None), type):
+        return found
+    unvisited: list[type] = [object]
+    while unvisited:
+        if _name_of(kind := unvisited.pop()) == name:
+            return kind
+        unvisited += type.__subclasses__(kind)
+    raise LookupError(f"the class {name} is not loaded")
