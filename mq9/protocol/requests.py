@@ -159,6 +159,7 @@ class TaskGetRequest(msgspec.Struct):
     why: bool | None = None
     details: bool | None = None
     queue: bool | None = None
+    expiry: bool | None = None
     questions_mark: str | None = None  # from the previous reply, or empty; the reply then has the open questions
 
 

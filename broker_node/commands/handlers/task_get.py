@@ -21,7 +21,7 @@ from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
-from broker_node.mailbox.tasks.task_store import Labels, Task, TaskEvent, TaskHead, TaskStore, snapshot_key
+from broker_node.mailbox.tasks.task_store import Labels, Task, TaskEvent, TaskHead, TaskStore, keep_ms, snapshot_key
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
@@ -101,6 +101,8 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         fields |= _why(request, mailbox, Task(task, head))
     if body.details:
         fields |= _details(request, mailbox, Task(task, head))
+    if body.expiry:
+        fields["expires_ms"] = _expires_ms(mailbox, head, request.partition.clock)
     if body.queue and request.is_receiver(mailbox):
         fields |= _queue(request, mailbox, Task(task, head))
     if body.questions_mark is not None:
@@ -144,6 +146,12 @@ def _why(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
     if (choice := task.head.opening.choice) is not None:
         fields["routing"] = visible_routing(request.access, choice.routing)
     return fields
+
+
+def _expires_ms(mailbox: Mailbox, head: TaskHead, clock: Clock) -> int:
+    """When the task disappears; for an open one, if it ended now."""
+    kept_until_ms = (head.updated_ms if head.has_ended else clock.wall_ms()) + keep_ms(mailbox)
+    return shown_ms(clock, min(kept_until_ms, mailbox.definition.expires_ms or kept_until_ms))
 
 
 def _counts(head: TaskHead) -> dict[str, int]:
