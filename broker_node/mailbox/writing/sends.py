@@ -294,30 +294,36 @@ class Sends:
             generation = self._tasks.add_message(mailbox, task, options.tier, msg_id, if_generation=options.if_generation)
             fields.update(task=task_id.decode(), generation=generation)
         elif is_new:
-            has_grant = is_by_grant(self._mailboxes.access, message.author, mailbox)
-            opening = TaskOpening(
-                task_id,
-                session=session,
-                alternatives=options.alternatives,
-                start_within_ms=options.start_within_ms,
-                author=message.author,
-                is_by_grant=has_grant,
-                choice=message.choice,
-            )
-            if options.task_group:
-                generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)
-            else:
-                generation = self._tasks.open(mailbox, opening, options, msg_id)
-            if message.files:
-                links = [self._mailboxes.large_objects.hold(mailbox, each) for each in message.files]
-                self._tasks.add_files(mailbox, task_id, tuple(links))
-            fields.update(task=task_id.decode(), generation=generation)
-            if send.signal is not None:
-                fields["signal"] = self._tasks.signals.add(mailbox, self._tasks.get(mailbox, task_id), send.signal)
-                self._mailboxes.counters.signals += 1
-            if send.refusal:
-                fields.update(state=TaskState.REJECTED, reason=send.refusal)
+            fields.update(self._open(send, task_id, msg_id))
             self._queue_turn(send, task_id)
+
+    def _open(self, send: _Send, task_id: bytes, msg_id: int) -> dict[str, object]:
+        """Open the task of a staged message. Returns fields of the reply."""
+        mailbox, options, message = send.mailbox, send.message.options, send.message
+        has_grant = is_by_grant(self._mailboxes.access, message.author, mailbox)
+        opening = TaskOpening(
+            task_id,
+            session=options.session,
+            alternatives=options.alternatives,
+            start_within_ms=options.start_within_ms,
+            author=message.author,
+            is_by_grant=has_grant,
+            choice=message.choice,
+        )
+        if options.task_group:
+            generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)
+        else:
+            generation = self._tasks.open(mailbox, opening, options, msg_id)
+        if message.files:
+            links = [self._mailboxes.large_objects.hold(mailbox, each) for each in message.files]
+            self._tasks.add_files(mailbox, task_id, tuple(links))
+        fields: dict[str, object] = {"task": task_id.decode(), "generation": generation}
+        if send.signal is not None:
+            fields["signal"] = self._tasks.signals.add(mailbox, self._tasks.get(mailbox, task_id), send.signal)
+            self._mailboxes.counters.signals += 1
+        if send.refusal:
+            fields.update(state=TaskState.REJECTED, reason=send.refusal)
+        return fields
 
     def _queue_turn(self, send: _Send, task_id: bytes) -> None:
         if not send.message.options.session or send.message.options.delay_ms:

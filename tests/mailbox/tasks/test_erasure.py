@@ -1,0 +1,81 @@
+"""After TASK.DELETE, no row of the store contains data of the task."""
+
+import pytest
+
+from broker_node.storage.interface import Table
+from mq9.testing.broker import header_block
+from tests.mailbox.scenes import good
+from tests.mailbox.tasks.test_tasks import send
+from tests.mailbox.tasks.test_versions import REFUND, report
+
+SECRET = "a diagnosis"
+
+
+def traces(desk):
+    stores = [each.broker.store for each in desk.brokers]
+    rows = [(table, row) for store in stores for table in Table for row in store.scan(table, b"", b"\xff" * 64, 100_000)]
+    return [(table.name, value) for table, (key, value) in rows if SECRET.encode() in key + value]
+
+
+def erase(desk, task):
+    assert traces(desk)
+    for _ in range(2):
+        good(desk.call("DELETE", task, "boss", header_block(msg_id="once")))
+    desk.restart()
+    for _ in range(3):
+        desk.wait(1)
+    assert traces(desk) == []
+
+
+def test_delete_reaches_subtasks_letters_and_sessions(desk):
+    desk.grant("eve may send >")
+    good(desk.boss.command("MAILBOX.CREATE", {"name": "chat"}))
+    good(desk.update(desk.start(b"harmless", session="chat"), "completed"))
+    kept = desk.info("chat")["messages"]
+    run = desk.start(SECRET.encode(), session="chat", tags=SECRET, msg_id="case-1")
+    child = desk.child(run, payload=SECRET, headers={"mq9-session": "chat"})
+    desk.child(child, "other", payload=SECRET)
+    good(desk.update(child, "completed", result=SECRET))
+    good(desk.store(run, SECRET))
+    good(desk.signal(run, "note", value=SECRET))
+    good(desk.boss.send("chat", SECRET.encode(), of_task=run["task"]))
+    good(desk.ask(run, SECRET))
+    good(desk.answer(run, SECRET))
+    good(desk.ack(desk.take(), "dead", reason=SECRET))
+    erase(desk, run)
+    assert (desk.info("chat")["messages"], desk.info()["messages"]) == (kept, 1)
+    desk.check_nothing_stays()
+
+
+def test_delete_reaches_the_cleanups_of_all_rounds(desk):
+    run = desk.start(SECRET.encode())
+    for _ in range(2):
+        good(desk.store(run, REFUND, state="failed"))
+        assert "clean-up" in desk.call("DELETE", run, "boss")["error"]
+        good(desk.update(desk.take(), "completed"))
+        good(desk.call("RETRY", run))
+        run = desk.take()
+    good(desk.update(run, "completed"))
+    erase(desk, run)
+
+
+@pytest.mark.parametrize("fate", ["freed", "expired", pytest.param("many", marks=pytest.mark.slow)])
+def test_delete_reaches_children_in_each_state(desk, fate):
+    run = desk.start()
+    for number in range(70 if fate == "many" else 2):
+        child = desk.child(run, "talk" if fate == "expired" else "box", f"k{number}", payload=SECRET)
+        good(desk.update(child, "completed", result=SECRET))
+    if fate == "freed":
+        good(report(desk, run, snapshot=1, free={"children": [each["node"] for each in desk.tree(run)[1:]]}))
+    good(desk.update(run, "completed"))
+    desk.wait(60)
+    assert bool(desk.status(child)["error"]) == (fate == "expired")
+    erase(desk, run)
+    desk.check_nothing_stays()
+
+
+def test_delete_reaches_the_previous_agent(desk):
+    good(send(desk.boss, SECRET.encode(), alternatives="other", start_within=1, session="talk", msg_id="moved"))
+    desk.wait(2)
+    good(desk.update(desk.take("other"), "completed"))
+    erase(desk, {"mail_address": "other", "task": "moved"})
