@@ -132,7 +132,8 @@ class Record:
 
     @property
     def input(self) -> str:
-        return self.began.key.partition(".")[0]
+        """The key without its count. That of a result names its subtask."""
+        return self.began.key if self.began.kind == RESULT else self.began.key.partition(".")[0]
 
 
 class Journal:

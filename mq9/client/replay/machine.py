@@ -94,8 +94,8 @@ class Replay:
         """Whether an earlier run has come further."""
         if self.position > self.journal.last:
             return False
-        records = reversed(self.journal.records.values())
-        return any(not (each.is_claimed or each.is_saved) and each.began.after >= self.position for each in records)
+        ahead = (each for each in reversed(self.journal.records.values()) if each.began.after >= self.position)
+        return any(not each.is_claimed and not (each.is_saved and self.matcher.has_read_snapshot) for each in ahead)
 
     def ignore_order(self) -> None:
         """A framework continues from its own checkpoint, and skips calls."""
