@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from mq9.client.agents.agent import Agent
     from mq9.client.agents.functions import current_task
+    from mq9.client.agents.replay_check import ReplayReport
     from mq9.client.client import Client, connect
     from mq9.client.compat import Mq9Client
     from mq9.client.consumers.consumer import Consumer
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
         Receipt,
     )
     from mq9.client.durable.running_task import RunningTask
+    from mq9.client.durable.steps import StepOptions
     from mq9.client.durable.sync_running_task import SyncRunningTask
     from mq9.client.requests.schedules import Schedule
     from mq9.client.requests.webhooks import Webhook
@@ -91,6 +93,7 @@ __all__ = [
     "Priority",
     "Question",
     "Receipt",
+    "ReplayReport",
     "RequestError",
     "RequestTimeout",
     "RetryLater",
@@ -99,6 +102,7 @@ __all__ = [
     "RunningTask",
     "Schedule",
     "Step",
+    "StepOptions",
     "StorageError",
     "SyncClient",
     "SyncConsumer",
@@ -135,6 +139,7 @@ _MODULES: Final = (
     "mq9.client.tasks.task",
     "mq9.client.tasks.search",
     "mq9.client.agents.functions",
+    "mq9.client.durable.steps",
     "mq9.client.sync",
     "mq9.client.requests.schedules",
     "mq9.client.requests.webhooks",

@@ -13,6 +13,7 @@ from mq9.client.durable.keyed_steps import FAILED_NODE, GRAPH, HISTORY, QUESTION
 from mq9.client.durable.questions import AnswerRules, AskOptions
 from mq9.client.runs.run import WaitInsideStep
 from mq9.client.runs.run_output import Hold
+from mq9.client.runs.session_link import SessionLink, StoredConversation
 from mq9.client.runtime.background import running_loop
 from mq9.protocol.address import public_address
 from mq9.protocol.consent import consent_in
@@ -29,6 +30,8 @@ __all__ = [
     "CallSite",
     "Hold",
     "KeyedSteps",
+    "SessionLink",
+    "StoredConversation",
     "WaitInsideStep",
     "consent_in",
     "encode_json",

@@ -14,6 +14,7 @@ import msgspec
 from mq9.client.agents.agent import Agent
 from mq9.client.agents.functions import ONE_AT_A_TIME, Function
 from mq9.client.agents.host import AgentHost
+from mq9.client.agents.replay_check import ReplayReport, check_replay
 from mq9.client.agents.workers import WorkerPlan
 from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
 from mq9.client.consumers.patterns import PatternConsumer
@@ -238,6 +239,10 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
         of the mailbox. To work in the background, use `async with client.work(address, function): ...`
         """
         return self._consumer(mail_address, options, lambda: WorkerPlan(Function(function, concurrency)))
+
+    async def check_replay(self, mail_address: str, function: Callable[..., Any], *, strict: bool = False) -> list[ReplayReport]:
+        """Replay each open task with steps against `function`, before its release. This runs no step, and stores nothing."""
+        return await check_replay(self, mail_address, function, strict=strict)
 
     def watch(self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]) -> AsyncIterator[Message]:
         """All messages of a mailbox in the order of their ids, and then new ones as they arrive.

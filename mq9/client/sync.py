@@ -22,6 +22,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 
 from mq9.client.agents.agent import Agent
 from mq9.client.agents.functions import ONE_AT_A_TIME
+from mq9.client.agents.replay_check import ReplayReport
 from mq9.client.client import DRAIN_TIMEOUT_S, Client
 from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
 from mq9.client.consumers.loop_termination import LoopSignals
@@ -250,6 +251,10 @@ class SyncClient:
         else:  # a thread can have only one running event loop, for example that of a notebook
             with ThreadPoolExecutor(1) as threads:
                 threads.submit(asyncio.run, work()).result()
+
+    def check_replay(self, mail_address: str, function: Callable[..., Any], *, strict: bool = False) -> list[ReplayReport]:
+        """Replay the open tasks against `function`; see `Client.check_replay`."""
+        return self.run(lambda client: client.check_replay(mail_address, function, strict=strict))
 
     def watch(self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]) -> Iterator[Message]:
         """All messages of a mailbox in order, and then new ones as they arrive; see `Client.watch`."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from mq9.client.data.values import decode_payload
-from mq9.client.runs.history import FAILURE, STEP
+from mq9.client.replay.journal import FAILURE, STEP
 from mq9.client.tasks.task import Task, TaskFailed
 from mq9.client.tasks.task_records import result_in
 from mq9.testing.stand_in import StandIn

@@ -15,8 +15,8 @@ import msgspec
 from mq9.client.data.reference import FILES, OBJECT
 from mq9.client.data.values import decode_payload, encode_json
 from mq9.client.data.wire import encode_message
+from mq9.client.replay.journal import FORMAT, SIGNAL, SLEEP, STEP, SUBTASK, WAIT
 from mq9.client.requests.agent_addresses import looks_like_address
-from mq9.client.runs.history import SIGNAL, SLEEP, STEP, SUBTASK, WAIT
 from mq9.client.runs.snapshots import RECORD
 from mq9.client.tasks.task import ENDED
 from mq9.errors import error
@@ -96,6 +96,8 @@ class StandIn:
     def update(self, task: StoredTask, request: Fields, headers: dict[str, str]) -> Fields:
         """TASK.UPDATE"""
         rows, state, is_object = request.get("steps", []), request.get("state", "working"), OBJECT in headers
+        if "pause" in request:
+            raise ScriptError("the task is paused: {reason}; expected {expected}, got {actual}".format_map(request["pause"]))
         if "result" in request:
             task.result = {"result": request["result"], "result_object": is_object, "result_files": FILES in headers}
         elif "snapshot" in request:
@@ -114,7 +116,7 @@ class StandIn:
         elif "event" in request:
             task.progress.append(request["event"])
         self._on_reached(task, *(row["name"] for row in rows if row["kind"] in _REACHED_KINDS))
-        return {"state": task.state, "last_step": len(task.rows), "now_ms": self.tasks.now_ms}
+        return {"state": task.state, "last_step": len(task.rows), "now_ms": self.tasks.now_ms, "journal": FORMAT}
 
     def _written(self, item: Fields) -> str:
         """The recipient of an element of `sends`, as the function has written it."""
@@ -206,7 +208,7 @@ class StandIn:
 
     def steps(self, task: StoredTask, request: Fields) -> Fields:
         """TASK.STEPS"""
-        return {"steps": task.rows[request.get("after", 0) :], "now_ms": self.tasks.now_ms}
+        return {"steps": task.rows[request.get("after", 0) :], "now_ms": self.tasks.now_ms, "journal": FORMAT}
 
     def signals(self, task: StoredTask, request: Fields, *, may_wait: bool) -> Fields | None:
         """TASK.SIGNALS"""

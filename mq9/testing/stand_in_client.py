@@ -93,6 +93,8 @@ class _StandInConnection(Connection):
             return others[verb](task, request)
         if verb == "UPDATE":
             return stand_in.update(task, request, headers)
+        if verb in ("HISTORY", "USAGE"):
+            return {"unsupported": True}
         if verb == "CANCEL":
             stand_in.tasks.end(task, "canceled", request.get("reason", ""))
         elif verb == "SIGNAL":
@@ -110,6 +112,7 @@ class StandInClient(Client):
     """The client of one run, or that of the caller."""
 
     linger_s = 0.0  # also a short sleep ends the run, so that the clock can skip it
+    cached_runs = 0  # each run is a replay
 
     def __init__(self, simulation: Simulation, run: SimulatedRun | None = None) -> None:
         super().__init__(URL)
@@ -146,6 +149,9 @@ class SimulatedRun:
     group_name: Final = "default"
     auto_ack: Final = True
     is_running: Final = True
+    is_draining: Final = False
+    is_strict: Final = False
+    version: Final = ""
 
     def __init__(self, simulation: Simulation, task: StoredTask, letter: Letter) -> None:
         task.state, task.attempt = "working", task.attempt + 1

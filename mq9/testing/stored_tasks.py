@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from mq9.client.durable.cleanup import CLEANUP_OF
-from mq9.client.runs.history import CLEANUP
+from mq9.client.replay.journal import CLEANUP, RESULT, STEP
 from mq9.client.runs.snapshots import CONTINUED
 from mq9.client.tasks.task import ENDED
 from mq9.protocol.usage import Usage
@@ -151,6 +151,8 @@ class StoredTasks:
         """Store an element of `steps`."""
         due_ms = self.now_ms + row["delay_ms"] if "delay_ms" in row else row.get("at_ms", 0)
         task.rows.append({**row, "number": len(task.rows) + 1, "due_ms": due_ms})
+        if row["kind"] in (STEP, RESULT) and "error" not in row:
+            task.failures = 0
 
     def end(self, task: StoredTask, state: str, reason: str = "") -> None:
         """End a task and its open subtasks, open its clean-up, and continue its parent."""

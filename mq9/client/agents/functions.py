@@ -25,6 +25,7 @@ from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.threads import FunctionThreads
 from mq9.client.tasks.inputs import as_file, converter, itself
+from mq9.client.tasks.task import TaskFailed
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, resolve, signature_of
 from mq9.errors import error
 from mq9.protocol.reason import describe
@@ -81,15 +82,21 @@ class Function:
         """Run the function for the message of a task, and return its result."""
         token = _running.set(task)
         try:
-            return await task.execute(self._call_with)
+            return await task.execute(self.call_with)
         finally:
             _running.reset(token)
 
-    async def _call_with(self, task: RunningTask) -> Any:
+    async def call_with(self, task: RunningTask) -> Any:
+        """Only the function, without what a worker does before and after it."""
+        _running.set(task)
         message = task.message
         if message.is_reference and self._convert not in (itself, as_file):
             message = await message.loaded()
-        arguments: list[Any] = [self._convert(message)]
+        try:
+            arguments: list[Any] = [self._convert(message)]
+        except TaskFailed as failure:
+            task.link.final_errors += (failure,)  # this pauses a task that an earlier release has accepted
+            raise
         if self._has_task:
             arguments.append(task if self._threads is None else SyncRunningTask(task))
         if self._threads is None:
@@ -137,6 +144,8 @@ class Function:
             return None, failure
         except BaseException as failure:  # noqa: BLE001  # in a thread, this is not Ctrl-C
             return None, attempt_failure(failure)
+        finally:
+            task.link.function_thread = 0
 
     def close(self) -> None:
         if self._threads is not None:

@@ -9,6 +9,7 @@
     raises RetryLater                tried again later; no attempt         tried again later; no attempt
     raises another exception         tried again later                     tried again later
     asks a question, or only waits   waits, without a worker               -
+    differs from its journal         paused; no attempt                    -
     runs until its time limit        the broker counts a failed attempt    the broker counts a failed attempt
 
 An exception group counts as the exception in it that decides most.
@@ -29,11 +30,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from mq9.client.agents.functions import Function, attempt_failure
+from mq9.client.agents.parked_runs import ParkedRuns
 from mq9.client.consumers.time_limits import time_limit_s, too_long
 from mq9.client.data.message import Message
 from mq9.client.data.spans import trace_processing
 from mq9.client.durable.running_task import RunningTask
+from mq9.client.replay.stored_errors import chain_of
 from mq9.client.requests.commands import CommandClient
+from mq9.client.runs.task_link import WorkerState
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 from mq9.protocol.reason import describe, short_reason
@@ -80,6 +84,15 @@ class Workers:
         self._owner: asyncio.Task[Any] | None = None  # the consumer cancels it to stop all workers
         self._group = asyncio.TaskGroup()
         self._replaced: set[RunningTask] = set()  # see `_replace`
+        self._limits: dict[RunningTask, asyncio.TimerHandle] = {}
+        self._parked = ParkedRuns()
+        self._holds: set[asyncio.Task[None]] = set()  # of clean-up tasks
+        self._state = WorkerState(
+            version=consumer.version,
+            is_strict=consumer.is_strict,
+            is_draining=lambda: consumer.is_draining,
+            is_stopping=lambda: self._is_stopping,
+        )
 
     async def run(self) -> None:
         """Process messages until the consumer has no more."""
@@ -91,6 +104,13 @@ class Workers:
                 self._group.create_task(self._work())
 
     async def _work(self) -> None:
+        try:
+            await self._take_messages()
+        finally:
+            if self._consumer.is_draining:
+                self._parked.evict_all()
+
+    async def _take_messages(self) -> None:
         worker = asyncio.current_task()
         assert worker is not None
         while (message := await self._consumer.next_message()) is not None:
@@ -98,23 +118,66 @@ class Workers:
                 self._client, message, partial(self._consumer.lease_of_attempt, message), self._reading, self._replace
             )
             task.yields_place = not self._function.is_limit
-            try:
-                with trace_processing(self._consumer.mail_address, message, self._consumer.group_name, waits=(RetryLater,)):
-                    result = await self._run(worker, task, message)
-                if task.stopped_by is None:
-                    await self._report(task, message, result)
-            except Exception as failure:  # noqa: BLE001  # an exception of the function concerns its message, not the consumer
-                if task.stopped_by is None:
-                    await task.flush_output()
-                    await self._on_failed(task, message, failure)
-            finally:
-                task.close_output()
-            if task.stopped_by is not None:
-                self._consumer.on_dropped(message)
+            task.link.worker, task.park = self._state, self._park
+            if task.id in self._parked and await self._resume(task):
+                return
+            await self._process(worker, task)
+            if self._parked.forget(task):
+                self._function.add_workers(-1)
+                return
             if task in self._replaced:
                 self._replaced.remove(task)
                 self._add_workers(-1)
                 return
+
+    async def _process(self, worker: asyncio.Task[Any], task: RunningTask) -> None:
+        """A run that is parked and resumed has another message at its end."""
+        link = task.link
+        try:
+            with trace_processing(self._consumer.mail_address, link.current, self._consumer.group_name, waits=(RetryLater,)):
+                result = await self._run(worker, task, link.current)
+            if task.release is not None:
+                await self._on_failed(task, link.current, task.release)
+            elif task.stopped_by is None and not self._parked.has(task):
+                await self._report(task, link.current, result)
+        except Exception as failure:  # noqa: BLE001  # an exception of the function concerns its message, not the consumer
+            if task.stopped_by is None:
+                await task.flush_output()
+                await self._on_failed(task, link.current, failure)
+        finally:
+            task.close_output()
+        if task.stopped_by is not None:
+            self._hold_cleanup(task)
+            self._consumer.on_dropped(link.current)
+
+    def _hold_cleanup(self, task: RunningTask) -> None:
+        if (hold := task.hold_cleanup()) is not None:
+            self._holds.add(holding := self._loop.create_task(hold))
+            holding.add_done_callback(self._holds.discard)
+
+    def _park(self, task: RunningTask) -> asyncio.Future[bool] | None:
+        """Keep a suspended run. Its worker stays inside the function, so a new one takes its place."""
+        if self._consumer.is_draining or task not in self._running or self._client.cached_runs < 1:
+            return None
+        worker, message = self._running[task]
+        self._unwatch(task)
+        task.close_output()
+        self._consumer.on_reported(message)
+        if task in self._replaced:
+            self._replaced.remove(task)
+            self._consumer.add_workers(-1)
+        else:
+            self._function.add_workers(1)
+            self._group.create_task(self._work(), context=self._context.copy())
+        return self._parked.add(task, worker, self._client.cached_runs)
+
+    async def _resume(self, delivery: RunningTask) -> bool:
+        """True: the parked run of this task has the message, and its worker replaces the calling one."""
+        parked = await self._parked.resume(delivery)
+        if parked is not None:
+            self._function.add_workers(-1)
+            self._watch_attempt(parked.worker, parked.task, delivery.link.current)
+        return parked is not None
 
     def _replace(self, task: RunningTask) -> None:
         """Another task needs the place of a parent, such as its child. A new worker begins; the old one ends with the run."""
@@ -127,14 +190,26 @@ class Workers:
         self._function.add_workers(count)
         self._consumer.add_workers(count)
 
-    async def _run(self, worker: asyncio.Task[Any], task: RunningTask, message: Message) -> Any:
-        """Run the function. Its result counts only if the task is not stopped or suspended."""
+    def _watch_attempt(self, worker: asyncio.Task[Any], task: RunningTask, message: Message) -> None:
         self._running[task] = worker, message
         if task.id:  # most functions end before they need a watcher, so they share one timer
             self._unwatched[task] = self._loop.time()
             if not self._has_timer:
                 self._begin_watches()
-        limit = self._begin_limit(task, message) if task.message.headers else None
+        if message.headers and (limit := self._begin_limit(task, message)) is not None:
+            self._limits[task] = limit
+
+    def _unwatch(self, task: RunningTask) -> None:
+        self._running.pop(task, None)
+        self._unwatched.pop(task, None)
+        if (limit := self._limits.pop(task, None)) is not None:
+            limit.cancel()
+        if (watcher := self._watchers.pop(task, None)) is not None:
+            watcher.cancel()
+
+    async def _run(self, worker: asyncio.Task[Any], task: RunningTask, message: Message) -> Any:
+        """Run the function. Its result counts only if the task is not stopped or suspended."""
+        self._watch_attempt(worker, task, message)
         try:
             if not task.is_loaded:
                 await task.load()
@@ -151,12 +226,7 @@ class Workers:
                 raise attempt_failure(failure) from failure
         finally:
             task.end()
-            self._running.pop(task, None)
-            self._unwatched.pop(task, None)
-            if limit is not None:
-                limit.cancel()
-            if (watcher := self._watchers.pop(task, None)) is not None:
-                watcher.cancel()
+            self._unwatch(task)
             if worker.cancelling() and not self._is_stopping:
                 await self._continue(worker)
         return None
@@ -178,7 +248,7 @@ class Workers:
 
     def _begin_limit(self, task: RunningTask, message: Message) -> asyncio.TimerHandle | None:
         """The timer for the time limit of the attempt, if it has one."""
-        limit_s = time_limit_s(task.message)
+        limit_s = time_limit_s(message)
         if limit_s == math.inf or (lease := self._consumer.lease_of_attempt(message)) is None:
             return None
         task.limit_end_s = lease.arrived_s + limit_s
@@ -223,6 +293,7 @@ class Workers:
             log.warning("the function for message %d of %s is cancelled: %s", message.msg_id, address, reason)
             task.stopped_by = reason
             worker.cancel()
+            self._hold_cleanup(task)
 
     async def _report(self, task: RunningTask, message: Message, result: Any) -> None:
         """The function has returned a result or asked a question, or it has acknowledged the message itself."""
@@ -253,7 +324,8 @@ class Workers:
                     await task.fail(failure, trace)
                     self._consumer.on_reported(message)
                 else:
-                    await self._consumer.nack(message, reason=name if message.sender else describe(failure), traceback=trace)
+                    reason = name if message.sender else describe(failure)
+                    await self._consumer.nack(message, delay_s=_retry_delay_s(task, failure), reason=reason, traceback=trace)
         except Mq9Error as problem:
             log.warning("message %d of %s is delivered again when its lease expires: %s", message.msg_id, address, problem)
             self._consumer.on_dropped(message)
@@ -264,6 +336,12 @@ def _is_final(task: RunningTask, failure: Exception) -> bool:
     if isinstance(failure, TaskFailed) or failure in task.link.final_errors:
         return True
     return isinstance(failure, Mq9Error) and failure.code == "POLICY_VIOLATION"
+
+
+def _retry_delay_s(task: RunningTask, failure: Exception) -> float | None:
+    """What a server has asked for with Retry-After. None: the backoff of the mailbox."""
+    chain = chain_of(failure, with_context=False)
+    return max((delay_s for each, delay_s in task.link.retry_delays_s if each in chain), default=0) or None
 
 
 def _as_task_failure(failure: Exception) -> TaskFailed:

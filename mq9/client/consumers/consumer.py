@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import secrets
 import socket
 import time
 import warnings
@@ -101,6 +102,8 @@ class ConsumeOptions(TypedDict, total=False):
     max_wait_s [5]          how long one FETCH waits for messages
     sealed_only [False]     messages that are not sealed become dead letters, like those that the client cannot open
     until_empty [False]     end when the group has no new messages, and this consumer has finished its own
+    version [MQ9_WORKER_VERSION]  names the code of a function; a task that it has paused waits for another version
+    strict [False]          pause a task at any difference between its replay and its journal
     """
 
     group_name: str
@@ -115,6 +118,8 @@ class ConsumeOptions(TypedDict, total=False):
     max_wait_s: float
     sealed_only: bool
     until_empty: bool
+    version: str | None
+    strict: bool
 
 
 class Consumer:
@@ -154,6 +159,8 @@ class Consumer:
         self._function = function
         self._options = options
         self.auto_ack = options.get("auto_ack", True)
+        self.version = str(options.get("version") or os.environ.get("MQ9_WORKER_VERSION", "")).strip()
+        self.is_strict = options.get("strict", False)
         self._until_empty = options.get("until_empty", False)
         limit = min(options.get("num_msgs", FETCH_AHEAD_MAX), FETCH_MESSAGES_MAX)
         if limit < 1:
@@ -202,6 +209,7 @@ class Consumer:
         if self._function is not None:
             self._workers = self._function.start(self, self._reading)
             self._window.worker = self._fetch_options["worker"] = f"{socket.gethostname()}:{os.getpid()}"
+            self._window.version = self._fetch_options["version"] = self.version or secrets.token_hex(6)
         self._work_task = asyncio.create_task(self._run_workers())
         self._work_task.add_done_callback(lambda _: self._has_worked.set())
         self._reading.add(self)
@@ -215,6 +223,11 @@ class Consumer:
     def has_ended(self) -> bool:
         """Whether the consumer was started, and will do nothing more."""
         return self._task is not None and self._task.done()
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether it takes no more messages."""
+        return self._is_stopping
 
     def __del__(self) -> None:
         if self._function is not None and self._work_task is None:
@@ -267,7 +280,7 @@ class Consumer:
 
         The consumer fetches no more messages and returns the buffered ones to the group. It waits until the
         function (or the body of the loop) has finished its current messages, and acknowledges them. If the function itself
-        calls `drain`, it does not wait for itself.
+        calls `drain`, it does not wait for itself. A task with steps goes to another worker before its next step.
         """
         self.stop_fetching()
         if self._function is None and (self._loop_task is None or self.waits_for_caller):

@@ -43,6 +43,7 @@ class Window:
         """`take` gets the messages."""
         self.is_open = False
         self.worker: str | None = None
+        self.version: str | None = None
         self._client = client
         self._mail_address = mail_address
         self._group_name = group_name

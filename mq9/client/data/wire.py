@@ -151,6 +151,7 @@ class FetchOptions(StartOptions, total=False):
     fence: bool | None
     stream: bool | None
     worker: str | None
+    version: str | None  # of a worker that replays journals
 
 
 class AckOptions(TypedDict, total=False):
@@ -492,6 +493,11 @@ def message_item(message: Message) -> dict[str, Any]:
             CONTEXT: json.dumps({"messages": message.context, "omitted": message.context_omitted}),
         }
     return {**item, "priority": str(message.priority), "payload": base64.b64encode(message.payload).decode()}
+
+
+def replay_config(version: str | None) -> dict[str, Any]:
+    """How a worker describes itself in a FETCH: the format of its journals, and the version of its code."""
+    return {"journal": 2, "version": version} if version else {}
 
 
 def message_from(item: dict[str, Any]) -> Message:

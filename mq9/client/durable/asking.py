@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import sys
 from contextlib import suppress
@@ -13,8 +12,11 @@ import msgspec
 from mq9.client.data.values import encode_json
 from mq9.client.durable.call_sites import use_of_ask
 from mq9.client.durable.questions import AnswerRules, AskOptions
-from mq9.client.runs.history import ANSWER, Call, input_json, unnamed_question
-from mq9.client.runs.run import Run
+from mq9.client.replay.journal import ANSWER, RESULT
+from mq9.client.replay.machine import record_of
+from mq9.client.replay.matching import Call
+from mq9.client.runs.history import QUESTION, input_json
+from mq9.client.runs.run import OpenCall, Run
 from mq9.client.runs.snapshots import Asked, Snapshot
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.task import TaskFailed
@@ -38,33 +40,94 @@ async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, opt
     question = msgspec.json.decode(encode_json(question, "question"))  # as the next run finds it
     rules = AnswerRules(options, is_sealed=run.link.is_sealed)
     run.begin_wait("ask")
-    if name is None:
-        call = unnamed_question(run.history.secret, question)
-    else:
+    if name is not None:
         check_name(name, "ask")
         run.become_durable()
-        call = run.history.call(ANSWER, name, input_json([question]), has_place=True)
-    while (row := await run.find(ANSWER, call)) is not None:
-        value = await run.value(row)
-        await run.flush()
+    while True:
+        call = run.describe(ANSWER, name or QUESTION, input_json([question]))
+        call.placed, call.exact = name is not None, name is None
+        if not call.optional:
+            run.add_hint(call)
+        value = _saved_answer(run, snapshot, call) or await _answer(run, snapshot, call, question=question, rules=rules)
         if value.get("default"):
             return rules.use.false_if_no(options.get("default", value["result"]))
         with suppress(ValueError):  # then the caller gets the question again
             return rules.accepted(result_in(value))
-    await asyncio.sleep(0)  # a branch beside this one may begin with a step
+
+
+async def _answer(run: Run, snapshot: Snapshot, call: Call, *, question: Any, rules: AnswerRules) -> dict[str, Any]:
+    async with run.begin(call) as opened:
+        if not opened.is_new:
+            value = await opened.value()
+            if value.get("fits") and (problem := _problem_of(value, rules)):
+                await opened.pause_for_type(problem)
+            return value
+        while (asked := next((each for each in snapshot.answered if _belongs_to(each, call)), None)) is None:
+            await _wait_for_answer(run, snapshot, opened, question=question, rules=rules)
+        await run.begin_new_work()
+        asked.is_used = True
+        await run.dispatcher.in_order_of_time(asked.time_ms or snapshot.answered.index(asked))
+        asked.row = opened.row(ANSWER, asked.row.value | {"fits": not _problem_of(asked.row.value, rules)}, ref=asked.row.ref)
+        opened.end(asked.row)
+        return await opened.value()
+
+
+def _problem_of(value: dict[str, Any], rules: AnswerRules) -> ValueError | None:
+    try:
+        if not value.get("default"):
+            rules.accepted(result_in(value))
+    except ValueError as problem:
+        return problem
+    return None
+
+
+def _belongs_to(asked: Asked, call: Call) -> bool:
+    """A question has no `call` if no journal has recorded it."""
+    began, row = record_of(call).began, asked.row
+    if asked.is_used or asked.is_saved or row.name != began.name:
+        return False
+    if asked.call:
+        return asked.call == began.id
+    has_its_place = (call.main or call.optional) and 0 < row.place == began.place
+    return row.key in (began.key, f"{call.input}.0") or has_its_place
+
+
+def _saved_answer(run: Run, snapshot: Snapshot, call: Call) -> dict[str, Any] | None:
+    """For a function that has saved before it became durable, and does not skip the question. A loop asks it again."""
+    saved = [each for each in snapshot.answered if each.is_saved]
+    asked = next((each for each in saved if not each.is_used and each.row.key == f"{call.input}.0" and call.exact), None)
+    if asked is None:
+        return None
+    newer = [each for each in snapshot.answered if not each.is_saved]
+    newer_inputs = {row.key.partition(".")[0] for row in (*run.store.rows, *(each.row for each in newer))}
+    is_loop = any(each.row.key.partition(".")[0] in newer_inputs for each in saved)
+    if run.replay.matcher.has_read_snapshot and (is_loop or not newer_inputs or run.replay.position):
+        return None
+    asked.is_used = True
+    return dict(asked.row.value)
+
+
+async def _wait_for_answer(run: Run, snapshot: Snapshot, opened: OpenCall, *, question: Any, rules: AnswerRules) -> None:
+    """This returns only in a parked run."""
+    if not run.is_durable:
+        await run.dispatcher.settled()  # a branch beside this one may begin with a step
+        if not run.dispatcher.is_sequential and any(each.row.kind == RESULT for each in run.writer.queue):
+            run.become_durable()  # the question can depend on the order of these results
     await run.begin_new_work()
-    return await run.waits.wait(Wait(question=_new_question(run, snapshot, question, call, rules)), at_once=not run.is_durable)
+    asked = _new_question(run, snapshot, opened, question=question, rules=rules)
+    await run.waits.wait(Wait(question=asked), at_once=not run.is_durable)
 
 
-def _new_question(run: Run, snapshot: Snapshot, question: Any, call: Call, rules: AnswerRules) -> Asked:
+def _new_question(run: Run, snapshot: Snapshot, opened: OpenCall, *, question: Any, rules: AnswerRules) -> Asked:
     """A question that another wait has interrupted keeps its deadline."""
     # The record of a run that is not durable has no marks unless it needs them.
     ref = secrets.randbits(_REF_BITS) if run.is_durable else max((each.row.ref for each in snapshot.answered), default=0) + 1
-    asked = Asked(question, call.row(ANSWER, ref=ref), fields=rules.fields)
+    asked = Asked(question, opened.row(ANSWER, ref=ref), fields=dict(rules.fields))
+    asked.call = record_of(opened.call).began.id if run.is_durable else 0
     if run.is_durable and "timeout_ms" in rules.fields:
         now_ms, earlier = run.store.now_ms(), snapshot.interrupted
         asked.until_ms = now_ms + rules.fields["timeout_ms"]
-        if earlier is not None and earlier.until_ms and earlier.row.name == call.name:
+        if earlier is not None and earlier.until_ms and _belongs_to(earlier, opened.call):
             asked.until_ms = min(asked.until_ms, earlier.until_ms)
             asked.fields["timeout_ms"] = max(asked.until_ms - now_ms, 1)
     return asked

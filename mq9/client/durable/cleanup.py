@@ -8,30 +8,68 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Final
 
-from mq9.client.durable.steps import StepPlan
-from mq9.client.runs.history import CLEANUP
+from mq9.client.consumers.leases import Lease
+from mq9.client.durable.steps import StepPlan, call_of
+from mq9.client.replay.journal import CLEANUP
 from mq9.client.runs.run import Run
+from mq9.client.runs.snapshots import Snapshot
+from mq9.client.runs.step_store import StepStore
+from mq9.client.runs.task_link import TaskLink
 from mq9.client.tasks.task import TaskFailed
 from mq9.errors import Mq9Error
 
 CLEANUP_OF: Final = "mq9-cleanup"  # the header that names the first task
+_POLL_S: Final = 0.05
 
 
-async def add_cleanup(run: Run, plan: StepPlan, plans: list[StepPlan]) -> None:
+async def add_cleanup(run: Run, plan: StepPlan, plans: list[StepPlan], snapshot: Snapshot) -> None:
     """See `RunningTask.on_abort`. The row tells the broker that the task needs a clean-up."""
     run.begin_wait("on_abort")
     run.become_durable()
-    call = run.history.call(CLEANUP, plan.name, plan.input, has_place=True)
     plans.append(plan)
-    if await run.find(CLEANUP, call) is None and not run.is_collecting:
-        await run.begin_new_work()
-        await run.record(call.row(CLEANUP))
+    async with run.begin(call_of(run, CLEANUP, plan)) as opened:
+        if opened.is_new and run.is_collecting:
+            opened.end(None)
+        elif opened.is_new:
+            await run.begin_new_work()
+            has_freed = run.floor and len(run.store.rows) < run.store.rows[-1].number
+            opened.end(opened.row(CLEANUP, {"floor": run.floor, "snapshot": snapshot.json} if has_freed else None))
 
 
-async def collect(run: Run, function: Coroutine[Any, Any, Any]) -> None:
-    """Run the function until it ends, or needs something that its task has not stored."""
+async def starting_point(store: StepStore) -> Snapshot:
+    """Where the replay for a clean-up begins: at the top, unless a snapshot has freed rows before an `on_abort`."""
+    for row in store.rows:
+        if row.kind == CLEANUP and "floor" in (value := await store.value(row)):
+            return Snapshot(value=value["snapshot"], floor=value["floor"])
+    return Snapshot()
+
+
+def unreached(run: Run) -> list[str]:
+    """The names of the stored clean-ups that the function has not passed to `on_abort`."""
+    records = run.replay.journal.records.values()
+    return [each.began.name for each in records if each.began.kind == CLEANUP and each.ended and not each.is_claimed]
+
+
+async def hold_cleanup(link: TaskLink, lease: Lease, is_working: Callable[[], bool]) -> None:
+    """The task has ended under its worker. Its clean-up must not overtake a step that still runs."""
+    renewal_s = 0.0
+    while True:
+        is_stopping = is_working()
+        if not is_stopping or link.loop.time() >= renewal_s:
+            renewal_s = link.loop.time() + lease.length_s / 3
+            fields = {"fence": lease.fence, "stopping": is_stopping, "ack_wait_ms": round(lease.length_s * 1000)}
+            with suppress(Mq9Error):  # then the clean-up begins after the lease
+                await link.client.command("TASK.UPDATE", lease.mail_address, link.name, fields=fields)
+        if not is_stopping:
+            return
+        await asyncio.sleep(_POLL_S)
+
+
+async def collect(run: Run, function: Coroutine[Any, Any, Any]) -> BaseException | None:
+    """Run the function until it ends, or needs something that its task has not stored. Returns its exception."""
     link, worker = run.link, run.link.function
     link.function = collector = asyncio.create_task(function)
     run.become_durable()
@@ -41,11 +79,7 @@ async def collect(run: Run, function: Coroutine[Any, Any, Any]) -> None:
         link.function = worker
         collector.cancel()
         run.waits.close()
-    failure = None if collector.cancelled() else collector.exception()
-    if isinstance(failure, Exception) and run.history.unused(CLEANUP) and not isinstance(failure, TaskFailed):
-        raise failure  # the next attempt may get further
-    if isinstance(failure, Mq9Error) and link.stopped_by is not None:
-        raise failure
+    return None if collector.cancelled() else collector.exception()
 
 
 async def clean_up(collected: Run, plans: list[StepPlan], step: Callable[[StepPlan], Awaitable[Any]]) -> None:
@@ -56,7 +90,7 @@ async def clean_up(collected: Run, plans: list[StepPlan], step: Callable[[StepPl
             await step(plan)
         except TaskFailed as failure:
             problems.append(f"{plan.name}: {failure.reason}")
-    if missing := [row.name for row in collected.history.unused(CLEANUP)]:
+    if missing := unreached(collected):
         problems.append(f"the function has not reached `on_abort` for {', '.join(missing)}: its code has changed")
     if problems:
         raise TaskFailed(f"the clean-up is not complete: {'; '.join(problems)}")

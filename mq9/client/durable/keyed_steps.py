@@ -1,7 +1,7 @@
 """The rows of a running task for the adapters of agent frameworks. docs/decisions/0126 has the reasons.
 
-`RunningTask.step` counts equal calls. A framework repeats calls that have failed, and can skip finished work, so the counts
-would differ between runs. Here, the caller names each call with a key.
+A framework repeats calls that have failed, and can skip finished work. So its steps have explicit keys, and no replay waits
+for them.
 """
 
 # ruff: noqa: SLF001  # this class is a second interface of RunningTask
@@ -10,14 +10,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from mq9.client.data.sealing import stored_name
 from mq9.client.durable.running_task import RunningTask
-from mq9.client.durable.steps import Step, StepPlan
-from mq9.client.runs.history import ANSWER, CHECKPOINT, STEP, Call
+from mq9.client.durable.steps import Step, StepPlan, call_of
+from mq9.client.replay.journal import ANSWER, CHECKPOINT, STEP, Row
+from mq9.client.runs.history import digest
+from mq9.client.runs.row_writer import Write
+from mq9.client.runs.run import branch_of, current_branch
 from mq9.client.runs.step_store import StepStore
 from mq9.protocol.usage import Usage
 
@@ -28,66 +32,98 @@ QUESTION_NOTE: Final = 3  # of one with what a graph knows of a question
 
 
 class KeyedSteps:
-    """Without `repeats_output`, a stored step does not emit its parts again: see `repeat_output`."""
+    """Without `repeats_output`, the framework skips finished work: the replay ignores the order, and emits no stored parts."""
 
     def __init__(self, task: RunningTask, *, repeats_output: bool = True) -> None:
         self.loop: asyncio.AbstractEventLoop = task.link.loop
         self.is_sealed = task.link.is_sealed
         self._task, self._link, self._run = task, task.link, task.open_run()
         self._repeats_output = repeats_output
+        self._answers = [each for each in self._run.replay.journal.records.values() if each.began.kind == ANSWER and each.ended]
+        if self.can_store:
+            current_branch.set(branch_of(task.link)._replace(is_framework=True))
+            if not repeats_output:
+                self._run.replay.ignore_order()
 
     @property
     def can_store(self) -> bool:
         """False inside another step, and for a message that is no task."""
         return bool(self._task.id) and self._run.step is None
 
-    async def step(self, name: str, function: Callable[[], Awaitable[Any]], *, key: str, position: str = "") -> Any:
-        """The stored JSON for this key, or else that for this `position`, or else the result of the function."""
+    async def step(
+        self, name: str, function: Callable[[], Awaitable[Any]], *, key: str, position: str = "", replays_errors: bool = False
+    ) -> Any:
+        """The stored JSON for this key, or else that for this `position`, or else the result of the function.
+
+        Without `replays_errors`, the next call with this key runs again after an ordinary exception, also in a replay.
+        """
+        run = self._run
         self._link.check_running("step")
-        call = None
-        if self.can_store:
-            self._run.become_durable()
-            call = self._run.history.keyed_call(name, key, position)
-            await self._run.wait_for_turn(STEP, call)
-        identity = (position or key).encode(errors="replace")  # for its key inside another step
-        plan = StepPlan(name, function, input=identity, is_async=True, convert=None, repeats_output=self._repeats_output)
-        return await Step(self._run, plan, call, self._task._live_output, self._task._in_thread).result()
+        plan = StepPlan(name, partial(function), input=b"", is_async=True, convert=None, repeats_output=self._repeats_output)
+        plan.key, plan.replays_errors = key if self.can_store else position or key, replays_errors
+        step = Step(run, plan, self._task._live_output, self._task._in_thread)
+        if not self.can_store:
+            return await step.result_without_rows()
+        run.become_durable()
+        call = call_of(run, STEP, plan)
+        call.optional, call.place = True, run.number_for(position) if position else 0
+        return await step.result(run.begin(call, is_repeatable=True))
+
+    def has_step(self, name: str, key: str) -> bool:
+        """Whether `step` would return a stored outcome."""
+        call = self._run.describe(STEP, name, key.encode(errors="replace"))
+        record = self._run.replay.matcher.keyed(STEP, call.name, call.input)
+        return record is not None and record.ended is not None
 
     async def repeat_output(self) -> None:
         """Emit the parts of all stored steps that this run has not used."""
-        for row in () if self._run.is_collecting else self._run.history.unused(STEP):
+        records = () if self._run.is_collecting else self._run.replay.journal.records.values()
+        rows = [row for each in records if not (each.is_claimed or each.is_saved) for row in each.rows if row.kind == STEP]
+        for row in sorted(rows, key=lambda row: row.number):
             for part in (await self._run.value(row)).get("parts", ()):
-                self._task.emit(part)
+                self._task._live_output().add(msgspec.json.encode(part))
 
     def make_final(self, failure: Exception) -> None:
         """If the function ends with this exception, its task gets no further attempt."""
         self._link.final_errors += (failure,)
 
+    def retry_after(self, failure: Exception, seconds: float) -> None:
+        """If the function ends with this exception, the next attempt begins after this time."""
+        self._link.retry_delays_s += ((failure, seconds),)
+
     def has_answer(self, name: str) -> bool:
         """Whether the caller has answered the question with this name, and this run has not used the answer."""
-        history = self._run.history
-        return history.at_place(ANSWER, Call(stored_name(history.secret, name), "", place=1)) is not None
+        name = stored_name(self._run.secret, name)
+        is_new = any(each.row.name == name and not (each.is_used or each.is_saved) for each in self._task._stored.answered)
+        return is_new or any(each.began.name == name and not (each.is_claimed or each.is_saved) for each in self._answers)
 
     def skip_answers(self) -> None:
         """The framework has continued behind the questions of earlier runs, so their unused answers are no sign of a change."""
-        for row in self._run.history.unused(ANSWER):
-            row.is_used = True
+        self._answers = []
+        for each in self._task._stored.answered:
+            each.is_used = True
 
     # --- Checkpoints: rows that are read as a list ------------------------------------------------------------
 
-    async def add_checkpoint(self, ref: int, value: Any) -> None:
-        """Store a JSON value, also inside a step."""
-        if self._task.id:
-            self._run.become_durable()
-            await self._run.begin_new_work()
-            call = self._run.history.keyed_call(CHECKPOINT, "")
-            await self._run.record(call.row(CHECKPOINT, {"result": value}, ref=ref))
+    async def add_checkpoint(self, ref: int, value: Any, *, wait: bool = True) -> None:
+        """Store a JSON value, also inside a step. Without `wait`, it travels with the next row."""
+        run = self._run
+        if not self._task.id:
+            return
+        run.become_durable()
+        await run.begin_new_work()
+        row = Row(CHECKPOINT, stored_name(run.secret, CHECKPOINT), digest(run.secret, b""), ref=ref, value={"result": value})
+        if wait:
+            await run.record(row)
+        else:
+            run.writer.add(Write(row))
 
     async def checkpoints(self, ref: int) -> list[Any]:
         """The values that earlier runs have added. The caller continues behind them, so its progress is new."""
-        history = self._run.history
-        history.on_new_work()
-        return [(await self._run.value(row))["result"] for row in history.unused(CHECKPOINT) if row.ref == ref]
+        run = self._run
+        run.has_new_work = True
+        rows = [row for row in run.store.rows if (row.kind, row.ref) == (CHECKPOINT, ref)]
+        return [(await run.value(row))["result"] for row in rows if run.floor < row.number <= run.last_loaded]
 
     async def checkpoints_of(self, earlier_task: str, ref: int) -> list[Any]:
         """Those of another task of this mailbox. Raises NotFound if they are gone, and NOT_SEALED if it had another caller."""

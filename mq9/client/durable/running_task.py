@@ -3,9 +3,10 @@
 After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input.
 Each call then returns what it has returned before. This file has the interface; the others each have one job:
 
-    history.py, step_store.py        the rows of earlier runs
+    run.py, dispatcher.py            the replay of earlier runs
+    step_store.py, row_writer.py     the rows
     steps.py, sleeps.py, task_signals.py, asking.py, subtasks.py, sends.py, cleanup.py        one kind of call each
-    waits.py                         when a run ends
+    waits.py, endings.py             when and how a run ends
     snapshots.py, task_link.py       the snapshot, and the requests
 
 **A sealed task** has a sealed first message. Its events, parts and result are sealed for the caller, and its snapshot and
@@ -14,42 +15,46 @@ rows for this agent.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 import msgspec
 
 from mq9.client.consumers.leases import Lease
 from mq9.client.data.message import Message
-from mq9.client.data.sealing import header
+from mq9.client.data.sealing import header, stored_name
 from mq9.client.data.times import Duration, Moment
 from mq9.client.data.values import encode_json, is_file
 from mq9.client.data.wire import Payload, SendOptions
-from mq9.client.durable import asking, sleeps
-from mq9.client.durable.cleanup import CLEANUP_OF, add_cleanup, clean_up, collect
+from mq9.client.durable import asking, endings, sleeps
+from mq9.client.durable.cleanup import CLEANUP_OF, add_cleanup, clean_up, collect, hold_cleanup, starting_point, unreached
 from mq9.client.durable.questions import AskOptions
-from mq9.client.durable.steps import InThread, Step, StepPlan, plan_step
+from mq9.client.durable.steps import InThread, Step, StepOptions, StepPlan, call_of, plan_step
 from mq9.client.durable.subtasks import Subtasks
 from mq9.client.durable.task_signals import Signals
+from mq9.client.replay.journal import ANSWER, CLEANUP, STEP
+from mq9.client.replay.matching import Mismatch
 from mq9.client.requests.commands import CommandClient
-from mq9.client.runs.history import ANSWER, CLEANUP, STEP, History, Row
-from mq9.client.runs.run import Run, current_step
+from mq9.client.runs.run import Run, branch_of, branch_scope, current_branch, current_step
 from mq9.client.runs.run_output import RunOutput
 from mq9.client.runs.sends import Send, new_send, send_items, unsent
-from mq9.client.runs.snapshots import CONTINUED, Snapshot, load_snapshot
+from mq9.client.runs.snapshots import CONTINUED, Asked, Snapshot, load_snapshot
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import VALUES, TaskLink, too_late
 from mq9.client.runs.task_results import close_file, store_result
+from mq9.client.runs.waits import SETTLE_S, Wait, Waits, wait_fields
 from mq9.client.runs.waits import Suspended as Suspended  # noqa: PLC0414  # programs import it from here
-from mq9.client.runs.waits import Wait, Waits, wait_fields
 from mq9.client.runtime import green
 from mq9.client.runtime.threads import FunctionThreads
 from mq9.client.tasks.relay import Relay
-from mq9.client.tasks.task import GENERATION_MAX, WAIT_S, Task, TaskFailed
+from mq9.client.tasks.task import GENERATION_MAX, WAIT_S, RetryLater, Task, TaskFailed
+from mq9.client.tasks.task_records import check_name
 from mq9.client.transport.retry import Closed
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, TaskEnded, error
 from mq9.protocol.address import public_address
@@ -65,7 +70,9 @@ log = logging.getLogger("mq9.client")
 
 FINISH_S: Final = 60.0  # after an exception in one branch, the steps of the others have this time to end and to be stored
 STEP_THREADS_MAX: Final = 64  # steps without `async` that one run has at the same time
+PARK_ROWS_MIN: Final = 50  # a shorter replay is cheap. From here on, the broker prefers the previous worker
 
+Params = ParamSpec("Params")
 Result = TypeVar("Result")
 
 
@@ -77,6 +84,8 @@ class RunningTask:
     """
 
     yields_place = False  # a parent calls `make_room` when its subtasks are blocked
+    park: Callable[[RunningTask], asyncio.Future[bool] | None] | None = None  # see `Waits.park`
+    release: RetryLater | None = None  # the run is suspended, but the worker must still return its message
 
     def __init__(
         self, client: CommandClient, message: Message, lease: Callable[[], Lease | None], reading: Reading | None = None,
@@ -105,26 +114,62 @@ class RunningTask:
         self._signals: Signals | None = None
         self._subtasks: Subtasks | None = None
         self._threads: FunctionThreads | None = None
+        self._busy_threads: list[None] = []  # one item for each; they outlast a cancelled step
+        self._lease: Lease | None = None  # also after its end
 
     # --- For the function: steps and waits --------------------------------------------------------------------
 
     @overload
     def step(
-        self, name: str, function: Callable[..., Awaitable[Result]], /, *args: Any, **keywords: Any
+        self,
+        name: str | StepOptions,
+        function: Callable[Params, Awaitable[Result]],
+        /,
+        *args: Params.args,
+        **keywords: Params.kwargs,
     ) -> Coroutine[Any, Any, Result]: ...
     @overload
-    def step(self, name: str, function: Callable[..., Result], /, *args: Any, **keywords: Any) -> Coroutine[Any, Any, Result]: ...
-    def step(self, name: str, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Coroutine[Any, Any, Any]:
+    def step(
+        self, name: str | StepOptions, function: Callable[Params, Result], /, *args: Params.args, **keywords: Params.kwargs
+    ) -> Coroutine[Any, Any, Result]: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[..., Any], /, *args: Any, type: Any, **keywords: Any
+    ) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[..., Awaitable[Result]], /, *args: Any, attempts: int | None, **keywords: Any
+    ) -> Coroutine[Any, Any, Result]: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[..., Result], /, *args: Any, attempts: int | None, **keywords: Any
+    ) -> Coroutine[Any, Any, Result]: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[..., Awaitable[Result]], /, *args: Any, timeout_s: Duration | None, **keywords: Any
+    ) -> Coroutine[Any, Any, Result]: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[..., Result], /, *args: Any, timeout_s: Duration | None, **keywords: Any
+    ) -> Coroutine[Any, Any, Result]: ...
+    def step(
+        self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
+    ) -> Coroutine[Any, Any, Any]:
         """Call a function, and store its result for all later runs: `draft = await task.step("draft", write, topic)`
 
-        The result is anything that JSON can represent, or bytes. It arrives in the type that the function declares, or in `type`.
-        With `attempts`, the step has its own retries, after the pauses in `retry_delay_s`; then it raises TaskFailed.
-        `timeout_s` limits each try. The function gets all other keywords. One without `async` runs in a thread.
+        The result is anything that JSON can represent, or bytes. It arrives in the type that the function declares. A function
+        without `async` runs in a thread. `StepOptions` in place of the name adds retries, a time limit or a key. Beside a plain
+        name, the keywords `attempts`, `retry_delay_s`, `timeout_s` and `type` are such options; the function gets all others.
         """
         return self._step(name, function, args, keywords, None)
 
     def _step(
-        self, name: str, function: Callable[..., Any], args: tuple[Any, ...], keywords: dict[str, Any], in_thread: InThread | None
+        self,
+        name: str | StepOptions,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        keywords: dict[str, Any],
+        in_thread: InThread | None,
     ) -> Coroutine[Any, Any, Any]:
         self.link.check_running("step")
         with self.link.own_call():
@@ -132,11 +177,26 @@ class RunningTask:
 
     def _begin_step(self, plan: StepPlan, in_thread: InThread | None = None) -> Coroutine[Any, Any, Any]:
         """This is no coroutine, so that steps that run at the same time are counted in the order of their calls."""
-        run, call = self.open_run(), None
-        if self.id and run.step is None:
-            run.become_durable()
-            call = run.history.call(STEP, plan.name, plan.input, has_place=bool(plan.input) and run.is_in_function)
-        return Step(run, plan, call, self._live_output, in_thread or self._in_thread).result()
+        run = self.open_run()
+        step = Step(run, plan, self._live_output, in_thread or self._in_thread)
+        if not self.id or run.step is not None:
+            return step.result_without_rows()
+        run.become_durable()
+        return step.result(run.begin(call_of(run, STEP, plan)))
+
+    def patched(self, name: str) -> bool:
+        """Marks a deliberate change: `if task.patched("fraud check"): ...`. False if the task has passed here without it."""
+        self.link.check_running("patched")
+        with self.link.own_call():
+            check_name(name, "patched")
+        run = self.open_run()
+        return run.step is not None or run.replay.patched(stored_name(run.secret, name))
+
+    def branch(self, name: str) -> AbstractContextManager[None]:
+        """`with task.branch(customer):` tells the calls in this block from equal ones of other branches or threads."""
+        with self.link.own_call():
+            check_name(name, "branch")
+        return branch_scope(self.link, name)
 
     @property
     def step_key(self) -> str:
@@ -186,14 +246,16 @@ class RunningTask:
         with self.link.own_call():
             return await asking.ask(self.open_run(), self._stored, question, name, asking.with_inferred_type(options))
 
-    async def on_abort(self, name: str, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
+    async def on_abort(self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
         """Add a step that runs only if the task is canceled or fails, also while it waits. The last one runs first.
 
         The arguments are those of `step`. Call this before the step that it undoes, because the task can end during that step.
         """
         self.link.check_running("on_abort")
         with self.link.own_call():
-            await add_cleanup(self.open_run(), plan_step("on_abort", name, function, args, keywords), self._cleanups)
+            await add_cleanup(
+                self.open_run(), plan_step("on_abort", name, function, args, keywords), self._cleanups, self._stored
+            )
 
     # --- For the function: other agents -----------------------------------------------------------------------
 
@@ -249,6 +311,8 @@ class RunningTask:
     def snapshot(self) -> Any:
         """What an earlier run has saved, or None. Only a function that reads it can skip the steps and questions before it."""
         self._has_read_snapshot = True
+        if self._run is not None:
+            self._run.replay.matcher.has_read_snapshot = True
         return self._snapshot
 
     @snapshot.setter
@@ -269,14 +333,27 @@ class RunningTask:
 
     async def _save(self, run: Run, value: msgspec.Raw) -> None:
         await run.waits.enter()
-        with run.waits.work():
-            await run.flush()
-            sends, floor = await self._take_sends(), run.history.floor_for_snapshot()
-            if not run.is_collecting:
-                first = None if self.link.first is self.link.current else self.message
-                await self.link.update(snapshot=self._stored.stored(value, first, floor=floor), sends=sends)
-                self._stored.on_saved(self._snapshot, value, floor)
-            run.on_saved(floor)
+        if run.dispatcher.mismatch is not None:
+            await run.waits.halt()
+        if not run.is_repeating:
+            with run.dispatcher.holding():
+                await self._store_snapshot(run, value)
+        run.replay.matcher.restart_counts()  # as in a run that starts from the snapshot
+        current_branch.set(branch_of(self.link)._replace(last=None))
+
+    async def _store_snapshot(self, run: Run, value: msgspec.Raw) -> None:
+        sends, floor = await self._take_sends(), await endings.new_floor(run)
+        rows = endings.replaced_rows(run, floor)
+        free = await endings.free_fields(run, rows, self._signals.taken if self._signals else ()) if rows else None
+        first = None if self.link.first is self.link.current else self.message
+        await self.link.update(snapshot=self._stored.stored(value, first, floor=floor), sends=sends, free=free)
+        self._stored.on_saved(self._snapshot, value, floor)
+        run.floor = floor
+        run.send_counts.clear()
+        if free is not None:
+            run.store.rows = [row for row in run.store.rows if not rows[0].number <= row.number <= rows[-1].number]
+            if self._signals is not None:
+                self._signals.forget(free["signals"])
 
     async def progress(self, value: Any) -> None:
         """Tell everyone who watches the task how far it is. `value` is anything that JSON can represent."""
@@ -287,7 +364,7 @@ class RunningTask:
                 await self.link.update(event=event)
             elif self.id and run is not None and not run.is_repeating:
                 await run.waits.enter()
-                with run.waits.work():
+                with run.waits.work() if run.step else run.dispatcher.holding():
                     await self.link.update(event=event)
 
     def emit(self, value: Any, *, type: str = "text", source: str = "", id: str = "") -> None:  # noqa: A002  # as in `Part`
@@ -336,7 +413,10 @@ class RunningTask:
         self.message, self._snapshot, self.is_loaded = link.first, stored.value, True
         if stored.step_count or stored.is_record:
             store = StepStore(link, link.name)
-            self._run = self._new_run(store, await store.load() if stored.step_count else [])
+            if stored.step_count:
+                await store.load()
+            link.started_s = time.monotonic()
+            self._run = self._new_run(store)
 
     async def execute(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]]) -> Any:
         """Run the function, or the clean-up of its task."""
@@ -344,30 +424,107 @@ class RunningTask:
             result = await (function(self) if self._cleanup_of is None else self._clean_up(function, self._cleanup_of))
         except Exception as failure:  # other branches may still run
             if self._run is not None and self._run.is_durable:
-                needs_steps = self._cleanups or not isinstance(failure, TaskFailed)
-                await self._run.waits.finish(FINISH_S if needs_steps else 0)
+                await self._after_failure(self._run, failure)
             raise
         if (run := self._run) is not None:
             await run.waits.finish(0)
-            if run.is_durable and not self.is_suspended and (answers := run.history.unused(ANSWER)):
-                log.warning("a task ends without using %d of its answers: its questions have changed", len(answers))
+            if run.is_durable and self._has_task:
+                await self._after_return(run)
         return result
 
+    @property
+    def _has_task(self) -> bool:
+        return not self.is_suspended and self.stopped_by is None and self.link.lease() is not None
+
+    async def _after_return(self, run: Run) -> None:
+        mismatch = endings.mismatch_at_end(run, None)
+        await run.writer.flush()
+        if mismatch is not None:
+            await self._pause(mismatch)
+        elif unused := [each for each in self._stored.answered if not (each.is_used or each.is_saved)]:
+            log.warning("a task ends without using %d of its answers: its questions have changed", len(unused))
+
+    async def _after_failure(self, run: Run, failure: Exception) -> None:
+        end_s = time.monotonic() + FINISH_S
+        await run.waits.finish(FINISH_S if self._cleanups or not isinstance(failure, TaskFailed) else 0)
+        while self._cleanups and self._busy_threads and time.monotonic() < end_s:  # noqa: ASYNC110  # threads change it
+            await asyncio.sleep(SETTLE_S)
+        if not self._has_task:
+            return
+        if (mismatch := endings.mismatch_at_end(run, failure)) is not None:
+            await self._pause(mismatch)
+        else:
+            await endings.record_failure(run, failure)
+
+    async def _pause(self, mismatch: Mismatch) -> None:
+        self.release = await endings.pause(self.link, mismatch)
+        self._has_updated_state = True
+
     async def _clean_up(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], name: str) -> None:
-        link, own_run, store = self.link, self.open_run(), StepStore(self.link, name)
-        history = History(await store.load(), floor=0, secret=self.message.sealed_id, may_skip=lambda: False)
+        store = StepStore(self.link, name)
+        await store.load()
+        self.id = f"{self.link.address}/{name}"  # the function must make the same calls as for the first task
+        collected, failure = await self.replay_only(function, store, await starting_point(store))
+        if isinstance(failure, Mq9Error) and self.stopped_by is not None:
+            raise failure
+        if unreached(collected):
+            if (mismatch := endings.mismatch_at_end(collected, failure)) is not None:
+                await self._pause(mismatch)
+                return
+            if failure is not None and not isinstance(failure, TaskFailed):
+                raise failure  # the next attempt may get further
+        await clean_up(collected, self._cleanups, self._begin_step)
+
+    async def replay_only(
+        self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], store: StepStore, snapshot: Snapshot
+    ) -> tuple[Run, Exception | None]:
+        """Run the function with these rows, and let it do nothing new. Returns that run, and the exception of the function."""
 
         async def has_all() -> bool:
-            return not history.unused(CLEANUP)
+            return not unreached(run)
 
-        self.id = f"{link.address}/{name}"  # the function must make the same calls as for the first task
-        waits = Waits(_hand_over_nothing, has_all, link.client.linger_s)
-        self._run = collecting = Run(link, store, history, waits, is_collecting=True)
+        own_run, own_snapshot = self._run, self._stored
+        waits = Waits(self.link, _hand_over_nothing, has_all)
+        self._run = run = Run(self.link, store, waits, snapshot.floor, is_collecting=True)
+        run.is_checking = self._cleanup_of is None
+        self._stored, self._snapshot = snapshot, snapshot.value
         try:
-            await collect(collecting, function(self))
+            failure = await collect(run, function(self))
         finally:
-            self._run, self._signals, self._subtasks, self._sends = own_run, None, None, []
-        await clean_up(collecting, self._cleanups, self._begin_step)
+            self._run, self._stored = own_run, own_snapshot
+            self._signals, self._subtasks, self._sends = None, None, []
+        return run, failure if isinstance(failure, Exception) else None
+
+    def hold_cleanup(self) -> Coroutine[Any, Any, None] | None:
+        """For a run that was stopped: what keeps the clean-up of its task waiting for its steps. It returns this only once."""
+        run, lease, self._lease = self._run, self._lease, None
+        if run is None or lease is None or not (self._cleanups or any(row.kind == CLEANUP for row in run.store.rows)):
+            return None
+        link = self.link
+        return hold_cleanup(link, lease, lambda: bool(not link.has_ended or run.waits.has_work or self._busy_threads))
+
+    async def can_continue_with(self, delivery: RunningTask) -> bool:
+        """For a parked run: whether nothing has happened to its task but the end of its wait. This reads the answer."""
+        link, store = delivery.link, self.open_run().store
+        if link.current.attempt != self.link.current.attempt + 1:
+            return False
+        is_continued = header(link.current.headers, CONTINUED) is not None
+        if self._stored.is_record or link.is_sealed:
+            delivery._stored = await load_snapshot(link)
+        reply = await link.read("TASK.STEPS", link.name, {"after": store.rows[-1].number - 1})
+        store.on_reply(reply)
+        return store.is_continued_by(reply) and (is_continued or link.first is not link.current)
+
+    def continue_with(self, delivery: RunningTask) -> None:
+        """A parked run takes over the next message of its task."""
+        link, new = self.link, delivery.link
+        new.first.headers = {name: value for name, value in new.first.headers.items() if name != CONTINUED}
+        link.current, link.first, link.head = new.current, new.first, new.head
+        link.lease, link.started_s = new.lease, time.monotonic()
+        self.message, self._lease = new.first, new.lease()
+        self._stored.continue_with(delivery._stored)
+        if self._output is not None:
+            self._output.reopen(self._reading)
 
     def end(self) -> None:
         """The function has ended. Calls that it has left running elsewhere get an error."""
@@ -464,23 +621,27 @@ class RunningTask:
     def open_run(self) -> Run:
         """The history and the waits of this run. Most functions never need them."""
         if self._run is None:
-            self._run = self._new_run(StepStore(self.link, self.link.name), [])
+            self._run = self._new_run(StepStore(self.link, self.link.name))
         return self._run
 
-    def _new_run(self, store: StepStore, rows: list[Row]) -> Run:
+    def _new_run(self, store: StepStore) -> Run:
         """The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again."""
-        known = {row.ref for row in rows if row.kind == ANSWER}
+        known = {row.ref for row in store.rows if row.kind == ANSWER}
         self._stored.answered = [each for each in self._stored.answered if each.row.ref not in known]
-        history = History(
-            rows + [each.row for each in self._stored.answered],
-            floor=self._stored.floor,
-            secret=self.message.sealed_id,
-            may_skip=lambda: self._has_read_snapshot,
-        )
-        run = Run(self.link, store, history, Waits(self._hand_over, self._has_backlog, self.link.client.linger_s))
-        if rows:
+        run = Run(self.link, store, Waits(self.link, self._hand_over, self._has_backlog), self._stored.floor)
+        run.replay.matcher.has_read_snapshot = self._has_read_snapshot
+        run.waits.park, self._lease = self._park, self.link.lease()
+        if store.rows:
             run.become_durable()
         return run
+
+    def _park(self) -> asyncio.Future[bool] | None:
+        """A run stays in memory only if the program cannot tell: nothing in it goes on, or waits for its end."""
+        run = self.open_run()
+        if self.park is None or len(run.store.rows) < PARK_ROWS_MIN or run.store.is_unordered:
+            return None
+        survey = run.waits.survey()
+        return None if survey.is_busy or survey.has_timeout or survey.holds_resources() else self.park(self)
 
     def _live_output(self) -> RunOutput:
         with self._lock:
@@ -492,7 +653,14 @@ class RunningTask:
 
     def _in_thread(self, function: Callable[[], Any]) -> Awaitable[Any]:
         self._threads = self._threads or FunctionThreads(STEP_THREADS_MAX, "mq9-step")
-        return self.link.loop.run_in_executor(self._threads, function)
+        self._busy_threads.append(None)
+        return self.link.loop.run_in_executor(self._threads, self._occupy_thread, function)
+
+    def _occupy_thread(self, function: Callable[[], Any]) -> Any:
+        try:
+            return function()
+        finally:
+            self._busy_threads.pop()
 
     def _give_up_place(self) -> None:
         if self._make_room is not None:
@@ -512,10 +680,19 @@ class RunningTask:
             return False
 
     async def _hand_over(self, waits: list[Wait]) -> None:
-        """Give the task back to the broker, with what it waits for. Of several questions, the next runs ask the others."""
-        run, stored = self.open_run(), self._stored
-        asked = next((wait.question for wait in waits if wait.question is not None), None)
+        """Give the task back to the broker: it is paused, goes to another worker, or waits."""
+        run = self.open_run()
+        if run.dispatcher.mismatch is not None:
+            await self._pause(run.dispatcher.mismatch)
+            return
         await run.flush()
+        if run.waits.is_urgent:
+            self.release = RetryLater(0, "its worker shuts down")
+        else:
+            await self._suspend(run, waits)
+
+    async def _suspend(self, run: Run, waits: list[Wait]) -> None:
+        stored, asked = self._stored, _next_question(waits, self._stored.interrupted)
         fields: dict[str, Any] = {}
         if run.is_durable:
             self._sends = unsent(run, self._sends)  # they stay if the broker refuses the request
@@ -527,11 +704,25 @@ class RunningTask:
         snapshot = partial(stored.stored, stored.json if is_as_saved else _json(self._snapshot, "snapshot"))
         if asked is not None:
             fields |= {"state": "input-required", "event": _json(asked.question, "question"), "ask": asked.fields or None}
+            asked.call = 0 if run.store.is_unordered else asked.call
             fields["snapshot"] = snapshot(self.message, new=asked)
+            if asked.call and not self.link.is_sealed:
+                fields["question_key"] = f"{run.store.round}.{asked.call}"
         elif stored.is_record:  # the next run gets the first message, and no answer
             fields["snapshot"] = snapshot(None)
         await self.flush_output()
-        await self.link.update(**fields)
+        reply = await self.link.update(**fields)
+        stored.is_record |= asked is not None
+        rows, self._sends = [send.row for send in self._sends if send.row is not None], []
+        for number, row in enumerate(rows, reply.get("last_step", 0) - len(rows) + 1):
+            row.number = number
+        run.store.rows += rows
+
+
+def _next_question(waits: list[Wait], interrupted: Asked | None) -> Asked | None:
+    """The one that is open, or else the first. Later runs ask the others."""
+    questions = [wait.question for wait in waits if wait.question is not None]
+    return min(questions, key=lambda each: (interrupted is None or each.call != interrupted.call, each.call), default=None)
 
 
 async def _hand_over_nothing(_: list[Wait]) -> None:

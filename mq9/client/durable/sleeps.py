@@ -6,8 +6,10 @@ import time
 from typing import Final
 
 from mq9.client.data.times import Duration, Moment, moment_s, seconds
-from mq9.client.runs.history import SLEEP
-from mq9.client.runs.run import Run
+from mq9.client.replay.journal import CALLS, SLEEP, Row
+from mq9.client.runs.history import traits_of
+from mq9.client.runs.run import OpenCall, Run
+from mq9.client.runtime.stacks import task_arguments
 from mq9.client.tasks.task_records import check_name
 from mq9.errors import error
 from mq9.limits import DELAY_S_MAX
@@ -27,14 +29,27 @@ async def sleep(run: Run, name: str, duration: Duration | None, at: Moment | Non
         raise error("INVALID_REQUEST", reason=f"a sleep can last {DELAY_S_MAX // 86_400} days; sleep several times for more")
     run.begin_wait("sleep")
     run.become_durable()
-    call, is_sealed = run.history.call(SLEEP, name), run.link.is_sealed
-    row = await run.find(SLEEP, call)
-    if row is None:
-        await run.begin_new_work()
-        row = call.row(SLEEP, {"end_ms": end_ms} if is_sealed else None)
-        await (run.record(row, delay_ms=end_ms - now_ms) if at is None else run.record(row, at_ms=end_ms))
+    call = run.describe(SLEEP, name)
+    times = {"delay_ms": end_ms - now_ms} if at is None else {"at_ms": end_ms}
+    run.add_hint(call, traits_of(task_arguments()) or list(times.values()))
+    call.blind = True
+    async with run.begin(call) as opened:
+        if opened.is_new:
+            if not opened.rows:
+                await run.begin_new_work()
+                await opened.note(opened.row(SLEEP, {"end_ms": end_ms} if run.link.is_sealed else None), **times)
+            await _wait_for_end(run, opened)
+
+
+async def _wait_for_end(run: Run, opened: OpenCall) -> None:
+    row = opened.rows[0]
+    if run.is_collecting and row.order:  # the task has not seen its end. A row of format 1 does not say this
+        await run.waits.halt()
     due_ms = row.due_ms
-    if is_sealed:  # the broker must not be able to shorten it
-        remaining_ms = (await run.value(row))["end_ms"] - milliseconds(time.time())
-        due_ms = max(due_ms, run.store.now_ms() + remaining_ms - _CLOCK_ERROR_MS)
-    await run.sleep_until(call.name, due_ms)
+    await run.sleep_until(row.name, due_ms)
+    # The broker must not be able to shorten the sleep of a sealed task.
+    while run.link.is_sealed and (remaining_ms := row.value["end_ms"] - milliseconds(time.time()) - _CLOCK_ERROR_MS) > 0:
+        await run.sleep_until(row.name, run.store.now_ms() + remaining_ms)
+    await run.dispatcher.in_order_of_time(due_ms)
+    has_rivals = len(run.replay.open) > 1 and not run.is_collecting
+    opened.end(Row(CALLS, CALLS) if has_rivals else None)

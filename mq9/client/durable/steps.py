@@ -5,34 +5,41 @@ returns a value                 step         the caller gets the value, as JSON 
 raises TaskFailed               failure      the caller gets it, also in later runs
 raises RetryLater               -            the caller gets it
 raises another exception        failure      with `attempts`: a pause and the next try, and after the last one TaskFailed.
-                                             Without: the caller gets it, and the next run tries again
+                                             Without: the caller gets it, also in later runs, unless it ends the attempt
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextvars
 import inspect
 import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
-from functools import partial
-from typing import Any, Final, TypedDict
+from dataclasses import KW_ONLY, dataclass
+from functools import lru_cache, partial
+from typing import Any, Final
 
 import msgspec
 
 from mq9.client.data.times import Duration, seconds, seconds_list
-from mq9.client.durable.step_types import Convert, declared_type, result_converter
-from mq9.client.runs.history import FAILURE, STEP, Call, Row, input_json
+from mq9.client.durable.step_types import ResultType, declared_type, result_converter
+from mq9.client.replay.journal import CALLS, FAILURE, LAST_TRY, STEP, Row
+from mq9.client.replay.matching import Call
+from mq9.client.replay.stored_errors import restored_error, stored_error
+from mq9.client.runs.history import captured_by, digest, input_json, is_opaque, shape_of, traits_of
 from mq9.client.runs.nested_keys import NestedKeys
-from mq9.client.runs.run import Run, StepScope, current_step
+from mq9.client.runs.row_writer import Write
+from mq9.client.runs.run import OpenCall, Run, StepScope, current_step
 from mq9.client.runs.run_output import RunOutput, Source
 from mq9.client.runs.sends import send_items
 from mq9.client.runs.step_store import result_value
+from mq9.client.runtime.background import call_on
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.client.tasks.task_records import check_name, result_in
+from mq9.client.tasks.type_hints import signature_of
 from mq9.errors import Mq9Error, error
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import describe, short_reason
@@ -40,24 +47,30 @@ from mq9.protocol.reason import describe, short_reason
 log = logging.getLogger("mq9.client")
 
 RETRY_DELAYS_S: Final = (1, 2, 5, 10, 30, 60)  # those of the attempts of an agent
-_LAST_TRY: Final = 1  # `ref` of a failure
+_KEYWORDS: Final = ("attempts", "retry_delay_s", "timeout_s", "type")  # beside a plain name, these are options
 _NESTED_KEYS: Final = "nested_keys"  # in the value of a failure; unless true, the try has given its own key to nested steps
 _POSITIONS: Final = "nested_positions"  # in the same value: those of the nested calls in all tries so far
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]  # calls a function without `async`
 
 
-class StepOptions(TypedDict, total=False):
-    """`attempts` counts all tries, also those of earlier runs.
+@dataclass(frozen=True, slots=True)
+class StepOptions:
+    """The name of a step with its options: `task.step(StepOptions("read", attempts=3), read, url)`
 
+    `attempts` counts all tries, also those of earlier runs.
     `retry_delay_s` are the pauses before the second try, the third one and so on. The last one applies to all later tries.
     `timeout_s` limits each try. `type` is that of the result, in place of the annotation of the function.
+    `key` identifies the call among those with this name, in place of its arguments.
     """
 
-    attempts: int | None
-    retry_delay_s: Iterable[Duration] | Duration | None
-    timeout_s: Duration | None
-    type: Any
+    name: str
+    _: KW_ONLY
+    attempts: int | None = None
+    retry_delay_s: Iterable[Duration] | Duration | None = None
+    timeout_s: Duration | None = None
+    type: Any = ...
+    key: str | None = None
 
 
 @dataclass(slots=True)
@@ -65,14 +78,16 @@ class StepPlan:
     """One call of `task.step`, as the program has written it."""
 
     name: str
-    function: Callable[[], Any]  # with its arguments
+    function: partial[Any]  # with its arguments
     input: bytes
     is_async: bool
-    convert: Convert | None
+    convert: ResultType | None
     attempts: int | None = None
     delays_s: Iterable[float] = RETRY_DELAYS_S
     timeout_s: float | None = None
     repeats_output: bool = True  # a later run emits the stored parts again
+    replays_errors: bool = True  # False: after an ordinary exception, the call has no outcome
+    key: str | None = None
 
     def delay_s(self, failures: int) -> float:
         """The pause after so many failed tries."""
@@ -80,118 +95,199 @@ class StepPlan:
         return delays_s[min(failures, len(delays_s)) - 1]
 
 
-def plan_step(call: str, name: str, function: object, args: tuple[Any, ...], keywords: dict[str, Any]) -> StepPlan:
-    """`keywords` are the options, and the keyword arguments of the function. Raises INVALID_REQUEST."""
+def plan_step(call: str, name: str | StepOptions, function: object, args: tuple[Any, ...], keywords: dict[str, Any]) -> StepPlan:
+    """Raises INVALID_REQUEST."""
     if inspect.iscoroutine(function):
         function.close()  # avoids the warning that it was never awaited
-    check_name(name, call)
+    check_name(name.name if isinstance(name, StepOptions) else name, call)
     if not callable(function):
         reason = f"`{call}` needs the function itself, and then its arguments: {call}({name!r}, write, topic), not write(topic)"
         raise error("INVALID_REQUEST", reason=reason)
-    options = {each: keywords.pop(each) for each in StepOptions.__annotations__ if each in keywords}
+    taken = {} if isinstance(name, StepOptions) else {each: keywords.pop(each) for each in _KEYWORDS if each in keywords}
+    options = name if isinstance(name, StepOptions) else StepOptions(name, **taken)
     bound = partial(function, *args, **keywords)  # this also joins the arguments of a partial function
+    if taken:
+        _check_keywords(bound, taken)
     target = bound.func if inspect.isroutine(bound.func) else type(bound.func).__call__
-    values = [*bound.args, *sorted(bound.keywords.items())]
-    convert = result_converter(options["type"] if "type" in options else declared_type(target))
-    plan = StepPlan(name, bound, input_json(values), inspect.iscoroutinefunction(target), convert, options.get("attempts"))
+    plan = StepPlan(
+        name=options.name,
+        function=bound,
+        input=input_json([*bound.args, *sorted(bound.keywords.items())]),
+        is_async=inspect.iscoroutinefunction(target),
+        convert=result_converter(declared_type(target) if options.type is ... else options.type),
+        attempts=options.attempts,
+        key=options.key,
+    )
     if plan.attempts is not None and (type(plan.attempts) is not int or plan.attempts < 1):
         raise error("INVALID_REQUEST", reason=f"attempts must be a whole number from 1; it is {plan.attempts!r:.60}")
-    if options.get("retry_delay_s") is not None:
+    if plan.key is not None and not (isinstance(plan.key, str) and plan.key):
+        raise error("INVALID_REQUEST", reason=f"the key of a step must be a text; it is {plan.key!r:.60}")
+    if options.retry_delay_s is not None:
         if plan.attempts is None:
             raise error("INVALID_REQUEST", reason="`retry_delay_s` of a step needs `attempts`")
-        plan.delays_s = seconds_list("retry_delay_s", options["retry_delay_s"])
-    if options.get("timeout_s") is not None:
-        plan.timeout_s = seconds("timeout_s", options["timeout_s"]) or None
+        plan.delays_s = seconds_list("retry_delay_s", options.retry_delay_s)
+    if options.timeout_s is not None:
+        plan.timeout_s = seconds("timeout_s", options.timeout_s) or None
     return plan
 
 
-class Step:
-    """One call of a step in one run. `call` is None if it has no rows: it is inside another step, or there is no task."""
+def _check_keywords(bound: partial[Any], options: dict[str, Any]) -> None:
+    """Report the options that the program may have meant for its function."""
+    try:
+        parameters = dict(signature_of(bound.func).parameters)
+    except (TypeError, ValueError):  # some built-in functions have no signature
+        return
+    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+    positional = [name for name, each in parameters.items() if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    for name in options.keys() - bound.keywords.keys() - set(positional[: len(bound.args)]):
+        if name not in parameters and not takes_any:
+            continue
+        text = (
+            f"the keyword `{name}` is an option of the step, so {getattr(bound.func, '__name__', 'the function')} does not get "
+            "it; with mq9.StepOptions(name, ...) in place of the name, the function gets all keywords"
+        )
+        is_required = name in parameters and parameters[name].default is inspect.Parameter.empty
+        if is_required or (name == "type" and isinstance(options[name], str | int)):
+            raise error("INVALID_REQUEST", reason=text)
+        _warn_once(text)
 
-    def __init__(self, run: Run, plan: StepPlan, call: Call | None, output: Callable[[], RunOutput], in_thread: InThread) -> None:
+
+@lru_cache
+def _warn_once(text: str) -> None:
+    log.warning("%s", text)
+
+
+def call_of(run: Run, kind: str, plan: StepPlan) -> Call:
+    """How the journal knows a step or a clean-up."""
+    if plan.key is not None:
+        call = run.describe(kind, plan.name, plan.key.encode(errors="replace"))
+        call.keyed = True
+        return call
+    call, bound = run.describe(kind, plan.name, plan.input), plan.function
+    call.placed = kind != STEP or (call.main and bool(plan.input))
+    if not call.main:
+        values = [*bound.args, *bound.keywords.values()]
+        call.shape = digest(run.secret, input_json([*map(shape_of, values), *sorted(bound.keywords)]))[:8]
+        traits = traits_of(values, only_opaque=True) if values else traits_of(captured_by(bound.func))
+        run.add_hint(call, traits, is_bare=all(map(is_opaque, values)))
+    return call
+
+
+class Step:
+    """One call of a step in one run."""
+
+    def __init__(self, run: Run, plan: StepPlan, output: Callable[[], RunOutput], in_thread: InThread) -> None:
         self._run = run
         self._plan = plan
-        self._call = call
         self._output = output
         self._in_thread = in_thread
         self._shares_key = run.link.has_shared_keys
         self._outer = outer = run.step
         self._positions = outer.nested.positions if outer and outer.nested else {}
-        self._nested_key = outer.nested.next_key(plan.name, plan.input) if outer and outer.nested else ""
+        identity = plan.input if plan.key is None else plan.key.encode(errors="replace")
+        self._nested_key = outer.nested.next_key(plan.name, identity) if outer and outer.nested else ""
 
-    async def result(self) -> Any:
+    async def result_without_rows(self) -> Any:
+        """Inside another step, or without a task."""
+        result = await self._try_without_rows()
+        return self._converted(result, self._value_of(result))
+
+    async def result(self, opened: OpenCall) -> Any:
         """See `RunningTask.step`."""
-        run, call = self._run, self._call
-        if call is None:
-            return self._converted(self._value_of(await self._try_without_rows()))
-        await run.waits.enter()
-        row = run.history.take(STEP, call)
-        failures = run.history.take_all(FAILURE, call, row)
-        if row is None:
-            if failures:
-                self._shares_key = not (await run.value(failures[0])).get(_NESTED_KEYS)
-                self._positions.update((await run.value(failures[-1])).get(_POSITIONS, {}))
-            since_retry = [each for each in failures if each.number > run.store.retried_at]
-            return self._converted(await self._try_until_stored(call, since_retry))
-        value = await run.value(row)
-        if self._plan.repeats_output and not run.is_collecting:
+        async with opened:
+            if opened.is_new:
+                return await self._try_until_ended(opened)
+            value = await opened.value()
+            result = await self._replayed(opened, value)
+        if self._plan.repeats_output and not self._run.is_collecting:
             for part in value.get("parts", ()):
                 self._output().add(msgspec.json.encode(part))
-        return self._converted(value)
+        return result
 
-    async def _try_until_stored(self, call: Call, failures: list[Row]) -> dict[str, Any]:
+    async def _replayed(self, opened: OpenCall, value: dict[str, Any]) -> Any:
+        plan = self._plan
+        if opened.rows[-1].kind == FAILURE:
+            raise (
+                restored_error(value["exception"]) if "exception" in value else TaskFailed(value["reason"], state=value["state"])
+            )
+        try:
+            return result_in(value) if plan.convert is None or value.get("bytes") else plan.convert.replayed(value)
+        except ValueError as problem:
+            if value.get("unfit"):
+                raise self._unfit(problem) from None
+            await opened.pause_for_type(problem)
+
+    async def _try_until_ended(self, opened: OpenCall) -> Any:
         run = self._run
-        if failures and failures[-1].ref == _LAST_TRY:
-            value = await run.value(failures[-1])
-            raise TaskFailed(value["reason"], state=value["state"])
-        count, due_ms = len(failures), failures[-1].due_ms if failures else 0
+        if opened.rows:
+            self._shares_key = not (await run.value(opened.rows[0])).get(_NESTED_KEYS)
+            self._positions.update((await opened.value()).get(_POSITIONS, {}))
         while True:
-            await run.sleep_until(call.name, due_ms)
+            failures = [each for each in opened.rows if each.number > run.store.retried_at]
+            if failures:
+                await run.sleep_until(opened.call.name, failures[-1].due_ms)
             await run.begin_new_work()
+            if run.link.stopped_by is not None:
+                raise run.link.stopped_by.with_traceback(None)
+            if run.link.worker.is_draining() or run.waits.is_urgent:
+                run.waits.is_urgent = True
+                await run.waits.halt()
             with run.waits.work():
-                outcome = await self._try(call, count + 1)
-            if outcome.kind == STEP:
-                return dict(outcome.value)
-            count, due_ms = count + 1, outcome.due_ms
+                has_ended, result = await self._try(opened, len(failures) + 1)
+            if has_ended:
+                return result
 
-    async def _try(self, call: Call, number: int) -> Row:
+    async def _try(self, opened: OpenCall, number: int) -> tuple[bool, Any]:
         """Call the function once, and store its row. Raises the failure unless there is a further try."""
         run, source, started_s = self._run, Source(), time.monotonic()
-        key = run.stable_key(call)
+        key = run.stable_key(opened.call)
         nested = None if self._shares_key else NestedKeys(key, self._positions)
         scope = StepScope(run.link, key, sends=[], subtasks=set(), model_calls=[], stored_key=key, nested=nested)
         token = current_step.set(scope)
         try:
-            with source.collecting():
-                value = self._value_of(await self._call_function())
+            with source.collecting(), run.writer.running(opened.call.name):
+                result = await self._call_function()
+            value = self._value_of(result)
         except BaseException as failure:  # also a cancellation withdraws the output
             if source.parts():
                 self._output().withdraw(source)
-            if not isinstance(failure, Exception) or isinstance(failure, RetryLater) or run.link.stopped_by is not None:
+            if run.link.stopped_by is not None:
                 raise
-            return await self._on_failure(call, number, failure, _measured(scope, started_s))
+            if not isinstance(failure, Exception) or isinstance(failure, RetryLater):
+                if scope.model_calls:
+                    run.write(Write(Row(CALLS, CALLS), more=scope.usage_fields()))
+                raise
+            await self._on_failure(opened, number, failure, _measured(scope, started_s))
+            return False, None
         finally:
             current_step.reset(token)
-        row = call.row(STEP, value | {"parts": parts} if (parts := source.parts()) else value)
-        measured = _measured(scope, started_s)
-        await run.record(row, await send_items(run.link, scope.sends), **measured)
-        return row
+        if parts := source.parts():
+            value["parts"] = parts
+        sends = await send_items(run.link, scope.sends)
+        try:
+            return True, self._converted(result, value)
+        finally:  # the work is done, also if its result has the wrong type
+            opened.end(opened.row(STEP, value), sends, **_measured(scope, started_s))
 
-    async def _on_failure(self, call: Call, number: int, failure: Exception, measured: dict[str, Any]) -> Row:
-        run, plan = self._run, self._plan
-        row = call.row(FAILURE, {_NESTED_KEYS: not self._shares_key})
+    async def _on_failure(self, opened: OpenCall, number: int, failure: Exception, measured: dict[str, Any]) -> None:
+        plan = self._plan
+        row = opened.row(FAILURE, {_NESTED_KEYS: not self._shares_key})
         if self._positions:
             row.value[_POSITIONS] = dict(self._positions)
-        row.error = type(failure).__name__ if run.link.is_sealed else short_reason(describe(failure))
+        row.error = type(failure).__name__ if self._run.link.is_sealed else short_reason(describe(failure))
         final = self._final_failure(failure, number)
         if final is None and plan.attempts is not None:
-            log.warning("try %d of the step %s has failed: %s", number, call.name, row.error)
-            await run.record(row, delay_ms=milliseconds(plan.delay_s(number)), **measured)
-            return row
+            log.warning("try %d of the step %s has failed: %s", number, row.name, row.error)
+            await opened.note(row, delay_ms=milliseconds(plan.delay_s(number)), **measured)
+            return
         if final is not None:
-            row.ref = _LAST_TRY
+            row.ref = LAST_TRY
             row.value |= {"reason": short_reason(final.reason), "state": final.state}
-        await run.record(row, **measured)
+        if final is not None or plan.replays_errors:
+            row.value["exception"] = stored_error(final or failure)
+            opened.end(row, is_final=final is not None, **measured)
+        else:
+            await opened.note(row, **measured)
         raise final or failure
 
     def _final_failure(self, failure: Exception, number: int) -> TaskFailed | None:
@@ -256,13 +352,37 @@ class Step:
         except Mq9Error as failure:
             raise TaskFailed(f"the step {self._plan.name} has ended, but cannot be stored: {failure.text}") from None
 
-    def _converted(self, value: dict[str, Any]) -> Any:
+    def _converted(self, result: Any, value: dict[str, Any]) -> Any:
         if self._plan.convert is None or value.get("bytes"):
             return result_in(value)
         try:
-            return self._plan.convert(msgspec.json.encode(value.get("result")))
-        except ValueError as failure:
-            raise TaskFailed(f"the result of the step {self._plan.name} does not have its declared type: {failure}") from None
+            return self._plan.convert.first(result, value)
+        except ValueError as problem:
+            raise self._unfit(problem) from None
+
+    def _unfit(self, problem: ValueError) -> TaskFailed:
+        return TaskFailed(f"the result of the step {self._plan.name} does not have its declared type: {problem}")
+
+
+async def first_of(run: Run, name: str, futures: list[concurrent.futures.Future[Any]]) -> int:
+    """See `SyncRunningTask.first`. Unlike a step, this lets the run suspend."""
+    check_name(name, "first")
+    if not futures:
+        raise error("INVALID_REQUEST", reason="`first` needs at least one future")
+    run.begin_wait("first")
+    run.become_durable()
+    ended: asyncio.Queue[concurrent.futures.Future[Any]] = asyncio.Queue()
+    for future in futures:
+        future.add_done_callback(partial(call_on, run.link.loop, ended.put_nowait))
+    async with run.begin(run.describe(STEP, name)) as opened:
+        if opened.is_new:
+            winner = await ended.get()
+            await run.begin_new_work()
+            opened.end(opened.row(STEP, {"result": futures.index(winner)}))
+        index = (await opened.value()).get("result")
+        if not isinstance(index, int) or index >= len(futures):
+            await opened.pause_for_type(f"there are only {len(futures)} futures")
+        return index
 
 
 def _measured(scope: StepScope, started_s: float) -> dict[str, Any]:

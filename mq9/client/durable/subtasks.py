@@ -31,15 +31,18 @@ from mq9.client.data.message import Capability
 from mq9.client.data.sealing import new_id
 from mq9.client.data.values import FileInValue, encode_payload, is_file
 from mq9.client.data.wire import Payload, SendOptions, send_item
+from mq9.client.replay.journal import CALLS, RESULT, SUBTASK
+from mq9.client.replay.machine import record_of
+from mq9.client.replay.stored_errors import restored_error, stored_error
 from mq9.client.requests.agent_addresses import find_agent
-from mq9.client.runs.history import RESULT, SUBTASK, Call, input_json
-from mq9.client.runs.run import Run
+from mq9.client.runs.history import digest, input_json, shape_of
+from mq9.client.runs.run import OpenCall, Run, StepScope, branch_of
 from mq9.client.runs.run_output import RunOutput, Source
 from mq9.client.runs.sends import address_of
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.task import ENDED, Task, TaskFailed, TaskReader, TaskStatus, submitted_task
 from mq9.client.tasks.task_records import Part, check_name
-from mq9.errors import Mq9Error, NotFound, error, from_reply
+from mq9.errors import Mq9Error, NotFound, RequestTimeout, error, from_reply
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
@@ -52,11 +55,22 @@ _OBJECT_ID: Final = re.compile(rb'(?<=\{"\$object":\{"id":")[0-9a-f]{32}')  # ea
 class _Child(NamedTuple):
     """What a run knows of a child."""
 
-    id: str  # empty: no agent fits
-    call: Call | None  # for the row of its result; None inside a step
+    id: str  # empty: the broker has refused it
     node: str = ""  # empty: this run has not submitted it
     is_known: bool = False  # an earlier run has started it
-    outcome: dict[str, Any] | None = None  # the value of that row
+    refusal: Mq9Error | None = None
+    name: str = ""  # with `key`, of the call for its result; empty inside a step
+    key: str = ""
+
+
+class _Order(NamedTuple):
+    """The arguments of `submit`, after the upload of their files. `stem` begins the key of a child without a name."""
+
+    mail_address: str
+    payload: Payload
+    options: SendOptions
+    recipient: str
+    stem: str
 
 
 class Subtasks:
@@ -68,100 +82,125 @@ class Subtasks:
         self._output = output
         self._make_room = make_room
         self._yields_place = yields_place
-        self._keys: set[tuple[str, str]] = set()  # with their addresses
-        self._numbers = count(max((row.ref for row in run.history.rows if row.kind == SUBTASK), default=0) + 1)
+        self._rounds = {f"{row.name}.{row.ref}": row.round for row in run.store.rows if row.round is not None}
+        self._last_number = max((row.ref for row in run.store.rows if row.kind == SUBTASK), default=0)
         self._watcher: asyncio.Task[None] | None = None
 
     async def submit(self, mail_address: str, payload: Payload, name: str | None, options: SendOptions) -> Subtask:
         """Start a child, or find it."""
         run = self._run
         _check(run, mail_address, name, options)
-        named = None
-        if name is not None and run.step is None:  # a hash would let the broker guess a sealed payload
-            named = await self._reserve(name, mail_address, None if options.get("seal_for") else payload)
-        await run.waits.enter()
-        with run.waits.work():
-            address = await address_of(run.link, mail_address)
-            address = recipient_name(address) if isinstance(address, Capability) else address
-            if has_files := _has_files(payload):
-                holder = run.link.address if isinstance(mail_address, Capability) else mail_address
-                payload, options = await self._client.objects.task_message(holder, payload, options, None, run.link.name)
-        stem = options.get("msg_id") or name or _digest(payload, has_files=has_files)
-        stem += selection_of(mail_address)
-        call: Call | None
-        if named is not None:
-            key, call = f"{named.name}.{named.key}", named
+        if run.step is not None:
+            child = await self._submit_in_step(await self._order(mail_address, payload, name, options), run.step)
+        elif name is not None:
+            child = await self._submit_named(mail_address, payload, name, options)
         else:
-            key = options.get("msg_id") or self._next_key(address, stem)
-            call = None if run.step is not None else run.history.call(RESULT, public_address(address), stem.encode())
-        with self._using(address, key):
-            child = await self._stored(call) or await self._start(mail_address, key, payload, options, call)
-            if child.outcome is not None and not child.id:
-                failure = with_candidates(from_reply(NO_AGENT, child.outcome["reason"]), child.outcome)
-                run.link.final_errors += (failure,)
-                raise failure
+            await run.waits.enter()
+            with run.dispatcher.holding():
+                order = await self._order(mail_address, payload, name, options)
+            child = await self._submit_unnamed(order)
+        if not child.id:
+            await self._raise_refusal(child)
         return Subtask(run, child, self._output)
 
-    async def _reserve(self, name: str, mail_address: str, payload: Payload) -> Call:
-        """The call for the result of a child with a name. Its key is the number of the child."""
-        run = self._run
-        run.become_durable()
-        recipient = recipient_name(mail_address) + selection_of(mail_address)
-        call = run.history.call(SUBTASK, name, input_json([recipient, payload]), has_place=True)
-        row = await run.find(SUBTASK, call)
-        if row is None:
-            await run.begin_new_work()
-            await run.record(row := call.row(SUBTASK, ref=next(self._numbers)))
-        else:
-            await run.value(row)  # checks the seal
-        return Call(call.name, str(row.ref))
+    async def _order(self, mail_address: str, payload: Payload, name: str | None, options: SendOptions) -> _Order:
+        link = self._run.link
+        address = await address_of(link, mail_address)
+        if has_files := _has_files(payload):
+            if self._run.is_checking:  # it must not upload them
+                await self._run.waits.halt()
+            holder = link.address if isinstance(mail_address, Capability) else mail_address
+            payload, options = await self._client.objects.task_message(holder, payload, options, None, link.name)
+        stem = options.get("msg_id") or name or _digest(payload, has_files=has_files)
+        recipient = recipient_name(address) if isinstance(address, Capability) else address
+        return _Order(mail_address, payload, options, recipient=recipient, stem=stem + selection_of(mail_address))
 
-    def _next_key(self, address: str, stem: str) -> str:
-        """A step that is skipped must not change the counts of other calls. Neither must a snapshot."""
-        step, floor = self._run.step, self._run.history.floor
-        if step is not None:
-            stem = f"{step.stored_key}.{stem}"
-        elif floor:
-            stem = f"{stem}.{floor}"
-        return next(key for number in count(1) if (address, key := f"{stem}.{number}") not in self._used_keys)
-
-    @property
-    def _used_keys(self) -> set[tuple[str, str]]:
-        return self._keys if self._run.step is None else self._run.step.subtasks
-
-    @contextmanager
-    def _using(self, address: str, key: str) -> Iterator[None]:
-        self._used_keys.add((address, key))
+    async def _submit_in_step(self, order: _Order, step: StepScope) -> _Child:
+        keys = (f"{step.stored_key}.{order.stem}.{number}" for number in count(1))
+        key = order.options.get("msg_id") or next(each for each in keys if (order.recipient, each) not in step.subtasks)
+        step.subtasks.add((order.recipient, key))
         try:
-            yield
+            return await self._start(order, key)
         except BaseException:  # also after a cancellation, the same call must have the same key
-            self._used_keys.discard((address, key))
+            step.subtasks.discard((order.recipient, key))
             raise
 
-    async def _stored(self, call: Call | None) -> _Child | None:
-        """The child, if an earlier run has seen its end. After a retry, one without a result runs again."""
+    async def _submit_named(self, mail_address: str, payload: Payload, name: str, options: SendOptions) -> _Child:
         run = self._run
-        while call is not None and (row := run.history.take_equal(RESULT, call)) is not None:
-            if not row.error or row.number > run.store.retried_at:
-                outcome = await run.value(row)
-                return _Child(outcome["id"], call, outcome=outcome)
-        return None
+        run.become_durable()
+        shown = None if options.get("seal_for") else payload  # a hash would let the broker guess a sealed payload
+        call = run.describe(SUBTASK, name, input_json([recipient_name(mail_address) + selection_of(mail_address), shown]))
+        call.placed, call.shape = True, digest(run.secret, shape_of(shown).encode())[:8]
+        run.add_hint(call, is_bare=shown is None)
+        async with run.begin(call) as opened:
+            if opened.is_new:
+                await run.begin_new_work()
+                self._last_number = max(self._last_number + 1, record_of(call).began.id)
+                opened.end(opened.row(SUBTASK, ref=self._last_number))
+                await opened.stored()
+            key = str(opened.rows[-1].ref)
+            try:
+                with run.waits.work():
+                    child = await self._stored(opened, key)
+                    child = child or await self._start(
+                        await self._order(mail_address, payload, name, options), f"{call.name}.{key}"
+                    )
+            except NotFound as refusal:
+                child = _Child("", refusal=refusal)
+        return child._replace(name=name, key=key)
 
-    def _round_of(self, key: str) -> int:
+    async def _submit_unnamed(self, order: _Order) -> _Child:
+        """A snapshot must not change the counts of other calls, and neither must a branch scope."""
+        run, name = self._run, public_address(order.recipient)
+        call = run.describe(SUBTASK, name, order.stem.encode())
+        call.exact = True
+        async with run.begin(call, is_repeatable=True) as opened:
+            key = record_of(opened.call).began.key
+            parts = (order.stem, branch_of(run.link).scope and call.input, run.floor, key.partition(".")[2])
+            child_key = order.options.get("msg_id") or ".".join(str(each) for each in parts if each)
+            try:
+                child = await self._stored(opened, key) or await self._start(order, child_key)
+            except NotFound as refusal:
+                child = _Child("", refusal=refusal)
+            if opened.is_new:
+                opened.end(None)
+        return child._replace(name=name, key=key)
+
+    async def _stored(self, opened: OpenCall, key: str) -> _Child | None:
+        """The child, if the run needs no request for it: an earlier one has seen its end, or has given it up."""
+        run = self._run
+        record = run.replay.matcher.keyed(RESULT, opened.call.name, key)
+        value = await run.value(record.rows[-1]) if record and record.ended and not record.dropped else {}
+        if "id" in value:
+            return _Child(value["id"])
+        return _Child(f"{run.link.address}/unknown") if run.is_collecting or record_of(opened.call).dropped else None
+
+    async def _raise_refusal(self, child: _Child) -> None:
+        """It is stored like a result, so a replay takes the same path."""
+        run, failure = self._run, child.refusal
+        async with _result_call(run, child) as opened:
+            if failure is not None and opened.is_new:
+                value = {
+                    "id": "",
+                    "state": "failed",
+                    "reason": failure.text,
+                    "candidates": msgspec.to_builtins(failure.candidates),
+                }
+                opened.end(opened.row(RESULT, value, error=failure.code), is_final=failure.code == NO_AGENT)
+            else:
+                value = await opened.value()
+                failure = with_candidates(from_reply(opened.rows[-1].error, value["reason"]), value)
+            if failure.code == NO_AGENT:
+                run.link.final_errors += (failure,)
+            raise failure
+
+    async def _start(self, order: _Order, key: str) -> _Child:
         """After a retry from a step, a child is new unless the task has kept the row of its submission."""
-        store = self._run.store
-        for row in self._run.history.rows if store.round else ():
-            if row.round is not None and key == f"{row.name}.{row.ref}":
-                return row.round
-        return store.round
-
-    async def _start(self, mail_address: str, key: str, payload: Payload, options: SendOptions, call: Call | None) -> _Child:
         run, client = self._run, self._client
+        mail_address, payload, options, *_ = order
         used, is_routed = client.own_mailboxes.get(mail_address), isinstance(mail_address, Capability)
         address = mail_address if is_routed else client.channel.destination(mail_address)
-        if run.is_collecting:  # the function may need nothing but the object
-            return _Child(f"{run.link.address if is_routed else public_address(address)}/unknown", call)
-        if child_round := self._round_of(key):
+        if child_round := self._rounds.get(key, run.store.round):
             key = f"{key}.r{child_round}"
         if len(key.encode()) > KEY_BYTES_MAX and key != options.get("msg_id"):
             key = hashlib.sha256(key.encode()).hexdigest()
@@ -176,23 +215,15 @@ class Subtasks:
             try:
                 reply = await run.link.command("TASK.SUBMIT", {"key": key, "sends": [item]})
             except NotFound as failure:
-                if failure.code == NO_AGENT and call is not None:
-                    return await self._record_refusal(call, failure)
-                await find_agent(client, mail_address, failure, used)  # the next attempt needs the present address
+                if failure.code != NO_AGENT:
+                    await find_agent(client, mail_address, failure, used)  # the next attempt needs the present address
                 raise
         if is_own or reply["mail_address"] == run.link.address:
             self._make_room()
         elif self._yields_place and self._watcher is None and not run.link.has_ended:
             self._watcher = asyncio.create_task(self._make_room_when_blocked())
         task = submitted_task(client, reply["mail_address"], reply["task"], options.get("seal_for"), new_id(msg_id))
-        return _Child(task.id, call, reply.get("node", ""), is_known=bool(reply.get("duplicate")))
-
-    async def _record_refusal(self, call: Call, failure: Mq9Error) -> _Child:
-        outcome = {"id": "", "state": "failed", "reason": failure.text, "candidates": msgspec.to_builtins(failure.candidates)}
-        row = call.row(RESULT, outcome)
-        row.error = NO_AGENT
-        await self._run.record(row)
-        return _Child("", call, outcome=outcome)
+        return _Child(task.id, reply.get("node", ""), is_known=bool(reply.get("duplicate")))
 
     async def _make_room_when_blocked(self) -> None:
         """A run that cannot end while it waits must not stop its agent, for example while a child waits for a person."""
@@ -211,55 +242,101 @@ class Subtasks:
             self._watcher.cancel()
 
 
+def _result_call(run: Run, child: _Child, *, is_optional: bool = False) -> OpenCall:
+    call = run.describe(RESULT, child.name)
+    call.input, call.keyed = child.key, True
+    call.optional = is_optional or branch_of(run.link).is_framework
+    return run.begin(call, is_repeatable=call.optional or run.withdrawn.get((RESULT, call.name, call.input)) is not None)
+
+
 class _SubtaskReader(TaskReader):
-    """Records the outcome of a child in the history of its parent, which can be suspended while it waits."""
+    """Records the outcome of a child in the journal of its parent, which can be suspended while it waits."""
 
     def __init__(self, run: Run, child: _Child) -> None:
         super().__init__(run.link.client, child.id)
         self._run = run
         self._child = child
-        self._needs_row = child.outcome is None
+        self._outcome: dict[str, Any] | None = None  # the function has received it
+        self._failure: TaskFailed | None = None
 
     @property
-    def is_in_run(self) -> bool:
-        return not self._run.link.has_ended and asyncio.get_running_loop() is self._run.link.loop
+    def _needs_call(self) -> bool:
+        run = self._run
+        is_in_run = not run.link.has_ended and asyncio.get_running_loop() is run.link.loop
+        return is_in_run and self._outcome is None and bool(self._child.name) and run.step is None
 
     async def completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
-        outcome = self._child.outcome or {}
+        if self._needs_call:
+            async with _result_call(self._run, self._child) as opened:
+                await self._outcome_of(opened, timeout_s)
+        return await super().completed(timeout_s)
+
+    async def result(self, timeout_s: float | None, *, is_optional: bool = False) -> Any:
+        """`is_optional`: timing decides whether a run makes this call."""
+        if self._failure is not None:
+            raise self._failure
+        if not self._needs_call:
+            return await self._result_in(self._outcome or {}, timeout_s)
+        try:
+            async with _result_call(self._run, self._child, is_optional=is_optional) as opened:
+                outcome = await self._outcome_of(opened, timeout_s)
+                with self._run.waits.work():
+                    result = await self._result_in(outcome, timeout_s)
+        except TaskFailed as failure:
+            self._failure = failure
+            raise
+        self._outcome = outcome
+        return result
+
+    async def _result_in(self, outcome: dict[str, Any], timeout_s: float | None) -> Any:
+        if "result" in outcome:  # a copy, because the row may not have left yet
+            return msgspec.json.decode(msgspec.json.encode(outcome["result"]))
+        return await self.result_of(*await super().completed(timeout_s))
+
+    async def _outcome_of(self, opened: OpenCall, timeout_s: float | None) -> dict[str, Any]:
+        """Raises the failure of the child."""
+        if opened.is_new:
+            await self._run.begin_new_work()
+            await self._record_end(opened, timeout_s)
+        outcome = await opened.value()
+        if "exception" in outcome:
+            raise restored_error(outcome["exception"])
         if "reason" in outcome:
             raise TaskFailed(outcome["reason"], state=outcome["state"])
-        if not self.is_in_run:
-            return await super().completed(timeout_s)
+        return outcome
+
+    async def _record_end(self, opened: OpenCall, timeout_s: float | None) -> None:
+        outcome: dict[str, Any]
         try:
             status, has_files = await self._wait_for_end(timeout_s)
-        except TaskFailed as failure:
-            await self._record({"reason": short_reason(failure.reason), "state": failure.state}, failure.state)
+        except RequestTimeout as failure:
+            opened.end(opened.row(CALLS, {"exception": stored_error(failure)}, error=failure.code))
             raise
-        is_plain = not (has_files or status.result_object)  # others stay with the child
-        await self._record({"result": msgspec.Raw(msgspec.json.encode(status.result))} if is_plain else {})
-        return status, has_files
+        except TaskFailed as failure:
+            outcome = {"reason": short_reason(failure.reason), "state": failure.state}
+        else:
+            outcome = {} if has_files or status.result_object else {"result": status.result}  # those stay with the child
+        state = outcome.get("state", "")
+        if self.seal is not None and not self._run.link.is_sealed:  # the rows of a plain parent are plain
+            outcome = {}
+        opened.end(opened.row(RESULT, {"id": self.id, "node": self._child.node, **outcome}, error=state), is_final=bool(state))
 
     async def _wait_for_end(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
         run, child, completed = self._run, self._child, partial(super().completed, timeout_s)
-        if child.outcome is None and run.is_collecting:
-            await run.halt()
-        await run.waits.enter()
-        with run.waits.work():
-            if timeout_s is not None or run.step is not None or not child.node:
+        if timeout_s is not None or not child.node:
+            with run.waits.work():
                 return await completed()
-            # On a slow connection, each run would otherwise end before it has the reply.
-            if child.is_known and run.is_durable and (reply := await self.get(limit=0))["state"] in ENDED:
-                return self.outcome(reply)
-        return await run.waits.wait(Wait(child=child.node), completed)
-
-    async def _record(self, outcome: dict[str, Any], failure: str = "") -> None:
-        if self._needs_row and self._child.call is not None:
-            self._needs_row = False
-            if self.seal is not None and not self._run.link.is_sealed:  # the rows of a plain parent are plain
-                outcome = {}
-            row = self._child.call.row(RESULT, {"id": self.id, **outcome})
-            row.error = failure
-            await self._run.record(row)
+        may_have_ended = child.is_known
+        while True:
+            if may_have_ended:  # on a slow connection, each run would otherwise end before it has the reply
+                with run.dispatcher.looking():
+                    reply = await self.get(limit=0)
+                if reply["state"] in ENDED:
+                    await run.dispatcher.in_order_of_time(reply["updated_ms"])
+                    return self.outcome(reply)
+            if outcome := await run.waits.wait(Wait(child=child.node), completed):
+                return outcome
+            may_have_ended = True
 
 
 class Subtask(Task):
@@ -269,19 +346,11 @@ class Subtask(Task):
         super().__init__(run.link.client, child.id)
         self.reader: _SubtaskReader = _SubtaskReader(run, child)
         self._run = run
-        self._child = child
         self._output = output
         self._passed_on = Source()
 
     async def result(self, *, timeout_s: float | None = None) -> Any:
-        outcome = self._child.outcome or {}
-        if "result" in outcome:
-            return outcome["result"]
-        if not self.reader.is_in_run:
-            return await super().result(timeout_s=timeout_s)
-        status, has_files = await self.reader.completed(timeout_s)
-        with self._run.waits.work():
-            return await self.reader.result_of(status, has_files)
+        return await self.reader.result(timeout_s)
 
     async def stream(self, *, after: str | None = None, questions: bool = False, typed: bool = False) -> AsyncIterator[Part]:
         async for part in self._items(after, questions=questions, typed=typed):
@@ -296,7 +365,7 @@ class Subtask(Task):
                     after = part.cursor
                     yield part
         try:
-            result = await self.result()
+            result = await self.reader.result(None, is_optional=True)
         except TaskFailed:
             self._withdraw()
             raise

@@ -4,26 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from typing import Any, TypeVar, Unpack
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, Unpack, overload
 
 from mq9.client.data.times import Duration, Moment
 from mq9.client.data.wire import Payload, SendOptions
 from mq9.client.durable.asking import with_inferred_type
 from mq9.client.durable.questions import AskOptions
 from mq9.client.durable.running_task import RunningTask
+from mq9.client.durable.steps import StepOptions, first_of
 from mq9.client.durable.subtasks import Subtask
 from mq9.client.runs.nested_keys import calling_thread
+from mq9.client.runs.run import Branch, branch_of, current_branch
 from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.green import Handover
 from mq9.client.tasks.sync_task import SyncTask, Wait, iterate
 from mq9.client.tasks.task_records import Part
 
+Params = ParamSpec("Params")
 Result = TypeVar("Result")
 
 _Call = tuple[Callable[[], Any], "concurrent.futures.Future[Any]"]
+
+
+class _Started(NamedTuple, Generic[Result]):
+    """A call on the event loop. The last of `branches` is what its thread has received."""
+
+    future: concurrent.futures.Future[Result]
+    branches: list[Branch]
 
 
 class SyncRunningTask:
@@ -39,7 +51,7 @@ class SyncRunningTask:
     @property
     def snapshot(self) -> Any:
         """What an earlier run has saved, or None; see `RunningTask.snapshot`."""
-        self._task._has_read_snapshot = True  # noqa: SLF001  # for this package
+        _ = self._task.snapshot  # the replay must know that the function has read it
         return self._snapshot
 
     @snapshot.setter
@@ -56,24 +68,31 @@ class SyncRunningTask:
             return work  # type: ignore[return-value]  # see `_is_on_loop`
         return self._outcome(self._start(work))
 
-    def _start(self, work: Coroutine[Any, Any, Result]) -> concurrent.futures.Future[Result]:
+    def _start(self, work: Coroutine[Any, Any, Result]) -> _Started[Result]:
         calling_thread.set(threading.get_ident())
         is_function = threading.get_ident() == self._link.function_thread
+        branches = [branch_of(self._link)._replace(handles=sys.exception())]
 
         async def call() -> Result:
             if is_function:
                 self._link.function_call = asyncio.current_task()
-            return await work
+            current_branch.set(branches[0])
+            try:
+                return await work
+            finally:
+                branches.append(current_branch.get())
 
-        return asyncio.run_coroutine_threadsafe(call(), self._link.loop)
+        return _Started(asyncio.run_coroutine_threadsafe(call(), self._link.loop), branches)
 
-    def _outcome(self, future: concurrent.futures.Future[Result]) -> Result:
+    def _outcome(self, started: _Started[Result]) -> Result:
         try:
-            return future.result()
+            return started.future.result()
         except concurrent.futures.CancelledError:
-            if self._task.is_suspended:
+            if self._task.is_suspended or self._task.open_run().waits.is_over:
                 raise Suspended from None
             raise
+        finally:
+            current_branch.set(started.branches[-1])
 
     @property
     def step_key(self) -> str:
@@ -84,10 +103,24 @@ class SyncRunningTask:
         """Inside a step: it has called a language model; see `RunningTask.count_model_call`."""
         self._task.count_model_call(model, input_tokens=input_tokens, output_tokens=output_tokens)
 
-    def step(self, name: str, function: Callable[..., Result], /, *args: Any, **keywords: Any) -> Result:
+    @overload
+    def step(
+        self, name: str | StepOptions, function: Callable[Params, Result], /, *args: Params.args, **keywords: Params.kwargs
+    ) -> Result: ...
+    @overload
+    def step(self, name: str, function: Callable[..., Any], /, *args: Any, type: Any, **keywords: Any) -> Any: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[..., Result], /, *args: Any, attempts: int | None, **keywords: Any
+    ) -> Result: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[..., Result], /, *args: Any, timeout_s: Duration | None, **keywords: Any
+    ) -> Result: ...
+    def step(self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Any:
         """Call a function once, and store its result; see `RunningTask.step`. Without `timeout_s`, it runs in this thread."""
         if self._is_on_loop:
-            return self._task.step(name, function, *args, **keywords)  # type: ignore[return-value]  # see `_is_on_loop`
+            return self._task.step(name, function, *args, **keywords)
         calls: Handover[_Call | None] = Handover()
 
         def in_this_thread(call: Callable[[], Any]) -> Awaitable[Any]:
@@ -97,15 +130,38 @@ class SyncRunningTask:
             return asyncio.wrap_future(outcome)
 
         async def step() -> Any:
-            in_thread = None if keywords.get("timeout_s") else in_this_thread
+            timeout_s = name.timeout_s if isinstance(name, StepOptions) else keywords.get("timeout_s")
+            in_thread = None if timeout_s else in_this_thread
             return await self._task._step(name, function, args, keywords, in_thread)  # noqa: SLF001  # for this package
 
-        future = self._start(step())
-        future.add_done_callback(lambda _: calls.put(None))
+        started = self._start(step())
+        started.future.add_done_callback(lambda _: calls.put(None))
         while (item := calls.get()) is not None:
             call, outcome = item
             outcome.set_result(call())
-        return self._outcome(future)  # type: ignore[no-any-return]  # the step converts it
+        return self._outcome(started)
+
+    def patched(self, name: str) -> bool:
+        """Marks a deliberate change; see `RunningTask.patched`."""
+
+        async def patched() -> bool:
+            return self._task.patched(name)
+
+        return self._task.patched(name) if self._is_on_loop else self._wait(patched())
+
+    def branch(self, name: str) -> AbstractContextManager[None]:
+        """A scope for the calls of one thread; see `RunningTask.branch`."""
+        return self._task.branch(name)
+
+    def first(self, name: str, futures: Sequence[concurrent.futures.Future[Any]]) -> int:
+        """The index of the future that ends first, and the same one in each replay. The others continue."""
+
+        async def first() -> int:
+            self._link.check_running("first")
+            with self._link.own_call():
+                return await first_of(self._task.open_run(), name, list(futures))
+
+        return self._wait(first())
 
     def sleep(self, name: str, duration: Duration | None = None, *, at: Moment | None = None) -> None:
         """Wait without a worker; see `RunningTask.sleep`."""
@@ -115,7 +171,7 @@ class SyncRunningTask:
         """The value of the next signal with this name; see `RunningTask.wait_for`."""
         return self._wait(self._task.wait_for(name, timeout_s=timeout_s, default=default, type=type))
 
-    def on_abort(self, name: str, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
+    def on_abort(self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> None:
         """Add a step for the case that the task is canceled or fails; see `RunningTask.on_abort`."""
         return self._wait(self._task.on_abort(name, function, *args, **keywords))
 

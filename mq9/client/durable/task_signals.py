@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,8 +11,8 @@ from typing import Any, Final
 
 from mq9.client.data.sealing import TaskSeal
 from mq9.client.data.times import Duration, seconds
-from mq9.client.runs.history import SIGNAL, WAIT, Call
-from mq9.client.runs.run import Run
+from mq9.client.replay.journal import SIGNAL, WAIT
+from mq9.client.runs.run import OpenCall, Run
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.inputs import value_converter
 from mq9.client.tasks.task import WAIT_S
@@ -40,7 +41,8 @@ class Signals:
         self._last = 0  # the number of the newest one
         self._by_number: dict[int, _Signal] = {}
         self._untaken: dict[str, dict[int, _Signal]] = {}  # by name and number
-        self._taken_earlier = {row.ref for row in run.history.rows if row.kind == SIGNAL}
+        self._unread = {row for record in run.replay.journal.records.values() if record.dropped for row in record.rows}
+        self.taken = {row.ref for row in run.store.rows if row.kind == SIGNAL and row not in self._unread}
         self._envelopes: set[str] = set()
 
     async def wait_for(self, name: str, timeout_s: Duration | None, default: Any, kind: Any) -> Any:
@@ -51,37 +53,61 @@ class Signals:
         convert = _unchanged if kind is None else value_converter(kind)
         run.begin_wait("wait_for")
         run.become_durable()
-        call = run.history.call(SIGNAL, name)
-        row = await run.find(SIGNAL, call)
-        begun = run.history.take_all(WAIT, call, row)
-        if row is None:
-            await run.begin_new_work()
-            number = await self._take(call, convert, timeout_ms, begun[-1].due_ms if begun else None)
-            await run.record(row := call.row(SIGNAL, ref=number))
-        else:
-            await run.value(row)  # checks the seal
-        if row.ref == _NO_SIGNAL:
-            return default
-        if row.ref > self._last:
-            await self._read_all()
-        return convert(self._by_number[row.ref].value)
+        call, signal = run.describe(SIGNAL, name), None
+        run.add_hint(call)
+        try:
+            async with run.begin(call) as opened:
+                if opened.is_new:
+                    await run.begin_new_work()
+                    signal, time_ms = await self._take(opened, convert, timeout_ms)
+                    await run.dispatcher.in_order_of_time(time_ms)
+                    opened.end(opened.row(SIGNAL, ref=signal.number if signal else _NO_SIGNAL))
+                return default if opened.rows[-1].ref == _NO_SIGNAL else await self._value(opened, convert)
+        except asyncio.CancelledError:
+            rows = [row for row in call.record.rows if row not in self._unread] if call.record else []
+            self._give_back(signal.number if signal else rows[-1].ref if rows else _NO_SIGNAL)
+            raise
 
-    async def _take(self, call: Call, convert: Callable[[Any], Any], timeout_ms: int | None, due_ms: int | None) -> int:
-        """The number of the signal for a call. `due_ms` is None if no run has begun this wait, and 0 if it has no deadline."""
-        run = self._run
+    async def _value(self, opened: OpenCall, convert: Callable[[Any], Any]) -> Any:
+        number = opened.rows[-1].ref
+        if number > self._last:
+            await self._read_all()
+        try:
+            return convert(self._by_number[number].value)
+        except ValueError as problem:
+            await opened.pause_for_type(problem)
+
+    def _give_back(self, number: int) -> None:
+        self.taken.discard(number)
+        if (signal := self._by_number.get(number)) is not None:
+            self._untaken[signal.name] = dict(sorted({**self._untaken.get(signal.name, {}), number: signal}.items()))
+            self._run.waits.wake(signal.name)
+
+    def forget(self, numbers: list[int]) -> None:
+        """A snapshot has replaced these."""
+        self.taken.difference_update(numbers)
+        for number in numbers:
+            self._by_number.pop(number, None)
+
+    async def _take(self, opened: OpenCall, convert: Callable[[Any], Any], timeout_ms: int | None) -> tuple[_Signal | None, int]:
+        """The signal for a call, or None after its deadline; and the time of either."""
+        run, name = self._run, opened.call.name
+        due_ms = opened.rows[-1].due_ms if opened.rows else None  # None: no run has begun this wait; 0: it has no deadline
         await self._read_all()
-        while (signal := self._find(call.name, convert, due_ms)) is None:
+        while (signal := self._find(name, convert, due_ms)) is None:
             if due_ms is None and timeout_ms != 0:
-                row = call.row(WAIT)
-                await (run.record(row, delay_ms=timeout_ms) if timeout_ms else run.record(row))
-                due_ms = row.due_ms
+                await opened.note(opened.row(WAIT), **({"delay_ms": timeout_ms} if timeout_ms else {}))
+                due_ms = opened.rows[-1].due_ms
             elif due_ms is None or 0 < due_ms <= run.store.now_ms():
-                return _NO_SIGNAL
+                return None, due_ms or run.store.now_ms()
             else:
-                wait = Wait(until_ms=due_ms, signal=call.name, signals_after=self._last)
+                wait = Wait(until_ms=due_ms, signal=name, signals_after=self._last)
                 await run.waits.wait(wait, partial(self._wait_for_name, wait))
-        del self._untaken[call.name][signal.number]
-        return signal.number
+                if wait.is_resumed:
+                    await self._read_all()
+        del self._untaken[name][signal.number]
+        self.taken.add(signal.number)
+        return signal, signal.time_ms
 
     def _find(self, name: str, convert: Callable[[Any], Any], due_ms: int | None) -> _Signal | None:
         """The oldest one that has arrived in time, and has the right type."""
@@ -107,7 +133,7 @@ class Signals:
                 return
 
     async def _read_all(self) -> None:
-        with self._run.waits.work():
+        with self._run.dispatcher.looking():
             while await self._read(0):
                 pass
 
@@ -126,7 +152,7 @@ class Signals:
         if self._run.link.head is not None and not self._open(signal, self._run.link.head.to):
             return
         self._by_number[signal.number] = signal
-        if signal.number not in self._taken_earlier:
+        if signal.number not in self.taken:
             self._untaken.setdefault(signal.name, {})[signal.number] = signal
 
     def _open(self, signal: _Signal, address: str) -> bool:

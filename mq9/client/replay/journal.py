@@ -113,7 +113,7 @@ class Row(msgspec.Struct, eq=False, gc=False):
     number: int = 0
     due_ms: int = 0
     object: bool = False  # `value` is a reference
-    is_own: bool = False  # this run has made it, so its value is plain
+    is_own: bool = False  # this run has made or opened it, so its value is plain
     round: int | None = None  # in which a subtask was submitted
 
 

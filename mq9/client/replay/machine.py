@@ -122,6 +122,10 @@ class Replay:
     def stored(self, call: Call) -> None:
         self._unstored.discard(call)
 
+    @property
+    def has_events(self) -> bool:
+        return bool(self._events)
+
     def take_events(self) -> list[Event]:
         """The field `order` of the next row. The client stores rows in the order of these calls."""
         events, self._events = self._events, []

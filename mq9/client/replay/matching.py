@@ -150,13 +150,22 @@ class Matcher:
 
     # --- Matches ----------------------------------------------------------------------------------------------
 
+    @property
+    def uses_saved(self) -> bool:
+        """Whether the function may still pass the calls before its snapshot."""
+        return self._starts_from_top or not self.has_read_snapshot
+
+    def keyed(self, kind: str, name: str, key: str) -> Record | None:
+        """The record that a call with this explicit key would get."""
+        return (self._first("saved", kind, name, key) if self.uses_saved else None) or self._first("key", kind, name, key)
+
     def exact(self, call: Call) -> Record | None:
         """The record that belongs to a call without doubt. Raises Mismatch if another call has taken it."""
         if not self._free:
             return None
         topic, identity = (call.kind, call.name), self.identity(call)
         record = None
-        if self._starts_from_top or not self.has_read_snapshot:
+        if self.uses_saved:
             record = self._first("saved", *topic, call.input, call.cause) or self._first("saved", *topic, call.input)
         record = record or self._first("key", *topic, call.key) or self._first("key", *topic, f"{call.input}.0")
         record = record or self._first(*identity, call.hint)

@@ -23,6 +23,7 @@ from mq9.client.data.wire import (
     json_body,
     json_messages,
     read_mailbox_info,
+    replay_config,
     reply_fields,
     send_headers,
     streamed_message,
@@ -52,6 +53,7 @@ class WindowEvents(Protocol):
     """What happens to a window."""
 
     worker: str | None  # the name of the program, if it runs a function
+    version: str | None
 
     def on_messages(self, batches: list[Batch]) -> None:
         """Messages have arrived."""
@@ -173,6 +175,7 @@ class Channel:
             return token
         config = {"window": size, "num_msgs": size or 1, "max_wait_ms": 5000, "fence": True, "hold": True,
                   "ack_wait_ms": milliseconds(lease_s), **({"worker": events.worker} if events.worker else {})}  # fmt: skip
+        config |= replay_config(events.version)
         body = {"group_name": group_name, "deliver": "earliest", "force_deliver": False, "encoding": "base64", "config": config}
 
         on_reply = partial(self._on_window_reply, token, mail_address, events)

@@ -42,6 +42,7 @@ from mq9.client.data.wire import (
     mailbox_fields,
     read_mailbox_page,
     read_receipt,
+    replay_config,
     reply_fields,
     send_headers,
     subject,
@@ -92,6 +93,7 @@ class CommandClient:
     """The commands over one connection. `Client` adds connecting, closing and consumers."""
 
     linger_s = 1.0  # a worker waits so long for a task, because that is cheaper than a new run
+    cached_runs = 100  # suspended runs with long journals that each consumer keeps in memory
 
     def __init__(
         self, servers: str | Iterable[str], timeout_s: float, options: ConnectOptions, sealer: Sealer | None = None
@@ -353,6 +355,7 @@ class CommandClient:
             "ack_wait_ms": _milliseconds(options.pop("ack_wait_s", None)),
             "fence": options.pop("fence", None),
             "worker": options.pop("worker", None),
+            **replay_config(options.pop("version", None)),
             "stream": (self._reply_form.is_stream(mail_address) if stream is None else stream) or None,
         }
         # On the wire, an empty group name means "no group". Every published SDK always sends `force_deliver`.

@@ -1,4 +1,4 @@
-"""What the steps, sleeps, signals, questions and subtasks of one run share: its rows and its waits.
+"""What the steps, sleeps, signals, questions and subtasks of one run share: its replay, its rows and its waits.
 
 A run is *durable* if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows, and
 ends when it only waits. docs/decisions/0094 has the reasons.
@@ -8,18 +8,38 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn, Self
 
-from mq9.client.runs.history import Call, History, Row
+from mq9.client.data.sealing import stored_name
+from mq9.client.replay.journal import ANSWER, CALLS, SEND, SUBTASK, WARNING, Journal, Row
+from mq9.client.replay.machine import Replay, record_of
+from mq9.client.replay.matching import Call, Mismatch
+from mq9.client.replay.reports import TYPE, summary
+from mq9.client.replay.stored_errors import chain_of
+from mq9.client.runs.dispatcher import Dispatcher
+from mq9.client.runs.history import digest, input_json, traits_of
 from mq9.client.runs.nested_keys import NestedKeys
+from mq9.client.runs.row_writer import RowWriter, Write
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Wait, Waits
+from mq9.client.runtime.stacks import task_arguments
 from mq9.client.tasks.task import TaskFailed
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.usage import Usage
+
+log = logging.getLogger("mq9.client")
+
+WARNINGS_MAX: Final = 20  # rows of a task
+_NUMBER_DIGITS: Final = 12  # hexadecimal; JSON keeps such a number exactly in every language
 
 
 class WaitInsideStep(TaskFailed):
@@ -49,17 +69,62 @@ class StepScope(NamedTuple):
 current_step: ContextVar[StepScope | None] = ContextVar("current_step", default=None)
 
 
-class Run:
-    """With `is_collecting`, the run does nothing new: it only finds the clean-up of a task that has ended."""
+class Branch(NamedTuple):
+    """What an asyncio task or a thread has received last. A new task inherits it."""
 
-    def __init__(self, link: TaskLink, store: StepStore, history: History, waits: Waits, *, is_collecting: bool = False) -> None:
+    link: TaskLink | None = None
+    last: Call | None = None
+    since_s: float = 0.0
+    scope: str = ""  # the path of `task.branch`
+    is_framework: bool = False  # an adapter makes the calls, and gives each its own name
+    handles: BaseException | None = None  # the thread is in `except` or `finally` for this
+
+
+current_branch: ContextVar[Branch] = ContextVar("current_branch", default=Branch())  # noqa: B039  # it is immutable
+
+
+def branch_of(link: TaskLink) -> Branch:
+    """That of the caller. A worker or a thread can have one of an earlier run."""
+    branch = current_branch.get()
+    return branch if branch.link is link else Branch(link)
+
+
+@contextmanager
+def branch_scope(link: TaskLink, name: str) -> Iterator[None]:
+    """See `RunningTask.branch`."""
+    outer = branch_of(link)
+    current_branch.set(outer._replace(scope=f"{outer.scope}/{name}" if outer.scope else name))
+    try:
+        yield
+    finally:
+        current_branch.set(branch_of(link)._replace(scope=outer.scope))
+
+
+class Run:
+    """The snapshot replaces the rows up to `floor`. With `is_collecting`, the run writes and executes nothing."""
+
+    def __init__(self, link: TaskLink, store: StepStore, waits: Waits, floor: int, *, is_collecting: bool = False) -> None:
         self.link = link
         self.store = store
-        self.history = history
         self.waits = waits
+        self.floor = floor
+        self.last_loaded = store.rows[-1].number if store.rows else 0
         self.is_collecting = is_collecting
+        self.is_checking = False  # it collects without a lease
         self.is_durable = False
-        self._unstored = [row for row in history.rows if not row.number and not row.is_saved]
+        self.has_new_work = False
+        self.secret = link.first.sealed_id  # hides the names and inputs of a sealed task
+        journal = Journal(store.rows, floor, store.retried_at)
+        self.replay = Replay(journal, is_strict=link.worker.is_strict, version=link.worker.version)
+        self.dispatcher = Dispatcher(self.replay, waits, link.started_s, self.report_warnings)
+        self.writer = RowWriter(link, store, waits)
+        self.warnings: list[str] = []
+        self.before_snapshot: list[Call] = []  # the function has made them before it read its snapshot
+        self.sent = [row for row in store.rows if row.kind == SEND]  # by earlier runs; see sends.py
+        self.send_counts: Counter[tuple[str, ...]] = Counter()
+        self.withdrawn: dict[tuple[str, str, str], Call] = {}  # an equal call continues each of them
+        self._errors: dict[int, tuple[BaseException, Call]] = {}  # that calls have raised, by their `id`
+        self._warned = {(row.name, row.key) for row in store.rows if row.kind == WARNING}
 
     @property
     def step(self) -> StepScope | None:
@@ -68,18 +133,15 @@ class Run:
         return scope if scope is not None and scope.link is self.link else None
 
     @property
-    def is_in_function(self) -> bool:
-        """Whether the function itself makes a call, and not one of its branches. Such calls have the same order in each run."""
-        return asyncio.current_task() in (self.link.function, self.link.function_call)
-
-    @property
     def is_repeating(self) -> bool:
         """Whether the function passes code that an earlier run has passed, and whose progress is known."""
-        return self.is_collecting or (self.is_durable and self.history.is_replaying)
+        return self.is_collecting or (not self.has_new_work and self.replay.is_behind())
 
     def become_durable(self) -> None:
-        self.is_durable = True
-        self.waits.function = self.link.function
+        if not self.is_durable:
+            self.is_durable = True
+            self.waits.function = self.link.function
+            self.writer.start()
 
     def begin_wait(self, call: str) -> None:
         """Raise an error if the function cannot wait here."""
@@ -92,22 +154,81 @@ class Run:
 
     def stable_key(self, call: Call) -> str:
         """Names a call for other systems: the same text in each run, and another one for each call."""
-        names = (self.link.current.task, self.store.round, self.history.floor, call.name, call.place or call.key)
+        began = record_of(call).began
+        names = (self.link.current.task, self.store.round, self.floor, began.name, began.place or began.key)
         return hashlib.sha256("\n".join(map(str, names)).encode()).hexdigest()[:32]
 
+    # --- Calls ------------------------------------------------------------------------------------------------
+
+    def describe(self, kind: str, name: str, json: bytes = b"") -> Call:
+        """A call that the current branch is about to make."""
+        link, branch = self.link, branch_of(self.link)
+        scoped = f"{branch.scope}\n".encode(errors="replace") + json if branch.scope else json
+        call = Call(kind, stored_name(self.secret, name), digest(self.secret, scoped), follows=branch.last)
+        is_function = asyncio.current_task() in (link.function, link.function_call)
+        call.main = is_function and not branch.scope
+        call.joins = is_function and branch.last is not self.dispatcher.latest
+        if branch.is_framework and kind in (ANSWER, SUBTASK):
+            call.optional = True
+        elif branch.scope:
+            call.cause = self.number_for(branch.scope)
+        elif branch.last is not None:
+            call.cause = record_of(branch.last).began.id
+        if self._errors and (handled := branch.handles or sys.exception()):
+            call.follows = next(iter(self.calls_behind(handled)), call.follows)
+        if link.function_thread or not self.dispatcher.is_prompt:
+            call.late_ms = self.age_ms(branch.since_s)
+        return call
+
+    def add_hint(self, call: Call, traits: Sequence[Any] = (), *, is_bare: bool = True) -> None:
+        """Tell a call in a branch from equal ones. `is_bare`: it has no input that does this."""
+        if call.main or branch_of(self.link).scope:
+            return
+        traits = traits or (traits_of(task_arguments()) if is_bare else ())
+        call.hint = digest(self.secret, input_json(traits))[:8] if traits else ""
+        call.blind = is_bare and not traits
+
+    def number_for(self, text: str) -> int:
+        return int(digest(self.secret, text.encode(errors="replace"))[:_NUMBER_DIGITS], 16) + 1
+
+    def age_ms(self, since_s: float = 0.0) -> int:
+        return int((time.monotonic() - max(since_s, self.link.started_s)) * 1000) + 1
+
+    def begin(self, call: Call, *, is_repeatable: bool = False) -> OpenCall:
+        """Make the call. `is_repeatable`: if its work is cancelled or raises, the next equal call takes its place."""
+        if is_repeatable:
+            call = self.withdrawn.pop((call.kind, call.name, call.input), call)
+        if not self.replay.matcher.has_read_snapshot:
+            self.before_snapshot.append(call)
+        self.replay.journal.is_timed |= bool(call.late_ms) and not call.main
+        if not self.has_stopped():
+            self.dispatcher.add(call)
+        return OpenCall(self, call, is_repeatable=is_repeatable)
+
+    def has_stopped(self) -> bool:
+        """What the function does while its worker cancels it, for example in `finally`, must not reach the journal."""
+        if self.link.worker.is_stopping():
+            self.waits.close()
+        return self.waits.is_over
+
+    def on_raised(self, call: Call, failure: BaseException) -> None:
+        self._errors[id(failure)] = failure, call
+
+    def calls_behind(self, failure: BaseException, *, with_context: bool = True) -> list[Call]:
+        """Those whose errors have caused this exception."""
+        return [self._errors[id(each)][1] for each in chain_of(failure, with_context=with_context) if id(each) in self._errors]
+
+    def on_saved(self) -> None:
+        """The replay has forgotten the calls so far."""
+        self._errors.clear()
+        self.withdrawn.clear()
+
+    async def begin_new_work(self) -> None:
+        """This does not return if the run may do nothing new."""
+        await (self.waits.halt() if self.is_collecting else self.waits.enter())
+        self.has_new_work = True
+
     # --- Rows -------------------------------------------------------------------------------------------------
-
-    async def find(self, kind: str, call: Call) -> Row | None:
-        """`History.take` for a call that any branch can make. A branch with the same input as the row goes first."""
-        await self.wait_for_turn(kind, call)
-        return self.history.take(kind, call)
-
-    async def wait_for_turn(self, kind: str, call: Call) -> None:
-        """Return when the call may take a row."""
-        await self.waits.enter()
-        at_place = partial(self.history.at_place, kind, call)
-        if self.history.equal(kind, call) is None and not self.is_in_function and at_place() is not None:
-            await self.waits.yield_to_other_branches(at_place)
 
     async def value(self, row: Row) -> dict[str, Any]:
         """The value of a row."""
@@ -116,55 +237,171 @@ class Run:
         with self.waits.work():
             return await self.store.value(row)
 
-    async def begin_new_work(self) -> None:
-        """The caller has no row. This does not return if the run may do nothing new."""
-        if self.is_collecting:
-            await self.halt()
-        await self.waits.enter()
-        self.history.on_new_work()
-
-    async def halt(self) -> NoReturn:
-        """Wait for the end of the run."""
-        await self.waits.wait(Wait())
-        raise AssertionError("a wait without an outcome has returned")
-
-    async def record(self, row: Row, sends: list[dict[str, Any]] | None = None, **more: Any) -> None:
-        """Store a row, or keep it until the run becomes durable."""
-        self.history.rows.append(row)
+    def write(self, write: Write) -> None:
+        """Store a row with the events so far, or keep it until the run becomes durable."""
+        write.row.order, write.row.is_own = self.replay.take_events(), True
+        self.writer.add(write)
         if self.is_durable:
-            await self.waits.complete(self._store(row, sends, more))
-        else:
-            self._unstored.append(row)
+            self.writer.start()
 
-    async def _store(self, row: Row, sends: list[dict[str, Any]] | None, more: dict[str, Any]) -> None:
-        await self._store_earlier()
-        with self.link.own_call():
-            await self.store.add(row, sends, **more)
+    def record(self, row: Row, **more: Any) -> asyncio.Future[None]:
+        """`write` for a durable run. The result is done when the broker has the row."""
+        stored = self.link.loop.create_future()
+        self.write(Write(row, more=more, on_done=partial(_settle, stored)))
+        return stored
 
     async def flush(self) -> None:
-        """A durable run stores the answers and results that only its snapshot or its memory has."""
-        if self.is_durable and self._unstored:
-            await self.waits.complete(self._store_earlier())
+        """A durable run stores the events that no row has carried."""
+        if self.is_durable and not self.is_collecting:
+            await (self.record(Row(CALLS, CALLS)) if self.replay.has_events else self.writer.flush())
 
-    async def _store_earlier(self) -> None:
-        while self._unstored:
-            await self.store.add(self._unstored.pop(0))
-
-    def on_saved(self, floor: int) -> None:
-        """The snapshot has replaced what the run has used."""
-        self._unstored = [row for row in self._unstored if not row.is_used]
-        self.history.on_saved(floor)
+    def report_warnings(self) -> None:
+        """Each kind of difference gets one row for each name."""
+        mismatches, self.replay.warnings = self.replay.warnings, []
+        for mismatch in mismatches:
+            about = mismatch.expected.began if mismatch.expected else mismatch.actual
+            row = Row(WARNING, about.name if about else WARNING, mismatch.code, error=summary(mismatch, is_sealed=True))
+            if (row.name, row.key) not in self._warned and len(self._warned) < WARNINGS_MAX:
+                self._warned.add((row.name, row.key))
+                self.warnings.append(row.error)
+                if not self.is_collecting:
+                    log.warning("replay of task %s: %s", self.link.current.task, row.error)
+                    self.write(Write(row))
 
     # --- Time -------------------------------------------------------------------------------------------------
 
     async def sleep_until(self, name: str, due_ms: int) -> None:
         """Return when the clock of the broker has reached this time."""
-        remaining_s = (due_ms - self.store.now_ms()) / 1000
-        if remaining_s <= 0:
-            return
-        await self.begin_new_work()
-        if remaining_s > self.waits.linger_s:
-            await self.waits.wait(Wait(until_ms=due_ms, name=name), partial(asyncio.sleep, remaining_s))
+        while (remaining_s := (due_ms - self.store.now_ms()) / 1000) > 0:
+            await self.begin_new_work()
+            if remaining_s <= self.waits.linger_s:
+                with self.waits.work():
+                    await asyncio.sleep(remaining_s)
+                return
+            if await self.waits.wait(Wait(until_ms=due_ms, name=name), partial(asyncio.sleep, remaining_s, result=True)):
+                return
+
+
+class OpenCall:
+    """One call, from the function's side. The block gets or makes the outcome, and its end waits for the turn of this outcome:
+
+    async with run.begin(call) as opened:
+        if opened.is_new:
+            opened.end(opened.row(...))
+        return await opened.value()
+    """
+
+    def __init__(self, run: Run, call: Call, *, is_repeatable: bool) -> None:
+        self.call = call
+        self.is_new = False  # the journal has no outcome
+        self._run = run
+        self._is_repeatable = is_repeatable
+        self._refusal: Exception | None = None
+
+    @property
+    def rows(self) -> list[Row]:
+        """Those of all runs."""
+        return record_of(self.call).rows
+
+    async def __aenter__(self) -> Self:
+        waits, task = self._run.waits, asyncio.current_task()
+        if task is not None and task is not self._run.link.function and task not in waits.branches:
+            waits.branches.add(task)
+            task.add_done_callback(waits.branches.discard)
+        try:
+            self.is_new = await self._run.dispatcher.admit(self.call)
+        except asyncio.CancelledError as failure:
+            self._drop(failure)
+            raise
+        return self
+
+    async def __aexit__(self, _kind: object, failure: BaseException | None, _traceback: object) -> None:
+        run, call = self._run, self.call
+        is_cancelled = isinstance(failure, asyncio.CancelledError) and _is_cancelling()
+        if record_of(call).ended is None and (self._is_repeatable or not is_cancelled):
+            run.dispatcher.withdraw(call)
+            if self._is_repeatable:
+                run.withdrawn[call.kind, call.name, call.input] = call
+        elif failure is None or isinstance(failure, Exception):
+            await self._receive(failure)
         else:
-            with self.waits.work():
-                await asyncio.sleep(remaining_s)
+            self._drop(failure)
+
+    async def _receive(self, failure: Exception | None) -> None:
+        try:
+            await self._run.dispatcher.receive(self.call)
+        except asyncio.CancelledError as cancellation:
+            self._drop(cancellation)
+            raise
+        ended = record_of(self.call).ended
+        self._continue_branch(failure if ended is not None and ended.error else None)
+        if self._refusal is not None:
+            raise self._refusal
+
+    def _drop(self, failure: BaseException) -> None:
+        run = self._run
+        if run.has_stopped() or run.link.stopped_by is not None:
+            return
+        run.dispatcher.drop(self.call, run.age_ms())
+        if self.call.record is not None:
+            self._continue_branch(failure)
+
+    def _continue_branch(self, failure: BaseException | None) -> None:
+        link = self._run.link
+        branch = branch_of(link)
+        current_branch.set(Branch(link, self.call, time.monotonic(), branch.scope, branch.is_framework))
+        if failure is not None:
+            self._run.on_raised(self.call, failure)
+
+    def row(self, kind: str, value: Any = None, *, ref: int = 0, error: str = "") -> Row:
+        """A new row for this call."""
+        began = record_of(self.call).began
+        return Row(kind, began.name, key=began.key, place=began.place, ref=ref, value=value, error=error)
+
+    async def note(self, row: Row, **more: Any) -> None:
+        """Store a row that is not the outcome. `more` has its times and its usage."""
+        self._run.replay.wrote(self.call)
+        self.rows.append(row)
+        await self._run.record(row, **more)
+
+    def end(self, row: Row | None, sends: list[dict[str, Any]] | None = None, *, is_final: bool = False, **more: Any) -> None:
+        """The call has its outcome. Without a row, it travels with the next one."""
+        run = self._run
+        if row is not None:
+            run.replay.wrote(self.call)
+            self.rows.append(row)
+        run.replay.end(self.call, error=bool(row and row.error), final=is_final)
+        if row is not None:
+            run.write(Write(row, sends, more, self._on_stored))
+        if row is None or not run.is_durable:
+            run.dispatcher.on_stored(self.call)
+
+    async def stored(self) -> None:
+        """Wait until the broker has the row of `end`."""
+        await self._run.writer.flush()
+        if self._refusal is not None:
+            raise self._refusal
+
+    def _on_stored(self, refusal: Exception | None) -> None:
+        self._refusal = refusal
+        self._run.dispatcher.on_stored(self.call)
+
+    async def value(self) -> dict[str, Any]:
+        """That of the last row."""
+        return await self._run.value(self.rows[-1])
+
+    async def pause_for_type(self, problem: object) -> NoReturn:
+        """The present code cannot read the stored outcome."""
+        self._run.dispatcher.stop(Mismatch(TYPE, self.call.record, self.call, str(problem)))
+        await self._run.waits.halt()
+
+
+def _is_cancelling() -> bool:
+    """False if a step has only awaited something that was cancelled."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def _settle(future: asyncio.Future[None], failure: Exception | None) -> None:
+    if not future.done():
+        future.set_exception(failure) if failure else future.set_result(None)

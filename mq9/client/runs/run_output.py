@@ -140,8 +140,15 @@ class RunOutput:
         self._lock = green.thread_lock()
         self._kept: deque[_Emitted] = deque()  # the newest parts
         self._kept_bytes = 0
+        self.reopen(reading)
+
+    def reopen(self, reading: Reading | None) -> None:
+        """Each attempt has its own output, which begins with the parts so far."""
+        link = self._link
         client, loop = (link.client, link.loop) if reading is None else (reading.client, reading.loop)
-        self.sender = PartSender(client, loop, link.name, link.lease)
+        with self._lock:
+            self.sender = PartSender(client, loop, link.name, link.lease)
+            self._send(self._kept)
 
     def add(self, json: bytes) -> None:
         """Send a part, which is the result of `with_label`. Raises PAYLOAD_TOO_LARGE."""

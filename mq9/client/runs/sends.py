@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 
 from mq9.client.data.capabilities import recipient_name, selection_of
 from mq9.client.data.message import Capability
+from mq9.client.data.sealing import stored_name
 from mq9.client.data.wire import Payload, SendOptions, encode_message, send_item
+from mq9.client.replay.journal import SEND, Row
 from mq9.client.requests.agent_addresses import resolve
-from mq9.client.runs.history import SEND, Row
+from mq9.client.runs.history import digest
 from mq9.client.runs.run import Run
 from mq9.client.runs.task_link import TaskLink
 
@@ -49,11 +51,26 @@ async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] 
 
 def unsent(run: Run, sends: list[Send]) -> list[Send]:
     """The messages that no earlier run has sent, each with its new row. Equal payloads find their rows first."""
-    history = run.history
-    known, new = [send for send in sends if send.row is not None], [send for send in sends if send.row is None]
-    calls = [(send, history.call(SEND, _recipient_of(send), _input_of(send), has_place=True)) for send in new]
-    calls = [(send, call) for send, call in calls if history.take_equal(SEND, call) is None]
-    return known + [send._replace(row=call.row(SEND)) for send, call in calls if history.take(SEND, call) is None]
+    known = [send for send in sends if send.row is not None]
+    new = [(send, _row_for(run, send)) for send in sends if send.row is None]
+    new = [(send, row) for send, row in new if not _take(run, row.name, row.key)]
+    return known + [send._replace(row=row) for send, row in new if not _take(run, row.name, row.place)]
+
+
+def _row_for(run: Run, send: Send) -> Row:
+    name, stem = stored_name(run.secret, _recipient_of(send)), digest(run.secret, _input_of(send))
+    run.send_counts.update([(name,), (name, stem)])
+    return Row(SEND, name, f"{stem}.{run.send_counts[name, stem]}", run.send_counts[name,])
+
+
+def _take(run: Run, name: str, key_or_place: str | int) -> bool:
+    """Whether an earlier run has sent such a message. Each row counts once."""
+    uses_saved = isinstance(key_or_place, str) and run.replay.matcher.uses_saved
+    for row in run.sent:
+        if row.name == name and key_or_place in (row.key, row.place) and (row.number > run.floor or uses_saved):
+            run.sent.remove(row)
+            return True
+    return False
 
 
 def _recipient_of(send: Send) -> str:

@@ -19,7 +19,8 @@ import msgspec
 from mq9.client.data.message import Message
 from mq9.client.data.sealing import Head, TaskSeal, header, is_sealed_value
 from mq9.client.data.wire import message_from, message_item, take_context
-from mq9.client.runs.history import ANSWER, Call, Row, unnamed_question
+from mq9.client.replay.journal import ANSWER, Row
+from mq9.client.runs.history import unnamed_question
 from mq9.client.runs.step_store import result_value
 from mq9.client.runs.task_link import TaskLink
 from mq9.errors import error
@@ -32,7 +33,7 @@ _NULL: Final = msgspec.Raw(b"null")
 
 
 class Marks(msgspec.Struct, omit_defaults=True):
-    """What a record knows of a question beside its text. The first three fields are those of a `Call` with a name."""
+    """What a record knows of a question beside its text. The first three fields are those of its row, if it has a name."""
 
     name: str = ""
     key: str = ""
@@ -40,6 +41,7 @@ class Marks(msgspec.Struct, omit_defaults=True):
     ref: int = 0  # that of its row; by default its position in the record, from 1
     until_ms: int = 0  # its deadline
     saved: bool = False
+    call: int = 0  # its id in the journal
 
 
 @dataclass(slots=True, eq=False)
@@ -50,6 +52,10 @@ class Asked:
     row: Row
     until_ms: int = 0
     fields: dict[str, Any] = field(default_factory=dict)  # `ask` of the TASK.UPDATE, if this run asks it
+    call: int = 0
+    time_ms: int = 0  # of the answer, if it has started this run
+    is_saved: bool = False  # a run has used the answer before it saved the snapshot
+    is_used: bool = False  # by this run
 
     def entry(self) -> list[Any]:
         """Its element of `questions`."""
@@ -64,7 +70,8 @@ class Asked:
         marks = Marks(row.name, row.key, row.place) if row.place else Marks()
         marks.ref = 0 if row.ref == position else row.ref
         marks.until_ms = self.until_ms
-        marks.saved = row.is_saved or (is_saving and row.is_used)
+        marks.saved = self.is_saved or (is_saving and self.is_used)
+        marks.call = self.call
         return marks
 
 
@@ -82,7 +89,7 @@ class Snapshot:
 
     def stored(self, value: Any, first: Message | None, *, new: Asked | None = None, floor: int | None = None) -> Any:
         """The next snapshot for the broker. With `floor`, the function saves. With `new`, it asks."""
-        kept = [each for each in self.answered if _is_needed(each.row)] + ([new] if new is not None else [])
+        kept = [each for each in self.answered if _is_needed(each)] + ([new] if new is not None else [])
         marks = [each.marks(position, is_saving=floor is not None) for position, each in enumerate(kept, 1)]
         floor = self.floor if floor is None else floor
         if not (kept or floor or first):
@@ -95,16 +102,23 @@ class Snapshot:
         }
         return {RECORD: record | {name: each for name, each in more.items() if each}}
 
+    def continue_with(self, newer: Snapshot) -> None:
+        """A parked run gets the answer, or learns that there is none."""
+        known = {each.row.ref for each in self.answered}
+        self.answered = [each for each in self.answered if not each.row.number]
+        self.answered += [each for each in newer.answered if each.row.ref not in known]
+        self.interrupted, self.is_record = newer.interrupted, newer.is_record
+
     def on_saved(self, value: Any, json: msgspec.Raw, floor: int) -> None:
         """The broker has the result of `stored` for this value and floor."""
         self.value, self.json, self.floor = value, json, floor
         for each in self.answered:
-            each.row.is_saved = each.row.is_saved or each.row.is_used
+            each.is_saved |= each.is_used
 
 
-def _is_needed(row: Row) -> bool:
+def _is_needed(asked: Asked) -> bool:
     """Not if the answer has a row in the broker, or the function has skipped its question."""
-    return not row.number and (row.is_used or not row.is_saved)
+    return not asked.row.number and (asked.is_used or not asked.is_saved)
 
 
 async def load_snapshot(link: TaskLink) -> Snapshot:
@@ -113,8 +127,13 @@ async def load_snapshot(link: TaskLink) -> Snapshot:
     if current.task and current.attempt != 1:
         reply = await link.command("TASK.GET", {"limit": 0, "objects": True})
         link.has_shared_keys = bool(reply.get("shared_keys"))
+    return await snapshot_in(link, reply, is_continued=header(current.headers, CONTINUED) is not None)
+
+
+async def snapshot_in(link: TaskLink, reply: dict[str, Any], *, is_continued: bool) -> Snapshot:
+    """That of a reply to TASK.GET. `is_continued`: the current message is the first one, and no answer."""
     stored = await link.download_json(reply["snapshot"]) if reply.get("snapshot_object") else reply.get("snapshot")
-    is_continued, first_id = header(current.headers, CONTINUED) is not None, ""
+    current, first_id = link.current, ""
     if link.head is not None:
         stored, first_id = _open(link, stored, link.head, is_continued=is_continued)
     elif is_sealed_value(stored):
@@ -136,7 +155,7 @@ async def load_snapshot(link: TaskLink) -> Snapshot:
         else:
             is_default = not link.is_sealed and header(current.headers, "mq9-default")
             last.row.value = result_value(current.value, "answer") | ({"default": True} if is_default else {})
-            last.until_ms = 0
+            last.until_ms, last.time_ms = 0, current.create_time_ms
     return snapshot
 
 
@@ -145,13 +164,12 @@ def _questions_in(record: dict[str, Any], secret: str) -> list[Asked]:
     all_marks = msgspec.convert(record.get("marks") or [{}] * len(entries), list[Marks])
     questions = []
     for position, ((question, *answer), marks) in enumerate(zip(entries, all_marks, strict=True), 1):
-        call = Call(marks.name, marks.key, marks.place) if marks.name else unnamed_question(secret, question)
-        row = call.row(ANSWER, ref=marks.ref or position)
-        row.is_used, row.is_saved = False, marks.saved
+        row = Row(ANSWER, marks.name, marks.key, marks.place) if marks.name else unnamed_question(secret, question)
+        row.ref = marks.ref or position
         if answer:
             remarks = {"bytes": True} if answer[1:] == [BASE64] else {"default": True} if answer[1:] == [DEFAULT] else {}
             row.value = {"result": answer[0], **remarks}
-        questions.append(Asked(question, row, marks.until_ms))
+        questions.append(Asked(question, row, marks.until_ms, call=marks.call, is_saved=marks.saved))
     return questions
 
 

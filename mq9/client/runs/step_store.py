@@ -1,4 +1,4 @@
-"""Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent."""
+"""Reads and encodes the rows of a task: large values are objects, and those of a sealed task are sealed for this agent."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ import msgspec
 
 from mq9.client.data.sealing import TaskSeal, new_head, new_id
 from mq9.client.data.values import encode_json
-from mq9.client.runs.history import Row
+from mq9.client.replay.journal import FORMAT, Event, Row
 from mq9.client.runs.task_link import TaskLink
-from mq9.client.tasks.task import TaskFailed
 from mq9.errors import error
 
 INLINE_BYTES_MAX: Final = 128 * 1024  # each later run loads all rows, and a larger value only if it needs it
@@ -26,10 +25,17 @@ class StepStore:
         """`is_earlier_task`: its sealed rows belong to another first message of the same caller."""
         self.name = name
         self._is_earlier_task = is_earlier_task
+        self.rows: list[Row] = []  # that the broker has
+        self.format = 0  # of the journals that the broker can store; 0 until it has replied
         self.round = 0  # how often a retry has dropped rows
         self.retried_at = 0  # the number of the last row before the latest retry
         self._link = link
         self._offset_ms = time.time() * 1000 - time.monotonic() * 1000
+
+    @property
+    def is_unordered(self) -> bool:
+        """Whether the broker is too old for the field `order`."""
+        return 0 < self.format < FORMAT
 
     def now_ms(self) -> int:
         """The time of the broker."""
@@ -50,8 +56,17 @@ class StepStore:
                 break
         self.round = reply.get("round") or 0
         self.retried_at = reply.get("retried_at") or 0
+        self.rows, self.format = rows, reply.get("journal", 1)
         self.on_reply(reply)
+        for row in rows if self._link.is_sealed and not self._is_earlier_task else ():
+            row.value, row.object, row.is_own = await self.value(row), False, True  # the replay relies on their order
         return rows
+
+    def is_continued_by(self, reply: dict[str, Any]) -> bool:
+        """Whether a reply to TASK.STEPS ends with the last known row, without a retry in between."""
+        retries = reply.get("round") or 0, reply.get("retried_at") or 0
+        numbers = [each["number"] for each in reply.get("steps") or ()]
+        return retries == (self.round, self.retried_at) and numbers == [self.rows[-1].number]
 
     async def value(self, row: Row) -> dict[str, Any]:
         """The value of a row. Raises NOT_SEALED if this agent has not sealed it for this row."""
@@ -62,32 +77,21 @@ class StepStore:
         sealer = self._link.client.sealer
         sealed_id = "" if self._is_earlier_task else first.sealed_id
         content, sealed = sealer.open_value(value, "step", TaskSeal(head.to, sealed_id, sealer.own_name))
-        if sealed.caller != first.sender or content["row"] != _signed_fields(row):
+        has_its_order = not row.order or row.order == msgspec.convert(content.get("order", []), list[Event])
+        if sealed.caller != first.sender or content["row"] != _signed_fields(row) or not has_its_order:
             raise error("NOT_SEALED", reason="the value belongs to another step")
         return dict(content)
-
-    async def add(self, row: Row, sends: list[dict[str, Any]] | None = None, **more: Any) -> None:
-        """Store a row, in one commit with `sends`. `more` has its times and its usage. Sets `number` and `due_ms`."""
-        item, reference = self.item(row) | more, None
-        json = bytes(item.get("value", b""))
-        if len(json) > min(INLINE_BYTES_MAX, self._link.client.objects.payload_max // 2):
-            reference = await self._link.upload_json(json)
-            item["value"] = msgspec.Raw(reference.encoded())
-        reply = await self._link.send_update({"steps": [item], "sends": sends}, reference)
-        if "last_step" not in reply:
-            raise TaskFailed("the broker cannot store steps: upgrade it, and then retry the task")
-        self.on_reply(reply)
-        row.number = reply["last_step"]
-        row.due_ms = reply["now_ms"] + more["delay_ms"] if "delay_ms" in more else more.get("at_ms", 0)
 
     def item(self, row: Row) -> dict[str, Any]:
         """A row as an element of `steps`."""
         fields = {"kind": row.kind, "name": row.name, "key": row.key, "place": row.place, "ref": row.ref, "error": row.error}
         item: dict[str, Any] = {name: value for name, value in fields.items() if value}
+        if row.order and not self.is_unordered:
+            item["order"] = row.order
         head, first, value = self._link.head, self._link.first, row.value
         if head is not None:
             sealer = self._link.client.sealer
-            content = msgspec.json.encode({**(value or {}), "row": _signed_fields(row)})
+            content = msgspec.json.encode({**(value or {}), "row": _signed_fields(row), "order": row.order})
             value = sealer.seal_value(
                 sealer.own_name, new_head("step", head.to, new_id(), first.sealed_id, first.sender), content
             )

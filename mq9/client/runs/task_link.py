@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import io
 import logging
+import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -36,8 +38,21 @@ _FINAL_CODES: Final = ("INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "
 Result = TypeVar("Result")
 
 
+@dataclass(frozen=True, slots=True)
+class WorkerState:
+    """What a run knows of its worker."""
+
+    version: str = ""  # as configured
+    is_strict: bool = False
+    is_draining: Callable[[], bool] = bool  # it begins no further step
+    is_stopping: Callable[[], bool] = bool  # it has cancelled its functions
+
+
 class TaskLink:
     """`current` is the message that the broker has delivered, and `first` the input of the task. They differ after a question."""
+
+    worker = WorkerState()
+    retry_delays_s: tuple[tuple[Exception, float], ...] = ()  # after these errors, the next attempt waits at least so long
 
     def __init__(self, client: CommandClient, message: Message, lease: Callable[[], Lease | None]) -> None:
         self.client = client
@@ -50,6 +65,7 @@ class TaskLink:
         self.has_shared_keys = False  # an earlier release has begun the task, so nested steps have the key of the outer one
         self.function_thread = 0
         self.function_call: asyncio.Task[Any] | None = None  # the call for which this thread waits
+        self.started_s = time.monotonic()
         self.has_ended = False  # the function
         self.stopped_by: Mq9Error | None = None
         self.final_errors: tuple[Exception, ...] = ()  # the next attempt would get them too
@@ -85,19 +101,19 @@ class TaskLink:
 
     # --- Values -----------------------------------------------------------------------------------------------
 
-    async def update(self, reference: Reference | None = None, files: str = "", /, **fields: Any) -> None:
+    async def update(self, reference: Reference | None = None, files: str = "", /, **fields: Any) -> dict[str, Any]:
         """Send a TASK.UPDATE. With `reference`, the result is this reference. `files` lists the files in the result."""
         if self.head is not None:
             fields |= self._sealed_values(fields, self.head.to, is_reference=reference is not None, has_files=bool(files))
         try:
-            await self.send_update(fields, reference, files)
+            return await self.send_update(fields, reference, files)
         except RequestError as failure:
             snapshot = msgspec.json.encode(fields.get("snapshot")) if failure.code == "PAYLOAD_TOO_LARGE" else b""
             if len(snapshot) <= REFERENCE_BYTES:
                 raise
             reference = await self.upload_json(snapshot)
             try:
-                await self.send_update(fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference)
+                return await self.send_update(fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference)
             except RequestError as refusal:  # an older broker accepts an object only for a result
                 raise (failure if refusal.code == "INVALID_REQUEST" else refusal) from None
 

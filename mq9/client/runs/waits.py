@@ -1,22 +1,31 @@
 """Ends a run when only waits remain, so that the task continues in the broker and needs no worker.
 
-A function can have branches that run at the same time. Each one either *works*, for example in a step, or *waits*. What a
-branch does between these calls is invisible. So the run ends only after a pause in which no work or wait has begun or ended.
+A function can have branches that run at the same time. Each one either *works*, for example in a step, or *waits*. The run ends
+after a pause in which no work or wait has begun or ended, unless the stacks show that the function is busy outside steps.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+import logging
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+
+from mq9.client.runs.task_link import TaskLink
+from mq9.client.runtime.stacks import Survey
 
 if TYPE_CHECKING:
     from mq9.client.runs.snapshots import Asked
 
+log = logging.getLogger("mq9.client")
+
 SETTLE_S: Final = 0.02  # enough for a branch to get from one step to the next
-_PAUSES_MAX: Final = 3000  # a minute for other branches. Their steps could wait for the branch that lets them pass
+# Code outside steps can be an endless loop, such as a heartbeat. So it delays the end of the run only for these times:
+BUSY_S_MAX: Final = 900.0  # if the function waits for it
+BACKGROUND_S_MAX: Final = 60.0
+QUESTION_S_MAX: Final = 10.0  # the caller gets a question only at the end of the run
 
 Result = TypeVar("Result")
 
@@ -37,33 +46,56 @@ class Wait:
     question: Asked | None = None
     branch: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
     failure: Exception | None = None  # the broker has refused the wait
+    is_resumed: bool = False  # it has no outcome, but its branch must look again, as after parking
 
 
 class Waits:
     """`hand_over` gives the waits to the broker. `must_suspend_now` says whether it cannot wait for `linger_s`."""
 
     def __init__(
-        self, hand_over: Callable[[list[Wait]], Awaitable[None]], must_suspend_now: Callable[[], Awaitable[bool]], linger_s: float
+        self, link: TaskLink, hand_over: Callable[[list[Wait]], Awaitable[None]], must_suspend_now: Callable[[], Awaitable[bool]]
     ) -> None:
-        self.linger_s = linger_s
+        self.linger_s = link.client.linger_s
         self.is_suspended = False
+        self.is_urgent = False  # the run ends as soon as its work has
         self.function: asyncio.Task[Any] | None = None  # the end of the run cancels it. None: only `at_once` ends the run
+        self.branches: set[asyncio.Task[Any]] = set()  # that have made a call
+        self.on_over: Callable[[], None] = lambda: None
+        self.park: Callable[[], asyncio.Future[bool] | None] = lambda: None  # keeps a suspended run; True: it continues
+        self._link = link
         self._hand_over = hand_over
         self._must_suspend_now = must_suspend_now
         self._work_count = 0
-        self._patient_count = 0  # the part of this work that is in `yield_to_other_branches`
-        self._quiet_count = 0  # how often only such work was left
+        self._is_replaying = False
         self._has_no_work = asyncio.Event()
         self._waits: dict[Wait, asyncio.Future[Any]] = {}  # with their outcomes
         self._watcher: asyncio.Task[None] | None = None  # measures the pause
-        self._ending: asyncio.Task[None] | None = None  # the broker is getting the waits
-        self._kept: set[asyncio.Task[Any]] = set()
+        self._ending: asyncio.Task[None] | None = None  # the broker is getting the waits, or has those of a parked run
+        self._parked: asyncio.Future[bool] | None = None
         self._is_closed = False
 
     @property
     def can_end(self) -> bool:
         """Whether the run ends unless something happens soon."""
-        return self.function is not None and bool(self._waits) and not self._work_count
+        return self.function is not None and bool(self._waits) and not self._work_count and not self._is_replaying
+
+    @property
+    def has_work(self) -> bool:
+        return self._work_count > 0
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no call proceeds any more."""
+        return self.is_suspended or self._is_closed
+
+    def survey(self, *, with_background: bool = True) -> Survey:
+        """What the function waits for."""
+        survey, link = Survey(), self._link
+        if link.function_thread:
+            survey.add_thread(link.function_thread)
+        elif link.function is not None:
+            survey.add_tasks([link.function, *(self.branches if with_background else ())])
+        return survey
 
     # --- For the branches -------------------------------------------------------------------------------------
 
@@ -73,51 +105,22 @@ class Waits:
             await asyncio.wait([self._ending])
         if self.is_suspended and self.function in (None, asyncio.current_task()):
             raise Suspended
-        if self.is_suspended or self._is_closed:
+        if self.is_over:
             raise asyncio.CancelledError  # asyncio would log another exception of a branch that the function does not await
 
     @contextmanager
     def work(self) -> Iterator[None]:
         """The run does not end during this block. Call `enter` directly before it."""
-        self._add_work(1)
+        self.add_work(1)
         try:
             yield
         finally:
-            self._add_work(-1)
+            self.add_work(-1)
 
-    async def yield_to_other_branches(self, is_needed: Callable[[], object]) -> None:
-        """Wait until the other branches have had no work for a pause. All branches that do this continue together."""
-        quiet_count, was_quiet = self._quiet_count, False
-        self._patient_count += 1
-        try:
-            with self.work():
-                for _ in range(_PAUSES_MAX):
-                    if quiet_count != self._quiet_count or not is_needed():
-                        return
-                    is_quiet = self._work_count == self._patient_count
-                    if is_quiet and was_quiet:
-                        self._quiet_count += 1
-                        return
-                    was_quiet = is_quiet
-                    await asyncio.sleep(SETTLE_S)
-        finally:
-            self._patient_count -= 1
-
-    def complete(self, work: Coroutine[Any, Any, Result]) -> Awaitable[Result]:
-        """Do this work to its end, also if the branch is cancelled."""
-        task = asyncio.create_task(work)
-        self._kept.add(task)
-        self._add_work(1)
-        task.add_done_callback(self._on_completed)
-        return asyncio.shield(task)
-
-    def _on_completed(self, task: asyncio.Task[Any]) -> None:
-        self._kept.remove(task)
-        self._add_work(-1)
-        _retrieve(task)
-
-    async def wait(self, wait: Wait, outcome: Callable[[], Awaitable[Result]] | None = None, *, at_once: bool = False) -> Result:
-        """Return the outcome if it arrives while the run lasts. With `at_once`, the run ends without a pause."""
+    async def wait(
+        self, wait: Wait, outcome: Callable[[], Awaitable[Result]] | None = None, *, at_once: bool = False
+    ) -> Result | None:
+        """The outcome, or None if the wait `is_resumed`. With `at_once`, the run ends without a pause."""
         await self.enter()
         future: asyncio.Future[Result] = asyncio.ensure_future(outcome()) if outcome else asyncio.Future()
         future.add_done_callback(_retrieve)
@@ -130,35 +133,63 @@ class Waits:
             await self.enter()
             if wait.failure is not None:
                 raise wait.failure
-            return future.result()
+            return None if wait.is_resumed else future.result()
         finally:
             future.cancel()
             del self._waits[wait]
             self._on_news()
 
+    def wake(self, signal: str) -> None:
+        """The waits for this signal look again."""
+        for wait, future in self._waits.items():
+            if wait.signal == signal:
+                wait.is_resumed = True
+                future.cancel()
+
+    async def halt(self) -> NoReturn:
+        """Wait for the end of the run."""
+        while True:
+            await self.wait(Wait(), at_once=self.function is None)
+
     # --- The pause --------------------------------------------------------------------------------------------
 
-    def _add_work(self, count: int) -> None:
+    def add_work(self, count: int) -> None:
         self._work_count += count
         if not self._work_count:
             self._has_no_work.set()
         self._on_news()
 
+    def set_replaying(self, *, is_replaying: bool) -> None:
+        """The run does not end while outcomes are on their way to the function."""
+        if is_replaying != self._is_replaying:
+            self._is_replaying = is_replaying
+            self._on_news()
+
     def _on_news(self) -> None:
         if self._watcher is not None:
             self._watcher.cancel()
             self._watcher = None
-        is_over = self._ending is not None or self.is_suspended or self._is_closed
-        if self.can_end and not is_over:
+        if self._waits and self.can_end and self._ending is None and not self.is_over:
             self._watcher = asyncio.create_task(self._watch())
 
     async def _watch(self) -> None:
         await asyncio.sleep(SETTLE_S)
         has_question = any(wait.question is not None for wait in self._waits)
-        if not has_question and not await self._must_suspend_now():
+        if not (has_question or self.is_urgent) and (self.survey().is_queued or not await self._must_suspend_now()):
             await asyncio.sleep(self.linger_s - SETTLE_S)
+        await self._wait_while_busy(QUESTION_S_MAX if has_question else BUSY_S_MAX)
         if not any(future.done() for future in self._waits.values()):  # otherwise its branch is about to continue
             self._begin_end()
+
+    async def _wait_while_busy(self, limit_s: float) -> None:
+        waited_s = 0.0
+        while not self.is_urgent and self.survey(with_background=waited_s < BACKGROUND_S_MAX).is_busy:
+            if waited_s >= limit_s:
+                log.warning("a task suspends, although its function has been busy outside steps for %d s", limit_s)
+                return
+            pause_s = max(SETTLE_S, waited_s / 8)
+            await asyncio.sleep(pause_s)
+            waited_s += pause_s
 
     def _begin_end(self) -> None:
         self._ending = asyncio.create_task(self._end(list(self._waits)))
@@ -171,16 +202,30 @@ class Waits:
             for wait in waits:
                 wait.failure = failure
         else:
-            self.is_suspended = True
-            is_told = any(wait.branch is self.function for wait in self._waits)
-            if self.function is not None and not is_told and not self._is_closed:
-                self.function.cancel()
+            if not await self._is_resumed():
+                self._suspend()
         finally:
             self._ending = None
         for wait in waits:
             if wait in self._waits:
                 self._waits[wait].cancel()
         self._on_news()
+
+    async def _is_resumed(self) -> bool:
+        self._parked = None if self._is_closed or self.is_urgent else self.park()
+        if self._parked is None:
+            return False
+        for wait, future in self._waits.items():
+            wait.is_resumed = True
+            future.cancel()
+        return await self._parked
+
+    def _suspend(self) -> None:
+        self.is_suspended = True
+        is_told = any(wait.branch is self.function for wait in self._waits)
+        if self.function is not None and not is_told and not self._is_closed:
+            self.function.cancel()
+        self.on_over()
 
     # --- For the worker ---------------------------------------------------------------------------------------
 
@@ -189,6 +234,8 @@ class Waits:
         self.close()
         if self._ending is not None:
             await asyncio.wait([self._ending])
+        if not self._work_count:
+            return
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self._work_count:
@@ -198,6 +245,9 @@ class Waits:
     def close(self) -> None:
         """End the branches that wait."""
         self._is_closed = True
+        if self._parked is not None and not self._parked.done():
+            self._parked.set_result(False)
+        self.on_over()
         self._on_news()
         for future in self._waits.values():
             future.cancel()

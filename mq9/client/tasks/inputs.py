@@ -36,7 +36,7 @@ def converter(kind: Any) -> Convert:
     """The function that converts messages to `kind`, an annotation. Raises INVALID_REQUEST if that is never possible."""
     if isinstance(kind, TypeVar):
         kind = kind.__bound__ or Any
-    members = list(_members(kind))
+    members = list(union_members(kind))
     if Message in members:
         return itself
     if members == [File]:
@@ -75,7 +75,7 @@ def json_converter(kind: Any) -> Callable[[bytes], Any]:
     try:
         return _Typed(kind, []).from_json
     except TypeError:
-        members = list(_members(kind))
+        members = list(union_members(kind))
         if len(members) == 1:
             raise
     return partial(_first_json_that_fits, [json_converter(member) for member in members])  # msgspec cannot combine these types
@@ -100,7 +100,7 @@ def _first_that_fits(members: list[Any], converters: list[Convert], message: Mes
     raise failures[0]
 
 
-def _members(kind: Any) -> Iterator[Any]:
+def union_members(kind: Any) -> Iterator[Any]:
     """The types in a union, without their aliases and annotations."""
     while True:
         if get_origin(kind) is Annotated:
@@ -115,7 +115,7 @@ def _members(kind: Any) -> Iterator[Any]:
             break
     if get_origin(kind) in (Union, UnionType):
         for each in get_args(kind):
-            yield from _members(each)
+            yield from union_members(each)
     else:
         yield kind
 

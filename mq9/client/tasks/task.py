@@ -121,7 +121,7 @@ class Task:
         while True:
             fields = {"after": after, "values": True}
             reply = await self._client.command("TASK.STEPS", self.reader.address, self.reader.name, fields=fields)
-            steps += map(step_from, reply.get("steps") or ())
+            steps += [step_from(each) for each in reply.get("steps") or () if each["kind"] != "calls"]
             if not (after := reply.get("next") or 0):
                 return steps
 

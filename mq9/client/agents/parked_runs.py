@@ -1,0 +1,75 @@
+"""The suspended runs that a worker keeps in memory, so that their tasks continue without a replay."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from mq9.client.durable.running_task import RunningTask
+from mq9.errors import Mq9Error
+
+PARKED_S_MAX: Final = 600.0  # beside a longer wait, a replay costs little
+
+
+class Parked(NamedTuple):
+    """`continues` gets False if the run must end."""
+
+    task: RunningTask
+    worker: asyncio.Task[Any]
+    continues: asyncio.Future[bool]
+    timer: asyncio.TimerHandle
+
+
+class ParkedRuns:
+    """By the id of their task, the oldest first."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[str, Parked] = {}
+        self._without_message: set[RunningTask] = set()  # also those that are evicted, until they have ended
+
+    def __contains__(self, task_id: str) -> bool:
+        return task_id in self._by_id
+
+    def has(self, task: RunningTask) -> bool:
+        return task in self._without_message
+
+    def add(self, task: RunningTask, worker: asyncio.Task[Any], count_max: int) -> asyncio.Future[bool]:
+        task_id, loop = task.link.current.task, task.link.loop
+        self._evict(task_id)
+        while len(self._by_id) >= count_max:
+            self._evict(next(iter(self._by_id)))
+        timer = loop.call_later(PARKED_S_MAX, self._evict, task_id)
+        parked = self._by_id[task_id] = Parked(task=task, worker=worker, continues=loop.create_future(), timer=timer)
+        self._without_message.add(task)
+        return parked.continues
+
+    async def resume(self, delivery: RunningTask) -> Parked | None:
+        """The run that continues with this message. One that cannot is evicted."""
+        parked = self._by_id[delivery.id]
+        try:
+            with suppress(Mq9Error):  # the new run gets the error again
+                if await parked.task.can_continue_with(delivery) and not parked.continues.done():
+                    parked.task.continue_with(delivery)
+                    parked.continues.set_result(True)
+                    self._without_message.remove(parked.task)
+                    return parked
+            return None
+        finally:
+            self._evict(delivery.id)
+
+    def forget(self, task: RunningTask) -> bool:
+        """A run has ended. Returns whether it was parked."""
+        was_parked = task in self._without_message
+        self._without_message.discard(task)
+        return was_parked
+
+    def evict_all(self) -> None:
+        for task_id in list(self._by_id):
+            self._evict(task_id)
+
+    def _evict(self, task_id: str) -> None:
+        if (parked := self._by_id.pop(task_id, None)) is not None:
+            parked.timer.cancel()
+            if not parked.continues.done():
+                parked.continues.set_result(False)

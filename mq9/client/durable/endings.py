@@ -1,0 +1,121 @@
+"""How a part of the journal ends: with a snapshot, a pause, or the end of the function."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from typing import Any, Final
+
+from mq9.client.replay.journal import CALLS, CLEANUP, RESULT, SIGNAL, STEP, WARNING, Row
+from mq9.client.replay.machine import record_of
+from mq9.client.replay.matching import Mismatch
+from mq9.client.replay.reports import RAISED, pause_fields, summary
+from mq9.client.replay.stored_errors import chain_of
+from mq9.client.runs.run import Run
+from mq9.client.runs.task_link import TaskLink
+from mq9.client.tasks.task import RetryLater, TaskFailed
+from mq9.protocol.reason import describe
+
+log = logging.getLogger("mq9.client")
+
+KEPT_ROWS_MAX: Final = 100  # a longer journal with snapshots belongs to a loop, also if its names differ
+PAUSE_S: Final = 30  # an older broker cannot pause a task, so the task returns after this time
+_BUGS: Final = (TypeError, LookupError, AttributeError, NameError, ImportError, AssertionError, ArithmeticError)
+
+
+# --- Snapshots --------------------------------------------------------------------------------------------------
+
+
+async def new_floor(run: Run) -> int:
+    """Close the part of the journal that a snapshot replaces. Idempotency keys contain the floor, so it moves only with rows."""
+    replay, rows = run.replay, run.store.rows
+    await run.flush()
+    if run.is_durable and not (rows and rows[-1].number > run.floor):
+        return run.floor
+    has_read, stored, mark = replay.matcher.has_read_snapshot, None, Row(CALLS, CALLS)
+    if run.is_durable:
+        replay.mark()
+        stored = run.record(mark)
+    else:
+        run.writer.queue.clear()
+        replay.take_events()
+    replay.saved()
+    replay.matcher.has_read_snapshot = has_read
+    run.on_saved()
+    if stored is None:
+        return run.floor
+    await stored
+    return mark.number or rows[-1].number
+
+
+def replaced_rows(run: Run, floor: int) -> list[Row]:
+    """The rows that no run needs after a snapshot with this floor. docs/decisions/0094 has the rules."""
+    is_undelivered = any(call.record is not None and call.record.ended is not None for call in run.replay.open)
+    if run.store.is_unordered or is_undelivered or not run.replay.matcher.has_read_snapshot:
+        return []
+    kept = max((row.number for call in run.before_snapshot if call.record for row in call.record.rows), default=0)
+    rows = [row for row in run.store.rows if kept < row.number < floor]
+    older = {row.name for row in rows if row.number <= run.floor and row.kind not in (CALLS, WARNING)}
+    newer = [row for row in rows if row.number > run.floor or (row.number, row.kind) == (run.floor, CALLS)]
+    is_loop = floor > KEPT_ROWS_MAX or any(row.name in older for row in newer)
+    return newer if is_loop and not any(row.kind == CLEANUP for row in rows) else []
+
+
+async def free_fields(run: Run, rows: list[Row], read_signals: Collection[int]) -> dict[str, Any]:
+    """The field `free` of a TASK.UPDATE."""
+    results = [await run.value(row) for row in rows if row.kind == RESULT]
+    return {
+        "steps": [[rows[0].number, rows[-1].number]],
+        "signals": sorted({row.ref for row in rows if row.kind == SIGNAL and row.ref and row.ref in read_signals}),
+        "children": [each["node"] for each in results if each.get("node")],
+    }
+
+
+# --- The end of the function ------------------------------------------------------------------------------------
+
+
+def mismatch_at_end(run: Run, failure: Exception | None) -> Mismatch | None:
+    """Why the task pauses, although its function has returned or raised."""
+    if run.dispatcher.mismatch is not None:
+        return run.dispatcher.mismatch
+    if failure is not None:
+        is_new = not run.has_new_work and run.replay.is_behind() and (run.is_checking or _blames_release(run, failure))
+        return Mismatch(RAISED, run.replay.missing(), detail=describe(failure)) if is_new else None
+    try:
+        run.replay.complete()
+    except Mismatch as mismatch:
+        return mismatch
+    run.report_warnings()
+    return None
+
+
+def _blames_release(run: Run, failure: Exception) -> bool:
+    """Another error can come from IO outside steps, and pass."""
+    worker = run.link.worker
+    for each in chain_of(failure, with_context=False):
+        is_invalid = type(each).__name__ == "ValidationError" or each in run.link.final_errors
+        if isinstance(each, _BUGS) or is_invalid:
+            return True
+        if isinstance(each, TaskFailed) and (worker.is_strict or worker.version != run.replay.journal.version):
+            return True
+    return bool(run.calls_behind(failure, with_context=False)) and run.replay.missing() is not None
+
+
+async def record_failure(run: Run, failure: Exception) -> None:
+    """Let the calls run again whose errors have ended the attempt. Raises TaskFailed if each attempt would end in this way."""
+    again = run.replay.fail(run.calls_behind(failure))
+    await run.flush()
+    direct = run.calls_behind(failure, with_context=False)
+    is_ordinary = not any(isinstance(each, TaskFailed | RetryLater) for each in chain_of(failure, with_context=False))
+    if direct and is_ordinary and not any(call in again for call in direct) and run.replay.missing() is None:
+        began = record_of(direct[0]).began
+        advice = "give the step `attempts`" if began.kind == STEP else "call it in a loop"
+        reason = f"{describe(failure)}; the function has reacted to this error of {began.name!r}, so it is final"
+        raise TaskFailed(f"{reason}. To retry before `except` or `finally`, {advice}") from failure
+
+
+async def pause(link: TaskLink, mismatch: Mismatch) -> RetryLater | None:
+    """Returns what the worker must report instead, if the broker is too old."""
+    log.error("task %s is paused: %s", link.current.task, summary(mismatch, is_sealed=link.is_sealed))
+    reply = await link.send_update({"pause": pause_fields(mismatch, is_sealed=link.is_sealed)})
+    return None if "journal" in reply else RetryLater(PAUSE_S, summary(mismatch, is_sealed=True))

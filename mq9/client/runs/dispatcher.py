@@ -1,0 +1,279 @@
+"""Connects the state machine of a replay with the event loop: it wakes each call when that may work, or gets its outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from mq9.client.replay.journal import STEP
+from mq9.client.replay.machine import Replay
+from mq9.client.replay.matching import Call, Mismatch
+from mq9.client.runs.waits import SETTLE_S, Waits
+
+TURNS: Final = 32  # of the event loop, in which an outcome passes ten levels of `gather`
+PROMPT_S: Final = 0.002  # in sequential code, nobody counts turns: a call within this time has not waited for IO
+BUSY_S_MAX: Final = 60.0  # a stall waits so long for branches that work
+
+
+class Dispatcher:
+    """After `mismatch` is set, no call proceeds."""
+
+    def __init__(self, replay: Replay, waits: Waits, started_s: float, on_warnings: Callable[[], None]) -> None:
+        self.mismatch: Mismatch | None = None
+        self.is_sequential = True  # the function itself has made all calls, one after another
+        self.latest: Call | None = None  # that was delivered or dropped
+        self._replay = replay
+        self._waits = waits
+        self._on_warnings = on_warnings
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[Call, asyncio.Future[None]] = {}
+        self._unmatched: set[Call] = set()
+        self._released: set[Call] = set()  # their work may begin
+        self._awaited: set[Call] = set()
+        self._receiver: Call | None = None  # it has not taken its outcome yet
+        self._position_before = 0  # of the replay, without this outcome
+        self._turns = 0  # until the function has settled
+        self._holds = 0
+        self._news_s = started_s
+        self._timer: asyncio.TimerHandle | None = None
+        self._looking = 0
+        self._ready: list[tuple[int, asyncio.Future[None]]] = []
+        waits.on_over = self._wake_all
+
+    @property
+    def is_prompt(self) -> bool:
+        """Whether the function still reacts to the latest outcome."""
+        return self._turns > 0 or (self.is_sequential and time.monotonic() - self._news_s < PROMPT_S)
+
+    # --- For the calls ----------------------------------------------------------------------------------------
+
+    def add(self, call: Call) -> None:
+        """A new call, or one that `withdraw` has removed."""
+        self.is_sequential &= call.main and not self._replay.open
+        if call.record is not None:
+            self._replay.open[call] = None
+            self._released.add(call)
+            return
+        try:
+            self._replay.call(call)
+        except Mismatch as mismatch:
+            self.stop(mismatch)
+        if call.record is None:
+            self._unmatched.add(call)
+        self._on_news()
+
+    async def admit(self, call: Call) -> bool:
+        """True: the work of the call begins. False: the journal has its outcome."""
+        self._awaited.add(call)
+        await self._check()
+        while call not in self._released and not self._has_outcome(call):
+            await self._wait(call)
+        return call in self._released
+
+    async def receive(self, call: Call) -> None:
+        """Return when it is the turn of this outcome."""
+        await self._check()
+        while call in self._replay.open:
+            await self._wait(call)
+        self.latest = call
+        self._remove(call)
+
+    def on_stored(self, call: Call) -> None:
+        self._replay.stored(call)
+        self._advance()
+
+    def drop(self, call: Call, late_ms: int) -> None:
+        if call is self._receiver:
+            self._replay.position = self._position_before
+        self._replay.open[call] = None
+        try:
+            self._replay.drop(call, late_ms)
+        except Mismatch as mismatch:
+            self.stop(mismatch)
+        self.latest = call
+        self._remove(call)
+
+    def withdraw(self, call: Call) -> None:
+        """Its work has ended without an outcome, so a replay does it again."""
+        self._replay.open.pop(call, None)
+        self._remove(call)
+
+    def stop(self, mismatch: Mismatch) -> None:
+        """The task pauses when the running steps are stored."""
+        self.mismatch = self.mismatch or mismatch
+        self._waits.is_urgent = True
+        self._waits.set_replaying(is_replaying=False)
+        self._wake_all()
+
+    @contextmanager
+    def holding(self) -> Iterator[None]:
+        """Around a request that a replay does not repeat: no outcome overtakes its branch."""
+        self._holds += 1
+        try:
+            with self._waits.work():
+                yield
+        finally:
+            self._holds -= 1
+            self._on_news()
+
+    async def settled(self) -> None:
+        """Return when the function has reacted to all outcomes that need no request."""
+        await asyncio.sleep(0)
+        while self._turns or (self._receiver in self._waiting and not self._waits.is_over):  # noqa: ASYNC110  # it counts turns
+            await asyncio.sleep(0)
+
+    # --- Waits that have ended while no run was active ---------------------------------------------------------
+
+    @contextmanager
+    def looking(self) -> Iterator[None]:
+        """Around the request with which a wait finds out whether it is over."""
+        self._looking += 1
+        try:
+            with self._waits.work():
+                yield
+        finally:
+            self._looking -= 1
+            self._on_news()
+
+    async def in_order_of_time(self, time_ms: int) -> None:
+        """A wait has ended at this time of the broker. Return after those that have ended earlier."""
+        if len(self._replay.open) > 1:
+            self._ready.append((time_ms, future := self._loop.create_future()))
+            self._on_news()
+            with self._waits.work():
+                await future
+            await self._check()
+
+    def _release_ready(self) -> None:
+        ready, self._ready = self._ready, []
+        for _, future in sorted(ready, key=lambda pair: pair[0]):
+            _resolve(future)
+
+    # --- The loop ---------------------------------------------------------------------------------------------
+
+    def _has_outcome(self, call: Call) -> bool:
+        return call.record is not None and call.record.ended is not None
+
+    async def _check(self) -> None:
+        await (self._waits.enter() if self.mismatch is None else self._waits.halt())
+
+    async def _wait(self, call: Call) -> None:
+        self._waiting[call] = future = self._loop.create_future()
+        try:
+            await future
+        finally:
+            del self._waiting[call]
+        await self._check()
+
+    def _wake_all(self) -> None:
+        self._release_ready()
+        for future in self._waiting.values():
+            _resolve(future)
+
+    def _remove(self, call: Call) -> None:
+        self._released.discard(call)
+        self._awaited.discard(call)
+        self._unmatched.discard(call)
+        if call is self._receiver:
+            self._receiver = None
+        self._on_news()
+
+    def _on_news(self) -> None:
+        self._news_s = time.monotonic()
+        if self.is_sequential:
+            self._advance()
+        else:
+            self._settle()
+
+    def _settle(self) -> None:
+        if not self._turns:
+            self._loop.call_soon(self._on_turn)
+            self._waits.set_replaying(is_replaying=True)
+        self._turns = TURNS
+
+    def _on_turn(self) -> None:
+        is_loop_idle = not getattr(self._loop, "_ready", True)  # only a shortcut, which other event loops do not have
+        self._turns = 0 if is_loop_idle else self._turns - 1
+        if self._turns:
+            self._loop.call_soon(self._on_turn)
+        else:
+            self._advance(has_settled=True)
+
+    def _advance(self, *, has_settled: bool = False) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._turns:
+            return
+        if self.mismatch is None and not self._waits.is_over:
+            try:
+                self._decide(has_settled=has_settled)
+            except Mismatch as mismatch:
+                self.stop(mismatch)
+        is_active = bool(self._turns or self._timer or self._receiver) and self.mismatch is None
+        self._waits.set_replaying(is_replaying=is_active)
+
+    def _decide(self, *, has_settled: bool) -> None:
+        replay = self._replay
+        if self._ready and not self._looking:
+            self._release_ready()
+        if self._receiver is not None or self._holds:
+            return
+        for call in replay.to_execute():
+            self._released.add(call)
+            self._unmatched.discard(call)
+            _resolve(self._waiting.get(call))
+        if self._unmatched and not has_settled:  # a sibling may have the exact input
+            self._settle()
+            return
+        if self._awaited or has_settled:
+            self._deliver()
+        elif replay.open and not self._released:  # the call is not awaited yet
+            self._settle()
+        if replay.warnings:
+            self._on_warnings()
+
+    def _deliver(self) -> None:
+        self._position_before = self._replay.position
+        call = self._replay.to_deliver()
+        matched = [each for each in self._unmatched if each.record is not None]
+        self._unmatched.difference_update(matched)
+        if call is not None and call in self._awaited:
+            self._receiver = call
+            _resolve(self._waiting.get(call))
+        elif call is not None or matched:
+            self._settle()
+        elif self._replay.patience_ms() is not None:
+            self._timer = self._loop.call_later(SETTLE_S, self._on_silence)
+
+    def _on_silence(self) -> None:
+        """Stall, if the expected call cannot come any more."""
+        if self._waits.is_over or self.mismatch is not None:
+            return
+        replay, survey, silence_s = self._replay, self._waits.survey(), time.monotonic() - self._news_s
+        missing = replay.missing()
+        is_blocked = self.is_sequential and missing is not None and missing.began.main and not self._expects_drop()
+        is_certain = is_blocked or not (replay.late_ms() or survey.is_queued)
+        is_working = (survey.is_busy or self._waits.has_work) and silence_s < BUSY_S_MAX
+        if is_working or not (is_certain or silence_s * 1000 >= (replay.patience_ms() or 0)):
+            self._timer = self._loop.call_later(max(SETTLE_S, silence_s / 8), self._on_silence)
+            return
+        # Branches can reach a semaphore in the order of a set.
+        replay.journal.is_timed |= survey.is_shuffled or (survey.is_queued and any(each.kind == STEP for each in self._unmatched))
+        try:
+            replay.stall(hidden=survey.is_queued)
+        except Mismatch as mismatch:
+            self.stop(mismatch)
+        self._news_s = time.monotonic()
+        self._advance(has_settled=True)
+
+    def _expects_drop(self) -> bool:
+        return any(call.record is not None and call.record.dropped is not None for call in self._replay.open)
+
+
+def _resolve(future: asyncio.Future[None] | None) -> None:
+    if future is not None and not future.done():
+        future.set_result(None)

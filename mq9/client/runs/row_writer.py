@@ -1,0 +1,159 @@
+"""Writes the rows of a run in their order. One request is in flight, and the rows that collect meanwhile share the next one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from mq9.client.replay.journal import CALLS, FORMAT, WARNING, Ended, Event, Row, Wrote
+from mq9.client.runs.step_store import INLINE_BYTES_MAX, StepStore
+from mq9.client.runs.task_link import TaskLink
+from mq9.client.runs.waits import Waits
+from mq9.client.tasks.task import TaskFailed
+from mq9.errors import Mq9Error
+
+ROWS_MAX: Final = 100  # of a request; the limit of the broker
+EVENTS_MAX: Final = 100  # of a row
+RUNNING_AFTER_S: Final = 1.0  # the broker learns the name of a step that runs for so long
+RUNNING_MAX: Final = 16
+
+
+@dataclass(slots=True, eq=False)
+class Write:
+    """`more` has the times and the usage of the row. `on_done` gets the error if the broker has refused it."""
+
+    row: Row
+    sends: list[dict[str, Any]] | None = None
+    more: dict[str, Any] = field(default_factory=dict)
+    on_done: Callable[[Exception | None], None] = lambda _: None
+    is_alone: bool = False  # it needs a request of its own
+
+
+class RowWriter:
+    """Rows stay in `queue` until `start`."""
+
+    def __init__(self, link: TaskLink, store: StepStore, waits: Waits) -> None:
+        self.queue: deque[Write] = deque()
+        self._link = link
+        self._store = store
+        self._waits = waits
+        self._task: asyncio.Task[None] | None = None
+        self._orphans: list[Event] = []  # the events of other calls in a refused row
+        self._running: list[str] = []
+        self._is_running_due = False
+
+    def add(self, write: Write) -> None:
+        events = write.row.order
+        while len(events) > EVENTS_MAX + 2:  # the last two belong to the row
+            self.queue.append(Write(Row(CALLS, CALLS, order=events[:EVENTS_MAX])))
+            del events[:EVENTS_MAX]
+        self.queue.append(write)
+
+    def start(self) -> None:
+        if self._task is None and (self.queue or self._is_running_due):
+            self._waits.add_work(1)
+            self._task = self._link.loop.create_task(self._write_all())
+
+    async def flush(self) -> None:
+        self.start()
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    @contextmanager
+    def running(self, name: str) -> Iterator[None]:
+        """Around a try of a step."""
+        self._running.append(name)
+        timer = self._link.loop.call_later(RUNNING_AFTER_S, self._on_long_step)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._running.remove(name)
+
+    def _on_long_step(self) -> None:
+        self._is_running_due = True
+        self.start()
+
+    async def _write_all(self) -> None:
+        try:
+            while self.queue or self._is_running_due:
+                await (self._write_next() if self.queue else self._report_running())
+        finally:
+            self._task = None
+            self._waits.add_work(-1)
+
+    async def _report_running(self) -> None:
+        self._is_running_due = False
+        with suppress(Mq9Error):
+            await self._link.command("TASK.UPDATE", {"running": self._running[:RUNNING_MAX]})
+
+    async def _write_next(self) -> None:
+        first = self.queue[0]
+        first.row.order[:0], self._orphans = self._orphans, []
+        if self._store.is_unordered and first.row.kind in (CALLS, WARNING):
+            self.queue.popleft().on_done(None)
+            return
+        batch = [first]
+        try:
+            items = self._items()
+            batch = list(islice(self.queue, len(items)))
+            with self._link.own_call():
+                await self._send(batch, items)
+        except Exception as failure:  # noqa: BLE001  # the call gets it
+            self._on_refused(batch, failure)
+        else:
+            for _ in batch:
+                self.queue.popleft().on_done(None)
+
+    @property
+    def _inline_bytes_max(self) -> int:
+        return min(INLINE_BYTES_MAX, self._link.client.objects.payload_max // 2)
+
+    def _items(self) -> list[dict[str, Any]]:
+        """Those of the next request."""
+        items: list[dict[str, Any]] = []
+        size_bytes = 0
+        for write in islice(self.queue, ROWS_MAX):
+            item = self._store.item(write.row) | write.more
+            size_bytes += len(msgspec.json.encode(item)) if len(self.queue) > 1 else 0
+            if write.is_alone or write.sends or size_bytes > self._inline_bytes_max or self._store.is_unordered:
+                return items or [item]
+            items.append(item)
+        return items
+
+    async def _send(self, batch: list[Write], items: list[dict[str, Any]]) -> None:
+        reference = None
+        if len(json := items[0].get("value", b"")) > self._inline_bytes_max:
+            reference = await self._link.upload_json(bytes(json))
+            items[0]["value"] = msgspec.Raw(reference.encoded())
+        reply = await self._link.send_update({"steps": items, "sends": batch[0].sends}, reference)
+        if "last_step" not in reply:
+            raise TaskFailed("the broker cannot store steps: upgrade it, and then retry the task")
+        self._store.on_reply(reply)
+        self._store.format = self._store.format or reply.get("journal", 1)
+        for number, write in enumerate(batch, reply["last_step"] - len(batch) + 1):
+            write.row.number = number
+            write.row.due_ms = (
+                reply["now_ms"] + write.more["delay_ms"] if "delay_ms" in write.more else write.more.get("at_ms", 0)
+            )
+            self._store.rows.append(write.row)
+
+    def _on_refused(self, batch: list[Write], failure: Exception) -> None:
+        row = batch[0].row
+        is_invalid = isinstance(failure, Mq9Error) and failure.code == "INVALID_REQUEST"
+        if len(batch) > 1:
+            for write in batch:
+                write.is_alone = True
+        elif is_invalid and row.kind in (CALLS, WARNING) and not self._store.format:
+            self._store.format = FORMAT - 1  # an older broker does not know these kinds
+        else:
+            own = {each.id for each in row.order if isinstance(each, Wrote)}
+            self._orphans = [each for each in row.order if not (isinstance(each, Wrote | Ended) and each.id in own)]
+            self.queue.popleft().on_done(failure)

@@ -1,0 +1,147 @@
+"""Reads in the stacks of tasks and threads what they wait for. asyncio has no public interface for this before Python 3.14."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import gc
+import linecache
+import sys
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from types import AsyncGeneratorType, FrameType
+from typing import Any, Final
+
+_OWN: Final = ("mq9.client.runs.", "mq9.client.durable.")
+_LOCKS: Final = ("asyncio.locks", "asyncio.queues", "threading", "queue")
+# These wait for the network with a lock or a queue.
+_NETWORK: Final = frozenset(("httpcore", "httpx", "aiohttp", "mcp", "psycopg", "psycopg_pool", "asyncpg", "redis", "websockets"))
+_RUNTIME: Final = ("mq9", "asyncio", "threading", "concurrent", "contextlib", "queue")
+
+
+class Survey:
+    """What some tasks wait for, with the tasks that they await."""
+
+    def __init__(self) -> None:
+        self.is_busy = False  # one works, or waits for IO
+        self.is_queued = False  # one waits for a lock, a queue or a thread, behind which anything can happen
+        self.is_shuffled = False  # `as_completed` has started tasks in the order of a set
+        self.has_timeout = False
+        self._frames: list[FrameType] = []
+        self._seen: set[asyncio.Future[Any]] = set()
+
+    def add_tasks(self, tasks: Iterable[asyncio.Future[Any]]) -> None:
+        pending = list(tasks)
+        while pending:
+            future = pending.pop()
+            if future in self._seen or future.done():
+                continue
+            self._seen.add(future)
+            if isinstance(future, asyncio.Task):
+                pending += self._awaited_by(future)
+            elif hasattr(future, "_children"):  # of `gather`
+                pending += getattr(future, "_children", ())
+            else:
+                self.is_queued = True
+
+    def add_thread(self, thread: int) -> None:
+        frame = sys._current_frames().get(thread)  # noqa: SLF001  # documented
+        is_blocked = frame is None or _module(frame) in _LOCKS
+        frames = []
+        while frame is not None:
+            frames.append(frame)
+            frame = frame.f_back
+        self._frames += frames
+        own = [each.f_code.co_name for each in frames if _module(each).startswith(_OWN)]
+        self.is_queued |= "first" in own or (is_blocked and not own)
+        self.is_busy |= not (is_blocked or own)
+
+    def _awaited_by(self, task: asyncio.Task[Any]) -> Iterable[asyncio.Future[Any]]:
+        frames, waiter = list(_frames_of(task.get_coro())), getattr(task, "_fut_waiter", None)
+        self._frames += frames
+        if any(_module(each).startswith("mq9.client.runs.") for each in frames):
+            return ()
+        if waiter is None or not frames:
+            self.is_busy = True
+            return ()
+        if isinstance(waiter, asyncio.Task) or hasattr(waiter, "_children"):
+            return [waiter]
+        if joined := self._joined_in(frames[-1]) or _shielded_by(waiter):
+            return joined
+        is_queued = _module(frames[-1]) in _LOCKS and _NETWORK.isdisjoint(map(_package, frames))
+        self.is_queued |= is_queued
+        self.is_busy |= not is_queued
+        self.is_shuffled |= any(each.f_code.co_name == "_wait_for_one" for each in frames)
+        return ()
+
+    def _joined_in(self, frame: FrameType) -> list[asyncio.Future[Any]]:
+        """The tasks of `wait`, `wait_for` or a task group."""
+        if _package(frame) not in ("asyncio", "anyio"):
+            return []
+        names = frame.f_locals
+        self.has_timeout |= names.get("timeout") is not None
+        if frame.f_code.co_name == "wait_for" and "fut" in names:
+            return [names["fut"]]
+        return list(names.get("fs") or getattr(names.get("self"), "_tasks", ()))
+
+    def holds_resources(self) -> bool:
+        """Whether the program waits inside `with`, or before a `finally`."""
+        frames = (each for each in self._frames if _package(each) not in _RUNTIME)
+        return any(each.f_code.co_exceptiontable and _is_guarded(each) for each in frames)
+
+
+def _shielded_by(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
+    callbacks = (callback for callback, _ in getattr(future, "_callbacks", None) or ())
+    shields = (each for each in callbacks if getattr(each, "__qualname__", "").startswith("shield."))
+    return [cell.cell_contents for each in shields for cell in each.__closure__ if asyncio.isfuture(cell.cell_contents)]
+
+
+def _frames_of(awaitable: Any) -> Iterator[FrameType]:
+    """From the outermost one on."""
+    while awaitable is not None:
+        if frame := getattr(awaitable, "cr_frame", None):
+            awaitable = awaitable.cr_await
+        elif frame := getattr(awaitable, "ag_frame", None):
+            awaitable = awaitable.ag_await
+        elif frame := getattr(awaitable, "gi_frame", None):
+            awaitable = awaitable.gi_yieldfrom
+        else:  # the result of `anext` hides its generator
+            inner = gc.get_referents(awaitable)
+            awaitable = next((each for each in inner if isinstance(each, AsyncGeneratorType) or asyncio.iscoroutine(each)), None)
+            continue
+        yield frame
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def _package(frame: FrameType) -> str:
+    return _module(frame).partition(".")[0]
+
+
+def _is_guarded(frame: FrameType) -> bool:
+    blocks, start = _guarded_lines(frame.f_code.co_filename), frame.f_code.co_firstlineno
+    return blocks is None or any(start <= first <= frame.f_lineno <= last for first, last in blocks)
+
+
+@lru_cache
+def _guarded_lines(filename: str) -> list[tuple[int, int]] | None:
+    """None if the source is not available."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(filename)))
+    except (SyntaxError, ValueError):
+        return None
+    statements = (each for each in ast.walk(tree) if isinstance(each, ast.stmt))
+    blocks = (each for each in statements if isinstance(each, ast.With | ast.AsyncWith) or getattr(each, "finalbody", None))
+    return [(each.lineno, each.end_lineno or 0) for each in blocks] if tree.body else None
+
+
+def task_arguments() -> list[Any]:
+    """Those of the coroutine function with which the current task has started, unless it belongs to mq9."""
+    task = asyncio.current_task()
+    frame = getattr(task.get_coro(), "cr_frame", None) if task else None
+    if frame is None or _package(frame) in _RUNTIME:
+        return []
+    names = frame.f_locals
+    return [names.get(name) for name in frame.f_code.co_varnames[: frame.f_code.co_argcount]]
