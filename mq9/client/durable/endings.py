@@ -6,7 +6,7 @@ import logging
 from collections.abc import Collection
 from typing import Any, Final
 
-from mq9.client.replay.journal import CALLS, CLEANUP, RESULT, SIGNAL, STEP, WARNING, Row
+from mq9.client.replay.journal import CALLS, CLEANUP, RESULT, SIGNAL, STEP, WARNING, Marked, Patched, Row
 from mq9.client.replay.machine import record_of
 from mq9.client.replay.matching import Mismatch
 from mq9.client.replay.reports import RAISED, pause_fields, summary
@@ -46,6 +46,18 @@ async def new_floor(run: Run) -> int:
         return run.floor
     await stored
     return mark.number or rows[-1].number
+
+
+def recorded_floor(run: Run) -> int:
+    """For a replay that passes a `save`: the floor that the first run had here. A retry can have discarded that snapshot."""
+    replay, missing = run.replay, run.replay.missing()
+    for row in run.store.rows if replay.position > replay.journal.last_saved else ():
+        if not row.order and row.number == replay.position:  # format 1
+            return row.number
+        match row.order:
+            case [Marked(last), *rest] if last >= replay.position and all(isinstance(each, Patched) for each in rest):
+                return row.number if missing is None or missing.began.id > last else run.floor
+    return run.floor
 
 
 def replaced_rows(run: Run, floor: int) -> list[Row]:

@@ -338,6 +338,9 @@ class RunningTask:
         if not run.is_repeating:
             with run.dispatcher.holding():
                 await self._store_snapshot(run, value)
+        elif not run.is_collecting:
+            run.floor = endings.recorded_floor(run)
+            self._stored.value = self._snapshot  # so that a wait stores the snapshot as it is
         run.replay.matcher.restart_counts()  # as in a run that starts from the snapshot
         current_branch.set(branch_of(self.link)._replace(last=None))
 

@@ -262,9 +262,12 @@ class Dispatcher:
             self._timer = self._loop.call_later(max(SETTLE_S, silence_s / 8), self._on_silence)
             return
         # Branches can reach a semaphore in the order of a set.
-        replay.journal.is_timed |= survey.is_shuffled or (survey.is_queued and any(each.kind == STEP for each in self._unmatched))
+        replay.journal.is_timed |= survey.is_shuffled or (
+            survey.is_limited and any(each.kind == STEP for each in self._unmatched)
+        )
+        hidden = survey.is_limited or survey.is_shuffled
         try:
-            replay.stall(hidden=survey.is_queued)
+            replay.stall(hidden=None if survey.is_queued and not hidden else hidden)
         except Mismatch as mismatch:
             self.stop(mismatch)
         self._news_s = time.monotonic()

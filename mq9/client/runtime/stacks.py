@@ -25,6 +25,7 @@ class Survey:
     def __init__(self) -> None:
         self.is_busy = False  # one works, or waits for IO
         self.is_queued = False  # one waits for a lock, a queue or a thread, behind which anything can happen
+        self.is_limited = False  # it is a lock, a full queue or a pool, which may have admitted other branches
         self.is_shuffled = False  # `as_completed` has started tasks in the order of a set
         self.has_timeout = False
         self._frames: list[FrameType] = []
@@ -54,6 +55,7 @@ class Survey:
         self._frames += frames
         own = [each.f_code.co_name for each in frames if _module(each).startswith(_OWN)]
         self.is_queued |= "first" in own or (is_blocked and not own)
+        self.is_limited |= self.is_queued
         self.is_busy |= not (is_blocked or own)
 
     def _awaited_by(self, task: asyncio.Task[Any]) -> Iterable[asyncio.Future[Any]]:
@@ -70,6 +72,7 @@ class Survey:
             return joined
         is_queued = _module(frames[-1]) in _LOCKS and _NETWORK.isdisjoint(map(_package, frames))
         self.is_queued |= is_queued
+        self.is_limited |= is_queued and any(each.f_code.co_name in ("acquire", "put", "join") for each in frames[-2:])
         self.is_busy |= not is_queued
         self.is_shuffled |= any(each.f_code.co_name == "_wait_for_one" for each in frames)
         return ()
