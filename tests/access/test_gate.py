@@ -64,6 +64,8 @@ GRANTS: Final = {
     "TASK.EMIT": "receive ADDRESS",
     "TASK.STREAM": "send or receive ADDRESS",
     "TASK.LIST": "receive ADDRESS",
+    "TASK.COUNT": "receive ADDRESS",
+    "TASK.BULK": "receive ADDRESS",
     "TASK.FIND": "receive $mailboxes",
     "TASK.FLOWS": "receive $mailboxes",
     "TASK.DELETE": "manage ADDRESS",
@@ -108,6 +110,7 @@ OPTIONS: Final = {
     "fair_key": "", "attempts": "can only lower the limits of the mailbox", "task_group": "a secret", "task_index": "",
     "reference": "a secret; the conditions of grants and the content policy apply to the object",
     "files": "the same for each file",
+    "signal": "only a task of the same user in this mailbox gets it",
     "is_imported": "omits the copy for the session, but not the check of its grant",
 }  # fmt: skip
 

@@ -21,7 +21,7 @@ from mq9.adapters import KeyedSteps, header
 from mq9.client.runs.session_link import SessionLink, StoredConversation
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.checkpointed import Earlier, read_earlier, store_history
-from mq9.integrations.durable.turns import Entry, Turn, canonical, history_in, split, turns_in
+from mq9.integrations.durable.turns import IMPORTED, Entry, Turn, canonical, history_in, split, turns_in
 
 log = logging.getLogger("mq9.client")
 
@@ -119,7 +119,7 @@ class Conversation:
         self.items = _copy([item for items in self._before.values() for item in items])
 
     async def _import_checkpoint(self) -> None:
-        turn = self._turns.setdefault("imported", Turn("imported"))
+        turn = self._turns.setdefault(IMPORTED, Turn(IMPORTED))
         self._before = {turn.id: _copy(self.items)}
         if not turn.pool:
             await self._append(turn, turn.entry_for(self._before[turn.id]))

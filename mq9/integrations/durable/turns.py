@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 NO_RESULT: Final = "The turn ended before this call had a result. The tool may or may not have run."  # for the model
+IMPORTED: Final = "imported"  # the turn with the history of release 0.6
 
 Entry = dict[str, Any]
 canonical: Final = msgspec.json.Encoder(order="sorted").encode

@@ -2,34 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import suppress
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from agents import Agent, Model, ModelBehaviorError, ModelProvider, ModelResponse, Usage
 from agents.usage import deserialize_usage
-from openai.types.responses import Response, ResponseOutputMessage, ResponseOutputText
+from openai.types.responses import Response, ResponseCompletedEvent, ResponseOutputMessage, ResponseOutputText
 from pydantic_core import to_jsonable_python
 
 from mq9 import Capability
 from mq9.errors import error
 from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, ask_agent, tool_name_for
+from mq9.integrations.durable.failures import Truncated
+from mq9.integrations.openai_agents.history import calls_in
+from mq9.integrations.openai_agents.progress import current_progress
+from mq9.integrations.openai_agents.streams import can_stream, events_of
+
+_TEXT: Final = "response.output_text.delta"
+_DELTAS: Final = (_TEXT, "response.reasoning_summary_text.delta", "response.reasoning_text.delta")
+_ENDS: Final = ("response.completed", "response.incomplete", "response.failed")
+
+OnEvent = Callable[[Any], None]
 
 
 def step_model(model: Model, run: AgentRun, name: str | None = None) -> Model:
     """The same model, but each response is a step."""
-    return model if isinstance(model, _AgentModel) else cast(Model, _StepModel(model, run, name))
+    return model if isinstance(model, _AgentModel | _StepModel) else cast(Model, _StepModel(model, run, name))
 
 
 class StepProvider(ModelProvider):
     """For agents that name their model with a text."""
 
     def __init__(self, provider: ModelProvider, run: AgentRun) -> None:
-        self._provider, self._run = provider, run
+        self._provider, self.run = provider, run
 
     def get_model(self, model_name: str | None) -> Model:
-        return step_model(self._provider.get_model(model_name), self._run, model_name)
+        return step_model(self._provider.get_model(model_name), self.run, model_name)
 
 
 @Model.register
@@ -45,35 +56,78 @@ class _StepModel:
         return getattr(self._model, name)
 
     async def get_response(self, *args: Any, **keywords: Any) -> ModelResponse:
-        stored = await self._run.call_model(self._name, partial(self._reply, *args, **keywords))
+        stored = await self._stored(None, args, keywords)
         # Other providers return items that the types of OpenAI do not permit, so nothing validates them.
         response = ModelResponse(output=[], usage=deserialize_usage(stored["usage"]), response_id=stored["id"])
         response.output = Response.construct(output=stored["output"]).output
         return response
 
-    async def _reply(self, *args: Any, **keywords: Any) -> ModelReply:
-        if self._run.streams:
+    async def stream_response(self, *args: Any, **keywords: Any) -> AsyncIterator[Any]:
+        """For a nested `run_streamed`. A replay has only the last event."""
+        events: asyncio.Queue[Any] = asyncio.Queue()
+        call = asyncio.create_task(self._stored(events.put_nowait, args, keywords))
+        call.add_done_callback(lambda _: events.put_nowait(None))
+        try:
+            while (event := await events.get()) is not None:
+                yield event
+        finally:
+            call.cancel()
+        stored = call.result()
+        usage = to_jsonable_python(deserialize_usage(stored["usage"]))
+        response = Response.construct(id=stored["id"], output=stored["output"], usage=usage)
+        yield ResponseCompletedEvent(type="response.completed", response=response, sequence_number=0)
+
+    async def _stored(self, on_event: OnEvent | None, args: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        progress, sent = current_progress.get(), keywords["input"] if "input" in keywords else args[1]
+        await progress.on_results(() if isinstance(sent, str) else reversed(sent))
+        request = partial(self._reply, on_event, args, keywords)
+        stored = await self._run.call_model(self._name, request, items=None if progress.is_nested else _with_calls)
+        progress.on_response(stored["output"], is_held=stored.get("is_held", False))
+        return stored
+
+    async def _reply(self, on_event: OnEvent | None, args: tuple[Any, ...], keywords: dict[str, Any]) -> ModelReply:
+        if self._run.streams and can_stream(self._model):
             with suppress(NotImplementedError):  # the model has no streams
-                response = await self._read_stream(self._model.stream_response(*args, **keywords))
-                return _reply_with(response.output, response.usage, response.id, response.model)
-        whole = await self._model.get_response(*args, **keywords)
+                async with aclosing(events_of(self._model, *args, **keywords)) as events:
+                    return await self._read_stream(events, on_event)
+        try:
+            whole = await self._model.get_response(*args, **keywords)
+        except ModelBehaviorError:  # the SDK has refused a response
+            self._run.on_billed()
+            raise
         return _reply_with(whole.output, whole.usage, whole.response_id)
 
-    async def _read_stream(self, events: AsyncIterator[Any]) -> Response:
-        items, response = [], None
+    async def _read_stream(self, events: AsyncIterator[Any], on_event: OnEvent | None) -> ModelReply:
+        progress = current_progress.get()
+        output = progress.output and progress.output.response()
+        items, deltas, response, has_begun = [], [], None, False
         async for event in events:
-            if event.type == "response.output_text.delta":
-                self._run.emit_text(event.delta)
+            if event.type in _ENDS or not has_begun:
+                usage, has_begun = getattr(getattr(event, "response", None), "usage", None), True
+                self._run.on_billed(getattr(usage, "input_tokens", 0) or 0, getattr(usage, "output_tokens", 0) or 0)
+            if event.type in _DELTAS:
+                deltas.append(event)
             elif event.type == "response.output_item.done":
                 items.append(event.item)
             elif event.type == "response.completed":
                 response = event.response
-            elif event.type in ("response.incomplete", "response.failed", "error"):
+            elif event.type in (*_ENDS, "error"):
                 raise ModelBehaviorError(f"the stream of the model has ended with {event.type}")
+            if deltas and output is not None and not progress.is_holding:
+                for each in deltas:
+                    (output.text if each.type == _TEXT else output.reasoning)(each.delta)
+                deltas.clear()
+            if on_event is not None and response is None:
+                on_event(event)
         if response is None:
-            raise ModelBehaviorError("the stream of the model has ended without a response")
-        response.output = response.output or items  # some servers do not repeat them
-        return cast(Response, response)
+            raise Truncated
+        reply = _reply_with(response.output or items, response.usage, response.id, response.model)  # not all servers repeat items
+        return reply._replace(value=reply.value | {"is_held": True}) if deltas else reply
+
+
+def _with_calls(stored: dict[str, Any]) -> list[Any]:
+    """The items of a response with tool calls. A guardrail can still block any other one."""
+    return stored["output"] if any(map(calls_in, stored["output"])) else []
 
 
 def _reply_with(output: list[Any], usage: Any, response_id: str | None, model: str = "") -> ModelReply:
@@ -98,7 +152,11 @@ class _AgentModel(Model):
         self._agent = agent
 
     async def get_response(self, system_instructions: str | None, input: Any, *_: Any, **__: Any) -> ModelResponse:  # noqa: A002
-        text = await ask_agent(self._agent, _transcript(input), is_hand_off=True)
+        progress = current_progress.get(None)
+        if progress is not None:
+            await progress.on_results(() if isinstance(input, str) else reversed(input))
+        output = progress.outer_output if progress is not None else None
+        text = await ask_agent(self._agent, _transcript(input), is_hand_off=True, output=output)
         content = ResponseOutputText(type="output_text", text=text, annotations=[])
         # The id is the one that the SDK removes before it sends the item to OpenAI.
         message = ResponseOutputMessage(id="__fake_id__", type="message", role="assistant", status="completed", content=[content])

@@ -1,77 +1,147 @@
-"""Runs copies of the agents, whose models, tools and guardrails are steps. The agents of the program do not change."""
+"""Runs an agent in a task, with its conversation and its approvals, and the agents that its tools and hooks run."""
 
 from __future__ import annotations
 
-import copy
+import asyncio
 import json
-from collections.abc import Awaitable, Callable, Collection
-from dataclasses import replace
-from functools import partial
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import Any, Final
 
 from agents import (
     Agent,
     AgentsException,
-    FunctionTool,
-    GuardrailFunctionOutput,
-    Handoff,
+    ComputerTool,
+    InputGuardrailTripwireTriggered,
     ItemHelpers,
-    Model,
-    RunConfig,
     RunContextWrapper,
     Runner,
     RunResult,
-    Tool,
+    RunResultStreaming,
     ToolApprovalItem,
 )
+from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
+from agents.tool_context import ToolContext
 from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
+from mq9.adapters import running_loop
 from mq9.errors import error
-from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Framework, ToolCall, open_run, prompt_of, split_options
-from mq9.integrations.openai_agents.models import StepProvider, step_model
-from mq9.integrations.openai_agents.sandbox import Workspace
-from mq9.integrations.openai_agents.tools import awaited, step_tool
+from mq9.integrations.agent_output import AgentOutput
+from mq9.integrations.durable.agent_run import REFUSAL, Framework, ToolCall, open_run, prompt_of, split_options
+from mq9.integrations.durable.context_log import own_copy
+from mq9.integrations.openai_agents.copies import Copies
+from mq9.integrations.openai_agents.history import active_agent, reachable, repaired, state_of
+from mq9.integrations.openai_agents.progress import Progress, current_progress
 
 _FRAMEWORK: Final = Framework("openai-agents", (AgentsException,))
+_SESSION: Final = "a session of the SDK would get each message again in each run: submit with `session` and `context`"
+_copies: Final[ContextVar[Copies | None]] = ContextVar("copies", default=None)
 
 
 def agent_worker(agent: Agent[Any], **options: Any) -> Callable[[Any], Awaitable[Any]]:
-    """A function for `work`. The payload is the input, and the final output is the result. For options, see `run_agent`."""
+    """A function for `work`. The payload is the input, and the final output is the result. For options, see `run_agent`.
+
+    Each task gets its own copy of the data in `context`.
+    """
     if not isinstance(agent, Agent):
         raise error(
             "INVALID_REQUEST", reason=f"this `agent_worker` needs an Agent of the OpenAI Agents SDK, and not {type(agent)}"
         )
-    split_options(options)
+    if reason := _obstacle(agent, split_options(options)[1]):
+        raise error("INVALID_REQUEST", reason=reason)
 
     async def work(payload: Any) -> Any:
-        return to_jsonable_python((await run_agent(agent, prompt_of(payload), **options)).final_output)
+        result = await run_agent(agent, prompt_of(payload), **options | {"context": own_copy(options.get("context"))})
+        return to_jsonable_python(result.final_output)
 
     return work
 
 
-async def run_agent(agent: Agent[Any], prompt: Any, **options: Any) -> RunResult:
-    """`Runner.run` inside the function of a worker. It gets all options that are not in `AgentOptions`, such as `context`."""
+async def run_agent(agent: Agent[Any], prompt: Any, *, keep_agent: bool = True, **options: Any) -> RunResult:
+    """`Runner.run` inside the function of a worker. It gets all options that are not in `AgentOptions`, such as `context`.
+
+    With `keep_agent`, a turn of a conversation begins with the agent to which the previous one has handed off.
+    """
     own, others = split_options(options)
-    if others.get("session") is not None:
-        raise TaskFailed("a session of the SDK would get each message again in each run: submit with `session` and `context`")
+    if reason := _obstacle(agent, others):
+        raise TaskFailed(reason)
+    if not isinstance(get_default_agent_runner(), _NestedRunner):
+        set_default_agent_runner(_NestedRunner(get_default_agent_runner()))
     async with open_run(_FRAMEWORK, agent.name, prompt, own) as run:
-        copies = _Copies(run)
-        others["run_config"] = copies.of_config(others.get("run_config") or RunConfig())
-        quotation = [{"role": "user", "content": run.earlier.quotation}] if run.earlier.quotation else []
-        earlier = run.earlier.history or quotation
-        first_input = [*earlier, *ItemHelpers.input_to_new_input_list(prompt)] if earlier else prompt
-        result = await Runner.run(copies.of(agent), first_input, **others)
-        while result.interruptions:
-            state = result.to_state()
-            for item in result.interruptions:
-                if await run.approve(copies.call_in(item), _details_of(item)):
-                    state.approve(item)
-                else:
-                    state.reject(item, rejection_message=REFUSAL)
-            result = await Runner.run(copies.of(agent), state, **others)
-        await run.end(lambda: to_jsonable_python(result.to_input_list()))
+        conversation, context = run.conversation, others.get("context")
+        if conversation.items and (others.get("conversation_id") or others.get("previous_response_id")):
+            raise TaskFailed("with conversation_id or previous_response_id, OpenAI has the history: pass conversation=False")
+        run.track(context.context if isinstance(context, RunContextWrapper) else context)
+        preface, new = _as_items(conversation.preface), _as_items(conversation.quotation)
+        new += ItemHelpers.input_to_new_input_list(prompt)
+        if conversation.is_open:
+            await conversation.begin(to_jsonable_python(new))
+        if preface or conversation.items or conversation.quotation:
+            prompt = [*preface, *repaired(conversation.items), *new]
+        copies = Copies(run, agent)
+        first = copies.of(active_agent(agent, conversation.state) if keep_agent else agent)
+        try:
+            with _running(copies, first, others, _output_inside(AgentOutput(run.task)), is_nested=False):
+                result = await _run_with_approvals(copies, first, prompt, others)
+        except InputGuardrailTripwireTriggered:
+            await conversation.withdraw_refused()
+            raise
+        state = state_of(agent, copies.original(result.last_agent))
+        await run.end(lambda: [each for each in to_jsonable_python(result.to_input_list()) if each not in preface], state)
     return result
+
+
+def _obstacle(agent: Agent[Any], options: dict[str, Any]) -> str:
+    """What cannot be durable."""
+    if any(isinstance(tool, ComputerTool) for each in reachable(agent) for tool in each.tools):
+        return "a ComputerTool cannot be durable, because the next worker has another screen"
+    return _SESSION if options.get("session") is not None else ""
+
+
+def _as_items(text: str) -> list[Any]:
+    return [{"role": "user", "content": text}] if text else []
+
+
+def _output_inside(outermost: AgentOutput | None) -> AgentOutput | None:
+    """A subagent stays silent while a guardrail can block what the outer agent makes of its text."""
+    outer = current_progress.get(None)
+    if outer is None:
+        return outermost
+    return None if outer.is_holding else outer.output
+
+
+@contextmanager
+def _running(
+    copies: Copies, agent: Agent[Any], options: dict[str, Any], output: AgentOutput | None, *, is_nested: bool
+) -> Iterator[None]:
+    """Around the run of a copy. This replaces the `run_config` in `options`."""
+    config = options["run_config"] = copies.of_config(options.get("run_config"))
+    tokens = _copies.set(copies), current_progress.set(Progress(copies.run, agent, config, output, is_nested=is_nested))
+    try:
+        yield
+    finally:
+        _copies.reset(tokens[0])
+        current_progress.reset(tokens[1])
+
+
+async def _run_with_approvals(copies: Copies, agent: Agent[Any], prompt: Any, options: dict[str, Any]) -> RunResult:
+    progress = current_progress.get()
+    while True:
+        result = await Runner.run(agent, prompt, **options)
+        progress.unchecked.clear()
+        results = (each for each in reversed(result.new_items) if each.type in ("tool_call_output_item", "handoff_output_item"))
+        await progress.on_results(dict(each.to_input_item()) for each in results)
+        if not result.interruptions:
+            return result
+        prompt = result.to_state()
+        for item in result.interruptions:
+            call = ToolCall(item.name or "", item.call_id or "", item.arguments or "")
+            if await copies.run.approve(call, _details_of(item)):
+                prompt.approve(item)
+            else:
+                prompt.reject(item, rejection_message=REFUSAL)
 
 
 def _details_of(item: ToolApprovalItem) -> str:
@@ -80,87 +150,45 @@ def _details_of(item: ToolApprovalItem) -> str:
     return next((json.dumps(fields[name]) for name in ("action", "operation", "operations") if name in fields), "")
 
 
-class _Copies:
-    """The agents of one run. Hand-offs can form a cycle, so each agent is copied once."""
+class _NestedRunner(AgentRunner):
+    """Gets each call of `Runner`. Inside `run_agent`, it runs copies, so their model calls are stored and counted."""
 
-    def __init__(self, run: AgentRun) -> None:
-        self._run = run
-        self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}  # by id: the original, which keeps this id, and its copy
-        self._tools: dict[int, tuple[Tool, Tool]] = {}  # the same
-        self._workspace: Workspace | None = None  # of a sandbox that ends with the run
+    def __init__(self, inner: AgentRunner) -> None:
+        self._inner = inner
 
-    def of(self, agent: Agent[Any]) -> Agent[Any]:
-        if id(agent) not in self._agents:
-            own = copy.copy(agent)
-            self._agents[id(agent)] = self._agents[id(own)] = agent, own
-            if isinstance(agent.model, Model):
-                own.model = step_model(agent.model, self._run)
-            own.handoffs = [self.of(each) if isinstance(each, Agent) else self._of_handoff(each) for each in agent.handoffs]
-            own.input_guardrails = [self._of_guardrail(each) for each in agent.input_guardrails]
-            own.output_guardrails = [self._of_guardrail(each) for each in agent.output_guardrails]
-            own.get_all_tools = partial(self._tools_of, own)  # type: ignore[method-assign]  # it also has the tools of MCP
-            own.clone = partial(self._clone_of, own)  # type: ignore[method-assign]  # the SDK has no hook for its clones
-        return self._agents[id(agent)][1]
+    async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002  # as in the SDK
+        copies = _copies_for(starting_agent, options)
+        if copies is None:
+            return await self._inner.run(starting_agent, input, **options)
+        agent, can_store = copies.of(starting_agent), copies.run.steps.can_store
+        is_tool = isinstance(options.get("context"), ToolContext)  # of `as_tool`
+        with _running(copies, agent, options, _output_inside(None) if is_tool else None, is_nested=True):
+            if is_tool:
+                return await _run_with_approvals(copies, agent, input, options)
+            async with copies.run.nested(input if isinstance(input, str | list) else "") if can_store else nullcontext():
+                return await self._inner.run(agent, input, **options)
 
-    def of_config(self, config: RunConfig | dict[str, Any]) -> RunConfig:
-        config = RunConfig(**config) if isinstance(config, dict) else config
-        if config.sandbox is not None and config.sandbox.session is None and config.sandbox.session_state is None:
-            self._workspace = Workspace(self._run)
-        return replace(
-            config,
-            model=step_model(config.model, self._run) if isinstance(config.model, Model) else config.model,
-            model_provider=StepProvider(config.model_provider, self._run),
-            input_guardrails=[self._of_guardrail(each) for each in config.input_guardrails or ()],
-            output_guardrails=[self._of_guardrail(each) for each in config.output_guardrails or ()],
-        )
+    def run_sync(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002  # as in the SDK
+        copies = _copies.get()
+        if copies is None or running_loop() is not None or copies.run.task.link.has_ended:
+            return self._inner.run_sync(starting_agent, input, **options)
+        return asyncio.run_coroutine_threadsafe(self.run(starting_agent, input, **options), copies.run.steps.loop).result()
 
-    def call_in(self, item: ToolApprovalItem) -> ToolCall:
-        """Raises TaskFailed if the tool belongs to an agent whose calls are no steps."""
-        if id(item.agent) not in self._agents:
-            raise TaskFailed(
-                f"the tool {item.name} needs an approval inside `as_tool`: give its agent a worker, and use `agent_tool`"
-            )
-        return ToolCall(item.name or "", item.call_id or "", item.arguments or "")
+    def run_streamed(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResultStreaming:  # noqa: A002  # the same
+        copies = _copies_for(starting_agent, options)
+        if copies is None:
+            return self._inner.run_streamed(starting_agent, input, **options)
+        with _running(copies, copies.of(starting_agent), options, None, is_nested=True):
+            return self._inner.run_streamed(copies.of(starting_agent), input, **options)
 
-    def _clone_of(self, agent: Agent[Any], **changes: Any) -> Agent[Any]:
-        """The SDK runs a clone of a SandboxAgent, to which it adds the tools of the sandbox."""
-        clone = type(agent).clone(agent, **changes)
-        added = {id(each) for each in clone.tools} - {id(each) for each in agent.tools}
-        clone.get_all_tools = partial(self._tools_of, clone, added=added)  # type: ignore[method-assign]  # a clone loses it
-        return clone
 
-    async def _tools_of(self, agent: Agent[Any], run_context: RunContextWrapper[Any], added: Collection[int] = ()) -> list[Tool]:
-        return [
-            self._workspace.tool(each) if self._workspace is not None and id(each) in added else self._of_tool(each)
-            for each in await type(agent).get_all_tools(agent, run_context)
-        ]
-
-    def _of_tool(self, tool: Tool) -> Tool:
-        """After an approval, the SDK needs the very shell or editor that has asked for it."""
-        if isinstance(tool, FunctionTool):
-            return step_tool(tool, self._run)
-        if id(tool) not in self._tools:
-            self._tools[id(tool)] = tool, step_tool(tool, self._run)
-        return self._tools[id(tool)][1]
-
-    def _of_handoff(self, handoff: Handoff[Any, Any]) -> Handoff[Any, Any]:
-        async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:
-            return self.of(await handoff.on_invoke_handoff(context, arguments))
-
-        own = copy.copy(handoff)
-        own.on_invoke_handoff = invoke
-        return own
-
-    def _of_guardrail(self, guardrail: Any) -> Any:
-        """A guardrail often asks a model, so it could decide otherwise in the next run."""
-        name = guardrail.get_name()
-
-        async def decide(*arguments: Any) -> list[Any]:
-            output = await awaited(guardrail.guardrail_function(*arguments))
-            return [to_jsonable_python(output.output_info, fallback=str), output.tripwire_triggered]
-
-        async def stored(*arguments: Any) -> GuardrailFunctionOutput:
-            step = partial(decide, *arguments)
-            return GuardrailFunctionOutput(*await self._run.call_other(f"guardrail {name}", step, key=type(guardrail).__name__))
-
-        return replace(guardrail, guardrail_function=stored, name=name)
+def _copies_for(agent: Agent[Any], options: dict[str, Any]) -> Copies | None:
+    """None outside a task, and for the runs of this module. Raises TaskFailed."""
+    copies = _copies.get()
+    if copies is None or running_loop() is not copies.run.steps.loop or copies.run.task.link.has_ended:
+        return None
+    if copies.original(agent) is not agent and copies.has_config(options.get("run_config")):
+        return None
+    if options.get("session") is not None and copies.run.steps.can_store:
+        raise TaskFailed(_SESSION)
+    return copies

@@ -37,6 +37,7 @@ from pydantic_core import to_jsonable_python
 from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, ask_agent, tool_name_for
+from mq9.integrations.openai_agents.progress import current_progress
 
 _SUBTASK: Final = "mq9_subtask"  # an attribute of a tool
 _ANY_CALL: Final = ResponseFunctionToolCall(type="function_call", call_id="call", name="tool", arguments="{}")
@@ -89,14 +90,23 @@ async def awaited(result: Any) -> Any:
 def _function_tool(tool: FunctionTool, run: AgentRun) -> FunctionTool:
     """The inner copy has the time limit and the handler of errors, so that their texts for the model are stored too."""
     inner, outer = copy.copy(tool), copy.copy(tool)
-    is_step = not (run.has_steps(tool.name) or hasattr(tool, _SUBTASK))
+    is_agent = getattr(tool, "_is_agent_tool", False)  # of `as_tool`: the calls of its agent are steps
+    is_step = not (run.has_steps(tool.name) or hasattr(tool, _SUBTASK) or is_agent)
     set_function_tool_failure_error_function(inner, partial(_error_text, tool, is_step=is_step))
 
     async def invoke(context: ToolContext[Any], arguments: str) -> Any:
         call = ToolCall(tool.name, context.tool_call_id, arguments)
-        function = partial(invoke_function_tool, function_tool=inner, context=context, arguments=arguments)
+        is_stored = is_step or (is_agent and run.has_tool_result(call))  # as release 0.6 has stored it
+
+        async def function() -> Any:
+            result = await invoke_function_tool(function_tool=inner, context=context, arguments=arguments)
+            progress = current_progress.get()
+            if progress.keeps_results and context.tool_call is not None and not tool.tool_output_guardrails:
+                await progress.keep_result(ItemHelpers.tool_call_output_item(context.tool_call, result))
+            return _output_of(tool, result) if is_stored else result
+
         try:
-            return await run.call_tool(call, partial(_output_of, tool, function) if is_step else function, is_step=is_step)
+            return await run.call_tool(call, function, is_step=is_stored)
         except Refused:
             return REFUSAL
 
@@ -127,9 +137,8 @@ async def _needs_approval(tool: Any, context: RunContextWrapper[Any], arguments:
     )
 
 
-async def _output_of(tool: FunctionTool, function: Callable[[], Awaitable[Any]]) -> Any:
+def _output_of(tool: FunctionTool, result: Any) -> Any:
     """JSON from which the SDK makes the same text, images or files for the model as from the result itself."""
-    result = await function()
     is_structured = isinstance(ItemHelpers.tool_call_output_item(_ANY_CALL, result)["output"], list)
     if is_structured or tool.output_json_schema is not None:
         return to_jsonable_python(result, exclude_none=is_structured)

@@ -1,0 +1,91 @@
+"""A conversation for the owner of its session: read, trim, summarize and delete its turns. It uses only ordinary commands."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from mq9 import Client, NotFound
+from mq9.adapters import header
+from mq9.errors import error
+from mq9.integrations.durable.turns import IMPORTED, history_in
+
+
+@dataclass(slots=True)
+class Exchange:
+    """One turn. `items` are in the format of the framework, and empty if they are sealed. `msg_ids` are its messages.
+
+    `task` is the id without the address. The turns of release 0.6 form one exchange without a task.
+    """
+
+    task: str
+    items: list[Any] = field(default_factory=list)
+    msg_ids: list[int] = field(default_factory=list)
+    state_ids: list[int] = field(default_factory=list)  # the thread state, if this turn has written it last
+
+
+class Transcript:
+    """`session` is the complete address, unless the client has the grant `receive`."""
+
+    def __init__(self, client: Client, session: str) -> None:
+        self._client, self._session = client, session
+
+    async def turns(self) -> list[Exchange]:
+        """The oldest first."""
+        exchanges: dict[str, Exchange] = {}
+        tasks = {IMPORTED: ""}  # by turn; a later task can add entries to it
+        entries: dict[tuple[str, str], list[Any]] = {}  # by agent and form
+        async for message in self._messages():
+            headers = message.get("headers") or {}
+            task, agent = header(headers, "mq9-of-task") or "", header(headers, "mq9-to")
+            if agent is None:  # such as the summary
+                continue
+            if header(headers, "mq9-history") == "plain" and not message.get("key"):
+                entry = await self._entry_in(message)
+                task = tasks.setdefault(entry["turn"], task)
+                entries.setdefault((agent, entry["form"]), []).append(entry)
+            exchange = exchanges.setdefault(task, Exchange(task))
+            (exchange.state_ids if message.get("key") else exchange.msg_ids).append(message["msg_id"])
+        for turn in (turn for each in entries.values() for turn in history_in(each)):
+            exchanges[tasks[turn.id]].items += turn.items
+        return [each for each in exchanges.values() if each.msg_ids]
+
+    async def delete(self, turn: Exchange) -> None:
+        """Remove a turn from the session, with the thread state if it has written that last. Its task stays."""
+        await self._delete([*turn.msg_ids, *turn.state_ids])
+
+    async def trim(self, *, keep: int, summary: str | None = None) -> None:
+        """Remove all but the last `keep` turns. `summary` replaces the summary first. The thread state stays."""
+        if type(keep) is not int or keep < 0:
+            raise error("INVALID_REQUEST", reason=f"`keep` must be a whole number from 0; it is {keep!r:.60}")
+        turns = await self.turns()
+        if summary is not None:
+            await self._client.send(self._session, summary, key="summary")
+        for turn in turns[: max(len(turns) - keep, 0)]:
+            await self._delete(turn.msg_ids)
+
+    async def _messages(self) -> AsyncIterator[dict[str, Any]]:
+        fields = {"from_id": 1, "encoding": "base64"}
+        while page := (await self._client.command("MSG.QUERY", self._session, fields=fields))["messages"]:
+            for message in page:
+                yield message
+            fields["from_id"] = page[-1]["msg_id"] + 1
+
+    async def _entry_in(self, message: dict[str, Any]) -> Any:
+        if header(message["headers"], "mq9-object") is None:
+            return json.loads(base64.b64decode(message["payload"]))
+        found = await self._client.fetch(
+            self._session, num_msgs=1, max_wait_s=0, deliver="from_id", from_id=message["msg_id"], tags=["history"]
+        )
+        if [each.msg_id for each in found] != [message["msg_id"]]:
+            raise error("MESSAGE_NOT_FOUND")
+        return (await found[0].loaded()).json()
+
+    async def _delete(self, msg_ids: Iterable[int]) -> None:
+        for msg_id in msg_ids:
+            with suppress(NotFound):
+                await self._client.delete(self._session, msg_id)

@@ -1,0 +1,182 @@
+"""Copies of the agents, whose models, tools and guardrails are steps. The agents of the program do not change."""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from agents import (
+    Agent,
+    FunctionTool,
+    GuardrailFunctionOutput,
+    Handoff,
+    Model,
+    RunConfig,
+    RunContextWrapper,
+    Tool,
+    ToolGuardrailFunctionOutput,
+)
+from pydantic_core import to_jsonable_python
+
+from mq9.integrations.durable.agent_run import AgentRun, ToolCall
+from mq9.integrations.openai_agents.history import state_of, target_of
+from mq9.integrations.openai_agents.models import StepProvider, step_model
+from mq9.integrations.openai_agents.progress import current_progress
+from mq9.integrations.openai_agents.sandbox import Workspace
+from mq9.integrations.openai_agents.tools import awaited, step_tool
+
+_RULES: Final = ("needs_approval", "on_approval", "on_approval_request")  # attributes of tools that can be functions
+
+
+class Copies:
+    """The agents of one run, which the program has begun with `start`. Hand-offs can form a cycle, so each is copied once."""
+
+    def __init__(self, run: AgentRun, start: Agent[Any]) -> None:
+        self.run = run
+        self._start = start
+        self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}  # by id: the original, which keeps this id, and its copy
+        self._tools: dict[int, tuple[Tool, Tool]] = {}  # the same
+        self._workspace: Workspace | None = None  # of a sandbox that ends with the run
+        self._decided: Counter[str] = Counter()  # by key
+
+    def original(self, agent: Agent[Any]) -> Agent[Any]:
+        return self._agents.get(id(agent), (agent,))[0]
+
+    def has_config(self, config: Any) -> bool:
+        """Whether it is a result of `of_config`, which `as_tool` passes on."""
+        provider = getattr(config, "model_provider", None)
+        return isinstance(provider, StepProvider) and provider.run is self.run
+
+    def of(self, agent: Agent[Any]) -> Agent[Any]:
+        if id(agent) not in self._agents:
+            own = copy.copy(agent)
+            self._agents[id(agent)] = self._agents[id(own)] = agent, own
+            if isinstance(agent.model, Model):
+                own.model = step_model(agent.model, self.run)
+            own.handoffs = [self.of(each) if isinstance(each, Agent) else self._of_handoff(each) for each in agent.handoffs]
+            own.tools = [self._with_rules(each, "is_enabled") for each in agent.tools]
+            own.input_guardrails = [self._of_guardrail(each) for each in agent.input_guardrails]
+            own.output_guardrails = [self._of_guardrail(each) for each in agent.output_guardrails]
+            own.get_all_tools = partial(self._tools_of, own)  # type: ignore[method-assign]  # it also has the tools of MCP
+            own.clone = partial(self._clone_of, own)  # type: ignore[method-assign]  # the SDK has no hook for its clones
+        return self._agents[id(agent)][1]
+
+    def of_config(self, config: RunConfig | dict[str, Any] | None) -> RunConfig:
+        config = config if isinstance(config, RunConfig) else RunConfig(**config or {})
+        if self.has_config(config):
+            return config
+        if config.sandbox is not None and config.sandbox.session is None and config.sandbox.session_state is None:
+            self._workspace = Workspace(self.run)
+        return replace(
+            config,
+            model=step_model(config.model, self.run) if isinstance(config.model, Model) else config.model,
+            model_provider=StepProvider(config.model_provider, self.run),
+            input_guardrails=[self._of_guardrail(each) for each in config.input_guardrails or ()],
+            output_guardrails=[self._of_guardrail(each) for each in config.output_guardrails or ()],
+        )
+
+    def _clone_of(self, agent: Agent[Any], **changes: Any) -> Agent[Any]:
+        """The SDK runs a clone of a SandboxAgent, to which it adds the tools of the sandbox."""
+        clone = type(agent).clone(agent, **changes)
+        added = {id(each) for each in clone.tools} - {id(each) for each in agent.tools}
+        clone.get_all_tools = partial(self._tools_of, clone, added=added)  # type: ignore[method-assign]  # a clone loses it
+        return clone
+
+    async def _tools_of(self, agent: Agent[Any], run_context: RunContextWrapper[Any], added: Collection[int] = ()) -> list[Tool]:
+        """The SDK calls this when a turn of the agent begins."""
+        progress = current_progress.get()
+        if agent.name != progress.agent.name and not progress.is_nested:
+            await self.run.conversation.set_state(state_of(self._start, self.original(agent)))
+        progress.agent = agent
+        return [
+            self._workspace.tool(each) if self._workspace is not None and id(each) in added else self._of_tool(each)
+            for each in await type(agent).get_all_tools(agent, run_context)
+        ]
+
+    def _of_tool(self, tool: Tool) -> Tool:
+        """After an approval, the SDK needs the very shell or editor that has asked for it."""
+        if id(tool) not in self._tools:
+            own = self._with_rules(step_tool(tool, self.run), *_RULES)
+            if isinstance(own, FunctionTool):
+                own.tool_input_guardrails = [self._of_tool_guardrail(each) for each in own.tool_input_guardrails or ()]
+                own.tool_output_guardrails = [self._of_tool_guardrail(each) for each in own.tool_output_guardrails or ()]
+            self._tools[id(tool)] = tool, own
+        return self._tools[id(tool)][1]
+
+    def _with_rules(self, owner: Any, *attributes: str) -> Any:
+        """A tool or a hand-off in which these functions are steps. They can read what later tools change."""
+        rules = {each: rule for each in attributes if callable(rule := getattr(owner, each, None))}
+        own = copy.copy(owner) if rules else owner
+        for attribute, rule in rules.items():
+            name = owner.tool_name if isinstance(owner, Handoff) else owner.name
+            setattr(own, attribute, partial(self._follow_rule, f"{attribute} {name}", rule))
+        return own
+
+    async def _follow_rule(self, name: str, rule: Callable[..., Any], *arguments: Any) -> Any:
+        async def decide() -> Any:
+            decision = await awaited(rule(*arguments))
+            return decision if name.startswith("on_") else bool(decision)
+
+        call_id = arguments[-1] if isinstance(arguments[-1], str) else ""
+        return await self._decision(name, call_id, decide)
+
+    async def _decision(self, name: str, call_id: str, decide: Callable[[], Awaitable[Any]]) -> Any:
+        key = self.run.key_of(ToolCall(name, call_id, ""))
+        self._decided[key] += 1
+        return await self.run.call_other(name, decide, key=f"{key} {self._decided[key]}")
+
+    def _of_tool_guardrail(self, guardrail: Any) -> Any:
+        name = guardrail.get_name()
+
+        async def decide(data: Any) -> list[Any]:
+            output = await guardrail.run(data)
+            return [to_jsonable_python(output.output_info, fallback=str), output.behavior]
+
+        async def stored(data: Any) -> ToolGuardrailFunctionOutput:
+            decision = await self._decision(f"guardrail {name}", data.context.tool_call_id, partial(decide, data))
+            return ToolGuardrailFunctionOutput(*decision)
+
+        return replace(guardrail, guardrail_function=stored, name=name)
+
+    def _of_handoff(self, handoff: Handoff[Any, Any]) -> Handoff[Any, Any]:
+        """Its `on_handoff` is a step. It runs in each replay if it chooses the agent, or has steps itself."""
+
+        async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:
+            target, chosen = target_of(handoff), []
+
+            async def is_target() -> bool:
+                chosen.append(await handoff.on_invoke_handoff(context, arguments))
+                return chosen[0] is target
+
+            if target is not None and not self.run.has_steps(handoff.tool_name):
+                call = ToolCall(handoff.tool_name, "", arguments or "")
+                if await self.run.call_tool(call, is_target):
+                    return self.of(target)
+            return self.of(chosen[0] if chosen else await handoff.on_invoke_handoff(context, arguments))
+
+        own: Handoff[Any, Any] = self._with_rules(copy.copy(handoff), "is_enabled")
+        own.on_invoke_handoff = invoke
+        return own
+
+    def _of_guardrail(self, guardrail: Any) -> Any:
+        """A guardrail often asks a model, so it could decide otherwise in the next run."""
+        name = guardrail.get_name()
+
+        async def decide(*arguments: Any) -> list[Any]:
+            output = await awaited(guardrail.guardrail_function(*arguments))
+            return [to_jsonable_python(output.output_info, fallback=str), output.tripwire_triggered]
+
+        async def stored(*arguments: Any) -> GuardrailFunctionOutput:
+            step, unchecked = partial(decide, *arguments), current_progress.get().unchecked
+            if name not in unchecked:
+                unchecked.append(name)
+            output = GuardrailFunctionOutput(*await self.run.call_other(f"guardrail {name}", step, key=type(guardrail).__name__))
+            if name in unchecked and not output.tripwire_triggered:
+                unchecked.remove(name)
+            return output
+
+        return replace(guardrail, guardrail_function=stored, name=name)

@@ -1,0 +1,68 @@
+"""Streams of models that end like the whole response would: with their usage, or with an error if they are truncated."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import AsyncGenerator, AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+from agents import Model, OpenAIResponsesModel
+from openai import APIStatusError
+
+from mq9.integrations.durable.failures import Truncated
+
+
+def can_stream(model: Model) -> bool:
+    """False for a subclass that overrides only `get_response`, for example with a fallback: a stream would bypass it."""
+    nearest = next((vars(each) for each in type(model).__mro__ if vars(each).keys() & {"get_response", "stream_response"}), {})
+    return "stream_response" in nearest or "get_response" not in nearest
+
+
+async def events_of(model: Model, *args: Any, **keywords: Any) -> AsyncGenerator[Any]:
+    """`stream_response`. With the chat API, the SDK checks the end and asks for the usage only at api.openai.com."""
+    is_chat = hasattr(model, "_fetch_response") and not isinstance(model, OpenAIResponsesModel)
+    settings = keywords.get("model_settings")
+    if is_chat:
+        model = _with_checked_end(model)
+    if is_chat and settings is not None and settings.include_usage is None:
+        try:
+            async for event in model.stream_response(
+                *args, **keywords | {"model_settings": replace(settings, include_usage=True)}
+            ):
+                yield event
+        except APIStatusError as failure:
+            if "stream_options" not in str(failure):  # otherwise this server does not know the field
+                raise
+        else:
+            return
+    async for event in model.stream_response(*args, **keywords):
+        yield event
+
+
+def _with_checked_end(model: Any) -> Any:
+    """No public interface of the SDK shows the `finish_reason`."""
+
+    async def fetch(*args: Any, **keywords: Any) -> Any:
+        fetched = await model._fetch_response(*args, **keywords)  # noqa: SLF001  # see above
+        return (fetched[0], _CheckedChunks(fetched[1])) if isinstance(fetched, tuple) else fetched
+
+    own = copy.copy(model)
+    own._fetch_response = fetch  # noqa: SLF001  # see above
+    return own
+
+
+class _CheckedChunks:
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        has_ended = False
+        async for chunk in self._stream:
+            has_ended = has_ended or any(each.finish_reason for each in chunk.choices or ())
+            yield chunk
+        if not has_ended:
+            raise Truncated("the stream of the model has ended without a finish_reason; if it never has one, pass stream=False")
