@@ -15,6 +15,7 @@ from broker_node.mailbox.context.context import SUMMARY_KEY, Contexts, Steps
 from broker_node.mailbox.context.excerpts import text_of
 from broker_node.mailbox.context.histories import Entry
 from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
@@ -79,7 +80,7 @@ class Entries:
         opening, start = task.head.opening, _header_start(mailbox.address, is_sealed=entry.is_sealed)
         key = b"history-" + blake2b(start + entry.key.encode(), digest_size=12).hexdigest().encode() if entry.key else b""
         object_line = b"mq9-object: %b\r\n" % entry.reference if entry.link is not None else b""
-        header = b"%bmq9-of-task: %b\r\n%b\r\n" % (start, task.id, object_line)
+        header = start + OF_TASK_LINE % task.id + object_line + b"\r\n"
         offer = Offer(_ORIGIN, mailbox, opening.session, header, b"", entry.value, author=opening.author, link=entry.link)
         offer.options = SendOptions(key=key, tags=_TAG)
         return admit(self._mailboxes, offer).transfer()

@@ -44,6 +44,9 @@ class Transcript:
             task, agent = header(headers, "mq9-of-task") or "", header(headers, "mq9-to")
             if agent is None:  # such as the summary
                 continue
+            if not task and header(headers, "mq9-session") is None and "task" in message.get("tags", ()):  # an event
+                named = json.loads(base64.b64decode(message["payload"]))["task"]
+                task = named if named in exchanges else ""
             if header(headers, "mq9-history") == "plain" and not message.get("key"):
                 entry = await self._entry_in(message)
                 task = tasks.setdefault(entry["turn"], task)

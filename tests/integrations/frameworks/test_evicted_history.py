@@ -1,4 +1,4 @@
-"""A conversation whose history the broker has evicted never continues as if it were new."""
+"""A conversation continues when the broker has evicted the steps of its tasks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-import mq9
 from mq9.testing.server import MemoryServer
 from tests.integrations.frameworks.conftest import open_stage
 from tests.integrations.frameworks.model_server import ModelServer
@@ -19,7 +18,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func
 
 
 @pytest.mark.parametrize("framework", ["pydantic_ai", "ai_sdk"], indirect=True)  # the adapters for Python share this code
-async def test_excerpts_or_a_failure(framework: str, models: ModelServer, templates: Any, tmp_path: Path) -> None:
+async def test_history_outlives_the_steps(framework: str, models: ModelServer, templates: Any, tmp_path: Path) -> None:
     keys = {name: str(value) for name, value in make_keys(tmp_path).options("planner").items()}
     with MemoryServer(max_mailbox_bytes=MAILBOX_BYTES) as server:
         async with open_stage(server.url, models, templates(framework), **keys) as stage:
@@ -39,8 +38,6 @@ async def test_excerpts_or_a_failure(framework: str, models: ModelServer, templa
             async with client.work(stage.address, lambda _: PIECE):
                 await press_until(client, turn, "trimmed", add_unread_result)
 
-            await (await stage.submit("What do I like?", **plain)).result()
-            assert "I like tea." in json.dumps(models.requests[-1])
-            with pytest.raises(mq9.TaskFailed, match="has evicted the history"):
-                await (await stage.submit("What do I like?", **sealed)).result()
-            await (await stage.submit("Hello.", **sealed | {"session": await client.mailbox_create()})).result()
+            for talk in (plain, sealed):
+                await (await stage.submit("What do I like?", **talk)).result()
+                assert '"I like tea."' in json.dumps(models.requests[-1])
