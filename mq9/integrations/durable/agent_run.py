@@ -210,6 +210,11 @@ class AgentRun:
         history = conversation.items or conversation.state
         return Earlier(conversation.earlier.session, history, conversation.quotation)
 
+    @property
+    def scope(self) -> str:
+        """That of the caller."""
+        return _scope.get()
+
     async def begin(self, prompt: Any) -> str:
         """The first step. Returns the scope, which distinguishes this agent from others in the same task."""
         stored = await self.task.step(self._name, self._first_step, prompt, type=Any)
@@ -404,9 +409,9 @@ class AgentRun:
 
     # --- Questions and subtasks -------------------------------------------------------------------------------
 
-    async def approve(self, call: ToolCall, details: str = "") -> bool:
+    async def approve(self, call: ToolCall, details: str = "", *, scope: str = "") -> bool:
         """Ask the caller whether the tool may run. `details` is JSON that describes a call without arguments."""
-        name = self._question_name("approve", call)
+        name = self._question_name("approve", call, scope)
         if name not in self._decisions:
             described = call._replace(arguments=call.arguments or details)
             with self._watched():
@@ -428,8 +433,8 @@ class AgentRun:
             question = call.question("call") | more
             return await self.task.ask(question, name=self._question_name("call", call))
 
-    def _question_name(self, verb: str, call: ToolCall) -> str:
-        return f"{verb} {call.name[:_NAME_CHARS_MAX]} {self.key_of(call)}"
+    def _question_name(self, verb: str, call: ToolCall, scope: str = "") -> str:
+        return f"{verb} {call.name[:_NAME_CHARS_MAX]} {self.key_of(call, scope)}"
 
     async def call_agent(self, agent: str, text: str, output: AgentOutput | None = None) -> Any:
         """The result of a subtask, which shares the budget. `output` gets its live output. Raises TaskFailed."""

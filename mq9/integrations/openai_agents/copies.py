@@ -25,7 +25,7 @@ from pydantic_core import to_jsonable_python
 from mq9.integrations.durable.agent_run import AgentRun, ToolCall
 from mq9.integrations.openai_agents.history import state_of, target_of
 from mq9.integrations.openai_agents.models import StepProvider, step_model
-from mq9.integrations.openai_agents.progress import current_progress
+from mq9.integrations.openai_agents.progress import Progress, current_progress
 from mq9.integrations.openai_agents.sandbox import Workspace
 from mq9.integrations.openai_agents.tools import awaited, step_tool
 
@@ -37,6 +37,8 @@ class Copies:
 
     def __init__(self, run: AgentRun, start: Agent[Any]) -> None:
         self.run = run
+        self.asking: dict[str, list[ToolCall]] = {}  # by the scope of a subagent: its calls that need an approval
+        self.subagents: dict[str, Progress] = {}  # by scope; each continues after its approvals
         self._start = start
         self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}  # by id: the original, which keeps this id, and its copy
         self._tools: dict[int, tuple[Tool, Tool]] = {}  # the same

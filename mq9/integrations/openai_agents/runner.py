@@ -127,21 +127,40 @@ def _running(
 
 
 async def _run_with_approvals(copies: Copies, agent: Agent[Any], prompt: Any, options: dict[str, Any]) -> RunResult:
-    progress = current_progress.get()
-    while True:
-        result = await Runner.run(agent, prompt, **options)
-        progress.unchecked.clear()
-        results = (each for each in reversed(result.new_items) if each.type in ("tool_call_output_item", "handoff_output_item"))
-        await progress.on_results(dict(each.to_input_item()) for each in results)
-        if not result.interruptions:
-            return result
+    while (result := await _reported(Runner.run(agent, prompt, **options))).interruptions:
         prompt = result.to_state()
         for item in result.interruptions:
-            call = ToolCall(item.name or "", item.call_id or "", item.arguments or "")
-            if await copies.run.approve(call, _details_of(item)):
+            call = _call_in(item)
+            scope = next((scope for scope, calls in sorted(copies.asking.items()) if call in calls), "")
+            if scope:
+                copies.asking[scope].remove(call)
+            if await copies.run.approve(call, _details_of(item), scope=scope):
                 prompt.approve(item)
             else:
                 prompt.reject(item, rejection_message=REFUSAL)
+    return result
+
+
+async def _reported(running: Awaitable[RunResult]) -> RunResult:
+    """No further request shows the last results of a run."""
+    result, progress = await running, current_progress.get()
+    progress.unchecked.clear()
+    results = (each for each in reversed(result.new_items) if each.type in ("tool_call_output_item", "handoff_output_item"))
+    await progress.on_results(dict(each.to_input_item()) for each in results)
+    return result
+
+
+async def _run_subagent(copies: Copies, running: Awaitable[RunResult]) -> RunResult:
+    """The SDK passes its approvals to the outer run, and then resumes it."""
+    scope = copies.run.scope
+    current_progress.set(copies.subagents.setdefault(scope, current_progress.get()))
+    result = await _reported(running)
+    copies.asking[scope] = [_call_in(each) for each in result.interruptions if each.agent.name == result.last_agent.name]
+    return result
+
+
+def _call_in(item: ToolApprovalItem) -> ToolCall:
+    return ToolCall(item.name or "", item.call_id or "", item.arguments or "")
 
 
 def _details_of(item: ToolApprovalItem) -> str:
@@ -164,7 +183,7 @@ class _NestedRunner(AgentRunner):
         is_tool = isinstance(options.get("context"), ToolContext)  # of `as_tool`
         with _running(copies, agent, options, _output_inside(None) if is_tool else None, is_nested=True):
             if is_tool:
-                return await _run_with_approvals(copies, agent, input, options)
+                return await _run_subagent(copies, self._inner.run(agent, input, **options))
             async with copies.run.nested(input if isinstance(input, str | list) else "") if can_store else nullcontext():
                 return await self._inner.run(agent, input, **options)
 

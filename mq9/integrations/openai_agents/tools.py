@@ -101,7 +101,8 @@ def _function_tool(tool: FunctionTool, run: AgentRun) -> FunctionTool:
         async def function() -> Any:
             result = await invoke_function_tool(function_tool=inner, context=context, arguments=arguments)
             progress = current_progress.get()
-            if progress.keeps_results and context.tool_call is not None and not tool.tool_output_guardrails:
+            is_final = not tool.tool_output_guardrails and not (is_agent and result is None)  # None: the subagent asks
+            if progress.keeps_results and context.tool_call is not None and is_final:
                 await progress.keep_result(ItemHelpers.tool_call_output_item(context.tool_call, result))
             return _output_of(tool, result) if is_stored else result
 

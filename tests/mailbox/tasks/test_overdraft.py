@@ -144,7 +144,7 @@ def start_of_the_agent(desk: TightDesk, run: Reply) -> None:
 
 
 def test_each_task_command_has_an_operation() -> None:
-    needs_no_space = {"HISTORY", "USAGE", "LIST", "FIND", "FLOWS", "MOVE", "RESUME"}
+    needs_no_space = {"COUNT", "BULK", "HISTORY", "USAGE", "LIST", "FIND", "FLOWS", "MOVE", "RESUME"}
     verbs = {verb.decode() for noun, verb in COMMANDS if noun == b"TASK"}
     assert verbs == needs_no_space.union(*OPERATIONS.values())
 
