@@ -14,6 +14,7 @@ from openai.types.responses import Response, ResponseCompletedEvent, ResponseOut
 from pydantic_core import to_jsonable_python
 
 from mq9 import Capability
+from mq9.adapters import public_address
 from mq9.errors import error
 from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, ask_agent, tool_name_for
 from mq9.integrations.durable.failures import Truncated
@@ -144,6 +145,7 @@ def _reply_with(output: list[Any], usage: Any, response_id: str | None, model: s
 def agent_hand_off(agent: str, description: str) -> Agent[Any]:
     """An element of `handoffs`. The agent of mq9 gets the conversation as a subtask, and its result is the final output."""
     name = tool_name_for(agent, "transfer_to").removeprefix("transfer_to_") if isinstance(agent, Capability) else agent
+    name = str(public_address(name))  # the model and the caller see it, so it must have no owner token
     return Agent(name=name, handoff_description=description, model=_AgentModel(agent))
 
 
