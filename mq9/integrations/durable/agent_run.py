@@ -247,7 +247,9 @@ class AgentRun:
         self._context = None if context is None else log
         return log
 
-    async def _tracked_step(self, name: str, function: Callable[[], Awaitable[Any]], key: str) -> Any:
+    async def _tracked_step(
+        self, name: str, function: Callable[[], Awaitable[Any]], key: str, *, replays_errors: bool = False
+    ) -> Any:
         if not self.steps.can_store:  # the outer step has the changes
             return await self.steps.step(name, function, key=key)
         log, has_run = self._context, False
@@ -259,7 +261,7 @@ class AgentRun:
                 result, changes = await function(), take_changes()
             return {_CHANGES: changes, "result": result} if changes or _has_changes(result) else result
 
-        value = await self.steps.step(name, recorded, key=key)
+        value = await self.steps.step(name, recorded, key=key, replays_errors=replays_errors)
         if not _has_changes(value):
             return value
         if log is not None and not has_run:
@@ -292,8 +294,12 @@ class AgentRun:
         scope: str = "",
         prompt: str = "",
         items: ItemsIn | None = None,
+        replays_errors: bool = False,
     ) -> Any:
-        """The stored response, or that of the request. Calls that can run at the same time in one scope need their `prompt`."""
+        """The stored response, or that of the request. Calls that can run at the same time in one scope need their `prompt`.
+
+        `replays_errors` is for a subagent, whose failure becomes a text for the outer model.
+        """
         self.failures.check()
         scope = scope or _scope.get()
         numbers = self._numbers[scope]
@@ -304,9 +310,10 @@ class AgentRun:
         keys = {"key": f"{scope} {prompt}", "position": position} if prompt else {"key": position}
         try:
             with self._watched():
-                value = await self.steps.step("model", function, **keys)
-        except BaseException:  # the next call takes the place of this one
-            numbers.discard(number)
+                value = await self.steps.step("model", function, replays_errors=replays_errors, **keys)
+        except BaseException:
+            if not replays_errors:  # the next call takes the place of this one
+                numbers.discard(number)
             raise
         self._meter.has_response = True
         return value
@@ -357,6 +364,7 @@ class AgentRun:
         variant: str = "",
         passing: tuple[type[Exception], ...] = (),
         items: ItemsIn | None = None,
+        replays_errors: bool = False,
     ) -> Any:
         """The stored result, or that of the function; of a step, it must be JSON. Raises Refused.
 
@@ -373,7 +381,9 @@ class AgentRun:
                     return await self._adding(function, items, key)
                 try:
                     step = partial(self._adding, partial(self._run_tool, call, function, passing), items, key)
-                    return await self._tracked_step(f"tool {call.name[:_NAME_CHARS_MAX]}", step, key + variant)
+                    return await self._tracked_step(
+                        f"tool {call.name[:_NAME_CHARS_MAX]}", step, key + variant, replays_errors=replays_errors
+                    )
                 except _Passing as passed:
                     raise passed.args[0] from None
 

@@ -17,8 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from mq9 import RunningTask, TaskFailed
-from mq9.adapters import KeyedSteps, header
-from mq9.client.runs.session_link import SessionLink, StoredConversation
+from mq9.adapters import KeyedSteps, SessionLink, StoredConversation, header
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.checkpointed import Earlier, read_earlier, store_history
 from mq9.integrations.durable.turns import IMPORTED, Entry, Turn, canonical, history_in, split, turns_in

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from mq9 import RunningTask, TaskFailed, Usage
-from mq9.adapters import KeyedSteps
-from mq9.client.runs.session_link import SessionLink
+from mq9.adapters import KeyedSteps, SessionLink
 from mq9.integrations.durable.budget import Budget, shared_headers, shared_in
 
 

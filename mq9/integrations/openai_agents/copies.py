@@ -156,7 +156,7 @@ class Copies:
 
             if target is not None and not self.run.has_steps(handoff.tool_name):
                 call = ToolCall(handoff.tool_name, "", arguments or "")
-                if await self.run.call_tool(call, is_target):
+                if await self.run.call_tool(call, is_target, replays_errors=handoff.failure_error_function is not None):
                     return self.of(target)
             return self.of(chosen[0] if chosen else await handoff.on_invoke_handoff(context, arguments))
 

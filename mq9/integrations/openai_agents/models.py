@@ -82,7 +82,8 @@ class _StepModel:
         progress, sent = current_progress.get(), keywords["input"] if "input" in keywords else args[1]
         await progress.on_results(() if isinstance(sent, str) else reversed(sent))
         request = partial(self._reply, on_event, args, keywords)
-        stored = await self._run.call_model(self._name, request, items=None if progress.is_nested else _with_calls)
+        items = None if progress.is_nested else _with_calls
+        stored = await self._run.call_model(self._name, request, items=items, replays_errors=progress.is_nested)
         progress.on_response(stored["output"], is_held=stored.get("is_held", False))
         return stored
 

@@ -161,7 +161,7 @@ async def _stored(run: AgentRun, call: ToolCall, function: Callable[[], Any], re
         return results.dump_python(await awaited(function()), mode="json")
 
     try:
-        return results.validate_python(await run.call_tool(call, step))
+        return results.validate_python(await run.call_tool(call, step, replays_errors=True))  # the model gets them as text
     except Refused:
         return REFUSAL
 
