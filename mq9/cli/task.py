@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 
-from mq9.cli import arguments, output, task_show, task_stream, task_watch
+from mq9.cli import arguments, output, task_replay, task_show, task_stream, task_watch
 from mq9.cli.arguments import Type, duration, read_payload, typed
 from mq9.cli.bulk import Bulk
 from mq9.cli.capability import AgentTags, Choice, IsCapability, MinConfidence, Owner, Verified, WaitForOffline
@@ -57,6 +57,7 @@ app = Verbs(help="Submit tasks, see why they wait or fail, and answer them.")
 app.add_command(task_show.app.commands["show"])
 app.add_command(task_stream.app.commands["stream"])
 app.add_command(task_watch.app.commands["watch"])
+app.add_command(task_replay.app.commands["replay"])
 groups = Verbs("group", help="Follow, answer or cancel the tasks that `mq9 task submit-many` has submitted.")
 app.add_command(groups)
 

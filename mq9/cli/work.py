@@ -54,6 +54,8 @@ def work(
     rate_limit: RateLimit = None,
     retention: Retention = None,
     task_keep: TaskKeep = None,
+    worker_version: Annotated[str | None, option(help="The version of this code; default: $MQ9_WORKER_VERSION.")] = None,
+    strict: Annotated[bool, option(help="Pause a task at any difference between its replay and its journal.")] = False,
 ) -> None:
     """Run a Python function as an agent. After Ctrl-C or SIGTERM, running tasks have 20 seconds to finish."""
     import asyncio  # noqa: PLC0415  # --help needs neither
@@ -71,7 +73,7 @@ def work(
             attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit,
             retention=retention, task_keep_s=task_keep,
         ) as me:  # fmt: skip
-            worker = me.work(loaded, concurrency=concurrency, until_empty=until_empty)
+            worker = me.work(loaded, concurrency=concurrency, until_empty=until_empty, version=worker_version, strict=strict)
             ready = f"agent {me.name} ready at {me.address}"
             output.result({"agent": me.name, "mail_address": me.address}, ready, as_json=session.json)
             sys.stdout.flush()

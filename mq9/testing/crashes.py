@@ -1,16 +1,17 @@
-"""Runs a function with a crash after each of its steps in turn, and reports what it repeats."""
+"""Runs a function with a crash after each of its steps in turn, and reports what it repeats or observes differently."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Unpack
 
 from mq9.client.data.wire import Payload
+from mq9.client.replay.journal import CALLS, WARNING
 from mq9.testing.outcome import Outcome
 from mq9.testing.outside_calls import OutsideCalls
-from mq9.testing.script import ScriptError, ScriptOptions
+from mq9.testing.script import Paused, ScriptError, ScriptOptions
 from mq9.testing.simulation import Simulation, run_to_end
 from mq9.testing.stand_in_client import SimulatedRun
 
@@ -30,6 +31,7 @@ class Repeat(NamedTuple):
 class CrashReport:
     """`outcome` is that without a crash, and `crashes` names the points. A correct function has no `repeats`.
 
+    `differences` says where a replay has observed or returned something else than the first run.
     `calls` are the calls outside of steps that a crash repeats, each with its file and line. They are harmless if they have no
     effect, cost little, and always return the same.
     """
@@ -38,9 +40,12 @@ class CrashReport:
     crashes: list[str]
     repeats: list[Repeat]
     calls: list[str]
+    differences: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
         lines = [f"{len(self.crashes)} crashes, {len(self.repeats)} repeats"]
+        lines[0] += f", {len(self.differences)} differences" if self.differences else ""
+        lines += self.differences
         lines += [f"{each.what}: {each.times} and not {each.expected}, with a crash after {each.after}" for each in self.repeats]
         return "\n".join(lines + [f"outside of a step: {call}" for call in self.calls])
 
@@ -59,10 +64,22 @@ class _Crashing(Simulation):
             self.calls.include_current_task()
         await super().perform(run)
 
+    def crash_rows(self) -> list[dict[str, Any]]:
+        """Those after which a worker can crash with new work behind it."""
+        rows = self.stand_in.root.rows
+        return [
+            row
+            for row in rows
+            if row["kind"] not in (CALLS, WARNING) or any(each["is"] == "end" for each in row.get("order", ()))
+        ]
+
+    def differences(self) -> list[str]:
+        return [row["error"] for row in self.stand_in.root.rows if row["kind"] == WARNING] + self.oracle.differences
+
     def on_change(self) -> None:
         root = self.stand_in.root
-        if root in self.runs and 0 < self._row_count <= len(root.rows):
-            row = root.rows[self._row_count - 1]
+        if root in self.runs and 0 < self._row_count <= len(rows := self.crash_rows()):
+            row = rows[self._row_count - 1]
             self._crash(self.runs[root], f"{row['kind']} {row['name']!r} (row {row['number']})")
         super().on_change()
 
@@ -111,14 +128,22 @@ async def simulate_crashes(
     if outcome.error is not None and not script.get("cancel_at"):  # otherwise a function with a bug would repeat nothing
         raise ScriptError(f"the task is {outcome.state} without any crash: {outcome.reason}") from outcome.error
     crashes, repeats, calls = [], [], set[str]()
-    for row_count in range(1, len(calm.stand_in.root.rows) + 2):
+    differences = dict.fromkeys(calm.differences(), "without a crash")  # each with its first occasion
+    for row_count in range(1, len(calm.crash_rows()) + 2):
         crashing = _Crashing(function, script, row_count)
-        _, counts = await crashing.count(payload, effects)
+        try:
+            _, counts = await crashing.count(payload, effects)
+        except Paused as pause:
+            counts = Counter({"the state paused": 1})
+            crashing.oracle.differences.append(str(pause))
+        for text in crashing.differences():
+            differences.setdefault(text, f"with a crash after {crashing.point}" if crashing.point else "without a crash")
         if crashing.point:
             crashes.append(crashing.point)
             repeats += [Repeat(what, crashing.point, counts[what], expected[what]) for what in counts - expected]
             calls.update(crashing.calls.counts() - calm.calls.counts())
-    return CrashReport(outcome, crashes, repeats, sorted(calls))
+    texts = [f"{text} ({occasion})" for text, occasion in differences.items()]
+    return CrashReport(outcome=outcome, crashes=crashes, repeats=repeats, calls=sorted(calls), differences=texts)
 
 
 def simulate_crashes_sync(

@@ -19,7 +19,19 @@ from typing import Final
 
 from mq9.client.runs.run import current_step
 
-_MACHINERY: Final = ("mq9", "asyncio", "contextlib", "concurrent", "threading", "logging", "enum", "typing", "abc", "importlib")
+_MACHINERY: Final = (
+    "mq9",
+    "asyncio",
+    "contextlib",
+    "concurrent",
+    "threading",
+    "logging",
+    "enum",
+    "typing",
+    "abc",
+    "importlib",
+    "dataclasses",
+)
 _CAN_PAUSE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 _recorder: ContextVar[OutsideCalls | None] = ContextVar("recorder", default=None)

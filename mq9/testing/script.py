@@ -121,3 +121,7 @@ def check_answer(question: Any, answer: Any, rules: Mapping[str, Any]) -> None:
         raise ScriptError(f"the answer {answer!r} to {question!r} is none of the choices {rules['choices']}")
     if "type" in rules and type(answer) not in _TYPES[rules["type"]]:
         raise ScriptError(f"the answer {answer!r} to {question!r} does not have the type {rules['type']}")
+
+
+class Paused(ScriptError):
+    """A replay does not match its journal."""

@@ -18,6 +18,7 @@ from mq9.client.data.wire import Payload
 from mq9.client.runtime.background import running_loop
 from mq9.errors import Mq9Error, error
 from mq9.testing.outcome import Outcome, outcome_of
+from mq9.testing.replay_oracle import ReplayOracle
 from mq9.testing.script import Script, ScriptError, ScriptOptions
 from mq9.testing.stand_in import StandIn
 from mq9.testing.stand_in_client import SimulatedRun, StandInClient
@@ -57,6 +58,7 @@ class Simulation:
     def __init__(self, function: Callable[..., Any], options: ScriptOptions) -> None:
         self.script = Script(options)
         self.stand_in = StandIn(self.script, function)
+        self.oracle = ReplayOracle()  # of the task that the test has opened
         self.runs: dict[StoredTask, SimulatedRun] = {}  # that have not ended
         self._performing: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()  # each change sets it, and replaces it

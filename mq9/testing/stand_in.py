@@ -22,7 +22,7 @@ from mq9.client.tasks.task import ENDED
 from mq9.errors import error
 from mq9.protocol.agent_names import address_of
 from mq9.protocol.routing import CAPABILITY
-from mq9.testing.script import NO_AGENT, After, Script, ScriptError, check_answer
+from mq9.testing.script import NO_AGENT, After, Paused, Script, ScriptError, check_answer
 from mq9.testing.stored_tasks import Fields, Letter, StoredTask, StoredTasks
 
 _REACHED_KINDS: Final = (STEP, SLEEP, WAIT, SIGNAL)  # the rows at which `cancel_at` applies
@@ -97,7 +97,7 @@ class StandIn:
         """TASK.UPDATE"""
         rows, state, is_object = request.get("steps", []), request.get("state", "working"), OBJECT in headers
         if "pause" in request:
-            raise ScriptError("the task is paused: {reason}; expected {expected}, got {actual}".format_map(request["pause"]))
+            raise Paused("the task is paused: {reason}; expected {expected}, got {actual}".format_map(request["pause"]))
         if "result" in request:
             task.result = {"result": request["result"], "result_object": is_object, "result_files": FILES in headers}
         elif "snapshot" in request:

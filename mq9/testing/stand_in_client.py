@@ -7,6 +7,7 @@ import base64
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
@@ -23,6 +24,7 @@ from mq9.client.requests.objects import ObjectStore
 from mq9.client.transport.connection import Connection
 from mq9.client.transport.retry import Attempts
 from mq9.errors import Mq9Error, error
+from mq9.testing.replay_oracle import ReplayOracle
 from mq9.testing.script import ScriptError
 from mq9.testing.stored_tasks import Fields, Letter, StoredTask
 
@@ -130,8 +132,12 @@ class _WatchedFunction(Function):
     async def __call__(self, task: RunningTask) -> Any:
         run = self._run
         run.running, run.task.error = task, None
+        run.oracle.on_run(has_journal=bool(run.task.rows))
+        task.link.worker = replace(task.link.worker, on_outcome=run.oracle.on_outcome)
         try:
             result = await super().__call__(task)
+            if not (run.has_crashed or task.is_suspended):
+                run.oracle.on_result(result)
             run.on_returned()
         except Exception as failure:  # the worker reports only its text
             run.task.error = failure
@@ -160,6 +166,7 @@ class SimulatedRun:
         self.mail_address = task.address
         self.running: RunningTask | None = None
         self.has_crashed = False
+        self.oracle = simulation.oracle if task is simulation.stand_in.root else ReplayOracle()
         self._simulation = simulation
         self._tasks = simulation.stand_in.tasks
         self._letter = letter

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -193,3 +194,25 @@ async def test_cleanup_is_not_exported_and_its_dead_letter_cleans_up(clocked: Me
         assert cli.ok("dlq", "redrive", "letters", "--all").out == "1\n"
         await client.work("rooms", book, until_empty=True)
     assert (calls, cli.ok("dlq", "ls", "letters").out) == (["book", "undo", "undo"], "")
+
+
+@pytest.mark.slow
+def test_bad_release_is_found_paused_and_rolled_back(cli: Cli, box: str, tmp_path: Path) -> None:
+    good, bad = (f"{tmp_path}/{name}.py:shop" for name in ("good_shop", "bad_shop"))
+    (tmp_path / "good_shop.py").write_text(SHOP)
+    (tmp_path / "bad_shop.py").write_text(SHOP.replace("def write(topic)", "def write(topic) -> int"))
+    task = cli.ok("task", "submit", box, "tea").out.strip().replace(box.partition("~")[0], box)
+    cli.ok("work", good, "--mailbox", box, "--until-empty")
+    with running(cli, "task", "replay", box, bad) as check:
+        assert ("would pause" in check.stdout.read(), check.wait()) == (True, 1)
+    with running(cli, "task", "replay", box, good) as check:
+        assert (check.stdout.read(), check.wait()) == ("", 0)
+    cli.ok("task", "signal", task, "paid")
+    cli.ok("task", "signal", task, "refunded")
+    cli.ok("work", bad, "--mailbox", box, "--until-empty", "--worker-version", "v2")
+    assert re.search(r"expected call:? +step 'draft'.*worker version:? +v2", cli.ok("task", "show", task).out, re.DOTALL)
+    with running(cli, "work", good, "--mailbox", box):
+        assert "draft 2 about tea" in cli.ok("task", "watch", task).out
+    shown = cli.ok("task", "show", task).out
+    assert re.search(r"unread signals:? +refunded", shown)
+    assert "\nattempt 2" not in shown

@@ -54,7 +54,7 @@ async def test_correct_function_repeats_nothing(world):
 
     script = {"answers": {"approval": True}, "subtasks": {"reader": "notes"}}
     report = await simulate_crashes(function, effects=world.effects, **script)
-    assert (report.repeats, report.calls, report.outcome.state) == ([], [], "completed")
+    assert (report.repeats, report.calls, report.differences, report.outcome.state) == ([], [], [], "completed")
     assert [point.split()[0] for point in report.crashes] == [
         "step",
         "step",
@@ -109,3 +109,29 @@ def test_gap_in_the_script_names_the_crash(world):
 def test_function_with_a_bug_is_no_success():
     with pytest.raises(ScriptError, match="failed without any crash: ZeroDivisionError"):
         simulate_crashes_sync(lambda number: 1 / number, 0)
+
+
+@pytest.mark.parametrize("is_deterministic", [True, False])
+def test_first_run_is_the_oracle_for_branches(world, is_deterministic):
+    customers = [["ann"], ["bob"]]
+
+    async def function(_, task):
+        if not is_deterministic:
+            customers.reverse()
+        letters = await asyncio.gather(*(task.step("write", lambda each=each: world.model(each)) for each in customers))
+        return {each[0]: letter for each, letter in zip(customers, letters, strict=True)}
+
+    report = simulate_crashes_sync(function)
+    assert ("another result than the first run" in str(report)) == bool(report.differences) == (not is_deterministic)
+
+
+def test_pause_after_a_crash_is_reported(world):
+    async def function(_, task):
+        async def branch():
+            await task.step("send", world.send_email, secrets.token_hex(4))
+
+        await asyncio.gather(branch(), branch())
+
+    report = simulate_crashes_sync(function)
+    assert "the state paused" in [each.what for each in report.repeats]
+    assert "the task is paused" in report.differences[0]

@@ -333,6 +333,8 @@ class OpenCall:
         except asyncio.CancelledError as cancellation:
             self._drop(cancellation)
             raise
+        if (on_outcome := self._run.link.worker.on_outcome) is not None:
+            on_outcome(self.call)
         ended = record_of(self.call).ended
         self._continue_branch(failure if ended is not None and ended.error else None)
         if self._refusal is not None:

@@ -22,6 +22,7 @@ from mq9.client.data.message import Message
 from mq9.client.data.reference import FILES, OBJECT, Reference, read_reference
 from mq9.client.data.sealing import new_head, new_id
 from mq9.client.data.values import JSON
+from mq9.client.replay.matching import Call
 from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.objects import read_file
 from mq9.client.transport.retry import Closed, backoff_s
@@ -46,6 +47,7 @@ class WorkerState:
     is_strict: bool = False
     is_draining: Callable[[], bool] = bool  # it begins no further step
     is_stopping: Callable[[], bool] = bool  # it has cancelled its functions
+    on_outcome: Callable[[Call], None] | None = None  # a simulation compares what its runs receive
 
 
 class TaskLink:
