@@ -206,13 +206,13 @@ def test_bad_release_is_found_paused_and_rolled_back(cli: Cli, box: str, tmp_pat
     with running(cli, "task", "replay", box, bad) as check:
         assert ("would pause" in check.stdout.read(), check.wait()) == (True, 1)
     with running(cli, "task", "replay", box, good) as check:
-        assert (check.stdout.read(), check.wait()) == ("", 0)
+        assert (check.stdout.read(), check.wait()) == ("open tasks with a journal: 1; none would pause\n", 0)
     cli.ok("task", "signal", task, "paid")
     cli.ok("task", "signal", task, "refunded")
     cli.ok("work", bad, "--mailbox", box, "--until-empty", "--worker-version", "v2")
-    assert re.search(r"expected call:? +step 'draft'.*worker version:? +v2", cli.ok("task", "show", task).out, re.DOTALL)
+    assert re.search(r"expected call\tstep 'draft'.*worker version\tv2", cli.ok("task", "show", task).out, re.DOTALL)
     with running(cli, "work", good, "--mailbox", box):
         assert "draft 2 about tea" in cli.ok("task", "watch", task).out
     shown = cli.ok("task", "show", task).out
-    assert re.search(r"unread signals:? +refunded", shown)
+    assert re.search(r"unread signals\trefunded", shown)
     assert "\nattempt 2" not in shown
