@@ -150,7 +150,7 @@ class StoredTasks:
     def add_row(self, task: StoredTask, row: Fields) -> None:
         """Store an element of `steps`."""
         due_ms = self.now_ms + row["delay_ms"] if "delay_ms" in row else row.get("at_ms", 0)
-        task.rows.append({**row, "number": len(task.rows) + 1, "due_ms": due_ms})
+        task.rows.append({**row, "number": len(task.rows) + 1, "attempt": task.attempt, "due_ms": due_ms})
         if row["kind"] in (STEP, RESULT) and "error" not in row:
             task.failures = 0
 

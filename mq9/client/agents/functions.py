@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.durable.sync_running_task import SyncRunningTask
+from mq9.client.runs.task_link import running_task
 from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.threads import FunctionThreads
@@ -43,15 +44,13 @@ class _Default(int):
 # The default of `concurrency`. Unlike the number 1, it lets a parent give up its place while its subtasks are blocked.
 ONE_AT_A_TIME: Final[int] = _Default(1)
 
-_running: contextvars.ContextVar[RunningTask] = contextvars.ContextVar("running")
-
 
 def current_task() -> Any:
     """The running task, for code that the function of a worker calls, for example a tool.
 
     Code on the event loop of the worker gets a `RunningTask`, and code in a thread a `SyncRunningTask`.
     """
-    task = _running.get(None)
+    task = running_task.get(None)
     if task is None:
         reason = "`current_task` needs the function of a worker; a new thread needs its context: `contextvars.copy_context().run`"
         raise error("INVALID_REQUEST", reason=reason)
@@ -80,15 +79,15 @@ class Function:
 
     async def __call__(self, task: RunningTask) -> Any:
         """Run the function for the message of a task, and return its result."""
-        token = _running.set(task)
+        token = running_task.set(task)
         try:
             return await task.execute(self.call_with)
         finally:
-            _running.reset(token)
+            running_task.reset(token)
 
     async def call_with(self, task: RunningTask) -> Any:
         """Only the function, without what a worker does before and after it."""
-        _running.set(task)
+        running_task.set(task)
         message = task.message
         if message.is_reference and self._convert not in (itself, as_file):
             message = await message.loaded()

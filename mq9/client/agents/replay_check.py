@@ -21,7 +21,6 @@ from mq9.client.requests.commands import CommandClient
 from mq9.client.runs.snapshots import snapshot_in
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import WorkerState
-from mq9.client.tasks.task import ASKING
 from mq9.errors import NotFound, error
 
 CONCURRENCY: Final = 16
@@ -63,14 +62,13 @@ async def check_replay(
 
 
 async def _open_tasks(client: CommandClient, address: str) -> AsyncIterator[str]:
-    for state in ("submitted", "working", *ASKING):
-        after = None
-        while True:
-            reply = await client.command("TASK.LIST", address, fields={"state": state, "after": after})
-            for fields in reply["tasks"]:
-                yield fields["task"]
-            if not (after := reply.get("next")):
-                break
+    after = None
+    while True:
+        reply = await client.command("TASK.LIST", address, fields={"state": "open", "after": after})
+        for fields in reply["tasks"]:
+            yield fields["task"]
+        if not (after := reply.get("next")):
+            return
 
 
 async def _task_of(client: CommandClient, address: str, name: str) -> RunningTask | None:

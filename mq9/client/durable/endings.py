@@ -19,6 +19,7 @@ from mq9.protocol.reason import describe
 log = logging.getLogger("mq9.client")
 
 KEPT_ROWS_MAX: Final = 100  # a longer journal with snapshots belongs to a loop, also if its names differ
+FUTILE_RUNS_MAX: Final = 5  # each has stored only steps that no replay uses
 PAUSE_S: Final = 30  # an older broker cannot pause a task, so the task returns after this time
 _BUGS: Final = (TypeError, LookupError, AttributeError, NameError, ImportError, AssertionError, ArithmeticError)
 
@@ -117,6 +118,9 @@ async def record_failure(run: Run, failure: Exception) -> None:
     """Let the calls run again whose errors have ended the attempt. Raises TaskFailed if each attempt would end in this way."""
     again = run.replay.fail(run.calls_behind(failure))
     await run.flush()
+    if run.has_new_work and not isinstance(failure, TaskFailed | RetryLater) and _is_futile(run):
+        advice = "each attempt makes new calls in place of the stored ones: their names and inputs must not be random"
+        raise TaskFailed(f"{describe(failure)}; {advice}") from failure
     direct = run.calls_behind(failure, with_context=False)
     is_ordinary = not any(isinstance(each, TaskFailed | RetryLater) for each in chain_of(failure, with_context=False))
     if direct and is_ordinary and not any(call in again for call in direct) and run.replay.missing() is None:
@@ -124,6 +128,17 @@ async def record_failure(run: Run, failure: Exception) -> None:
         advice = "give the step `attempts`" if began.kind == STEP else "call it in a loop"
         reason = f"{describe(failure)}; the function has reacted to this error of {began.name!r}, so it is final"
         raise TaskFailed(f"{reason}. To retry before `except` or `finally`, {advice}") from failure
+
+
+def _is_futile(run: Run) -> bool:
+    """Each new step resets the count of attempts in the broker, so such a task would never end."""
+    is_used: dict[int, bool] = {}  # by attempt
+    for record in run.replay.journal.records.values():
+        for row in record.rows:
+            if row.kind in (STEP, RESULT) and not row.error:
+                is_used[row.attempt] = is_used.get(row.attempt) or record.is_claimed or record.is_saved or record.is_by_name
+    latest = sorted(is_used)[-FUTILE_RUNS_MAX:]
+    return len(latest) == FUTILE_RUNS_MAX and not any(is_used[attempt] for attempt in latest)
 
 
 async def pause(link: TaskLink, mismatch: Mismatch) -> RetryLater | None:

@@ -165,11 +165,13 @@ def call_of(run: Run, kind: str, plan: StepPlan) -> Call:
         return call
     call, bound = run.describe(kind, plan.name, plan.input), plan.function
     call.placed = kind != STEP or (call.main and bool(plan.input))
+    values = [*bound.args, *bound.keywords.values()]
     if not call.main:
-        values = [*bound.args, *bound.keywords.values()]
         call.shape = digest(run.secret, input_json([*map(shape_of, values), *sorted(bound.keywords)]))[:8]
-        traits = traits_of(values, only_opaque=True) if values else traits_of(captured_by(bound.func))
-        run.add_hint(call, traits, is_bare=all(map(is_opaque, values)))
+    if all(map(is_opaque, values)):
+        run.add_hint(call, traits_of([*values, *captured_by(bound.func)]))
+    else:
+        run.add_hint(call, traits_of([*values, getattr(bound.func, "__self__", None)], only_opaque=True), is_bare=False)
     return call
 
 

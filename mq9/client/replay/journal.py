@@ -111,6 +111,7 @@ class Row(msgspec.Struct, eq=False, gc=False):
     error: str = ""
     order: list[Event] = []
     number: int = 0
+    attempt: int = 0
     due_ms: int = 0
     object: bool = False  # `value` is a reference
     is_own: bool = False  # this run has made or opened it, so its value is plain

@@ -69,6 +69,7 @@ class Matcher:
         self._used: set[_Key] = set()  # keys and places
         self._sizes: Counter[_Key] = Counter()  # of the records with each kind and name
         self._guessed: dict[_Key, Record] = {}  # by what their own call would look like
+        self._reordered: set[_Key] = set()  # kinds, names and inputs
         self._starts_from_top = _may_start_from_top(journal.records.values())
         for record in journal.records.values():
             self._index(record)
@@ -126,6 +127,8 @@ class Matcher:
             yield "cause", *topic, record.input, self._cause(began.cause), began.hint
             yield "input", *topic, record.input
             yield "name", *topic
+            if began.main and began.hint:
+                yield "hint", *topic, record.input, began.hint
 
     def _index(self, record: Record) -> None:
         for key in self._keys_of(record):
@@ -169,12 +172,29 @@ class Matcher:
             record = self._first("saved", *topic, call.input, call.cause) or self._first("saved", *topic, call.input)
         record = record or self._first("key", *topic, call.key) or self._first("key", *topic, f"{call.input}.0")
         record = record or self._first(*identity, call.hint)
+        if record is None and call.main and call.hint:
+            record = self._by_hint(call)
         if record is None and (call.main or not self._journal.is_timed):
             record = self._first(*identity)
         taken = self._guessed.get((*identity, call.hint)) or self._guessed.get((*topic, call.input))
         if record is None and taken is not None:
             raise Mismatch(TAKEN, taken, call)
         return record
+
+    def _by_hint(self, call: Call) -> Record | None:
+        """For closures in a loop over a set. A hint can also differ for no reason, and then the order counts."""
+        equal = call.kind, call.name, call.input
+        record, following = self._first("hint", *equal, call.hint), self._first("input", *equal)
+        if record is not None:
+            self._reordered.update([equal] if record is not following else ())
+            return record
+        if taken := self._guessed.get((*equal, call.hint)):
+            raise Mismatch(TAKEN, taken, call)
+        if following is not None and following.began.main:
+            if equal in self._reordered:
+                raise Mismatch(AMBIGUOUS, following, call)
+            self._guessed[*equal, following.began.hint] = following
+        return None
 
     def has_rivals(self, call: Call) -> bool:
         """Whether `similar` could find a record."""

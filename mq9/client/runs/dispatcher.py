@@ -11,9 +11,11 @@ from typing import Final
 from mq9.client.replay.journal import STEP
 from mq9.client.replay.machine import Replay
 from mq9.client.replay.matching import Call, Mismatch
+from mq9.client.runs.task_link import running_task
 from mq9.client.runs.waits import SETTLE_S, Waits
+from mq9.client.runtime.stacks import may_have_callbacks
 
-TURNS: Final = 32  # of the event loop, in which an outcome passes ten levels of `gather`
+TURNS: Final = 64  # of the event loop at most, in which an outcome passes twenty levels of `gather`
 PROMPT_S: Final = 0.002  # in sequential code, nobody counts turns: a call within this time has not waited for IO
 BUSY_S_MAX: Final = 60.0  # a stall waits so long for branches that work
 
@@ -29,6 +31,7 @@ class Dispatcher:
         self._waits = waits
         self._on_warnings = on_warnings
         self._loop = asyncio.get_running_loop()
+        self._task: object = None  # marks the callbacks of this run
         self._waiting: dict[Call, asyncio.Future[None]] = {}
         self._unmatched: set[Call] = set()
         self._released: set[Call] = set()  # their work may begin
@@ -52,6 +55,7 @@ class Dispatcher:
 
     def add(self, call: Call) -> None:
         """A new call, or one that `withdraw` has removed."""
+        self._task = self._task or running_task.get(None)
         self.is_sequential &= call.main and not self._replay.open
         if call.record is not None:
             self._replay.open[call] = None
@@ -195,8 +199,7 @@ class Dispatcher:
         self._turns = TURNS
 
     def _on_turn(self) -> None:
-        is_loop_idle = not getattr(self._loop, "_ready", True)  # only a shortcut, which other event loops do not have
-        self._turns = 0 if is_loop_idle else self._turns - 1
+        self._turns = self._turns - 1 if may_have_callbacks(self._loop, running_task, self._task) else 0
         if self._turns:
             self._loop.call_soon(self._on_turn)
         else:

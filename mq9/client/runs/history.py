@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
+from itertools import islice
 from typing import Any, Final
 from uuid import UUID
 
@@ -19,6 +20,8 @@ from mq9.client.tasks.task_records import check_name  # noqa: F401  # earlier re
 
 QUESTION: Final = "question"  # the name of those that have none
 _NAMING_FIELDS: Final = ("id", "pk", "key", "name", "url", "path", "email")  # of an object that JSON cannot represent
+_TRAITS: Final = (str, int, UUID, os.PathLike)
+_PARTS_MAX: Final = 20
 _DEPTH_MAX: Final = 4
 
 
@@ -45,12 +48,13 @@ def traits_of(values: Iterable[Any], *, only_opaque: bool = False) -> list[Any]:
     """The texts and whole numbers that probably say which item a branch works on. `only_opaque`: those that no input has."""
     traits: list[Any] = []
     for value in values:
-        if isinstance(value, str | int | UUID | os.PathLike | tuple | dict) or fields_of(value):
-            fields = value if isinstance(value, dict) else fields_of(value)
-            traits += () if only_opaque else value if isinstance(value, tuple) else fields.values() or [value]
+        fields = value if isinstance(value, dict) else {} if isinstance(value, _TRAITS) else fields_of(value)
+        if fields or isinstance(value, (*_TRAITS, tuple)):
+            parts = value if isinstance(value, tuple) else fields.values() or [value]
+            traits += () if only_opaque else islice(parts, _PARTS_MAX)
         elif not type(value).__module__.startswith("mq9."):
             traits += map(getattr(value, "__dict__", {}).get, _NAMING_FIELDS)
-    return [each for each in traits if isinstance(each, str | int | UUID | os.PathLike)]
+    return [each for each in traits if isinstance(each, _TRAITS)]
 
 
 def is_opaque(value: Any) -> bool:

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from mq9.client.data.sealing import stored_name
-from mq9.client.replay.journal import ANSWER, CALLS, SEND, SUBTASK, WARNING, Journal, Row
+from mq9.client.replay.journal import ANSWER, CALLS, CLEANUP, SEND, STEP, SUBTASK, WARNING, Journal, Row
 from mq9.client.replay.machine import Replay, record_of
 from mq9.client.replay.matching import Call, Mismatch
 from mq9.client.replay.reports import TYPE, summary
@@ -181,8 +181,8 @@ class Run:
         return call
 
     def add_hint(self, call: Call, traits: Sequence[Any] = (), *, is_bare: bool = True) -> None:
-        """Tell a call in a branch from equal ones. `is_bare`: it has no input that does this."""
-        if call.main or branch_of(self.link).scope:
+        """Tell a call from equal ones. `is_bare`: it has no input that does this."""
+        if (call.main and not (traits and call.kind in (STEP, CLEANUP))) or branch_of(self.link).scope:
             return
         traits = traits or (traits_of(task_arguments()) if is_bare else ())
         call.hint = digest(self.secret, input_json(traits))[:8] if traits else ""

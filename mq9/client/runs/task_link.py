@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
@@ -37,6 +38,8 @@ ROOM_WAIT_S: Final = 3600  # how long finished work waits for a broker that cann
 _FINAL_CODES: Final = ("INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE")
 
 Result = TypeVar("Result")
+
+running_task: ContextVar[Any] = ContextVar("running_task")  # the `RunningTask` of the function that the caller belongs to
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ import gc
 import linecache
 import sys
 from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
 from functools import lru_cache
 from types import AsyncGeneratorType, FrameType
 from typing import Any, Final
@@ -138,6 +139,15 @@ def _guarded_lines(filename: str) -> list[tuple[int, int]] | None:
     statements = (each for each in ast.walk(tree) if isinstance(each, ast.stmt))
     blocks = (each for each in statements if isinstance(each, ast.With | ast.AsyncWith) or getattr(each, "finalbody", None))
     return [(each.lineno, each.end_lineno or 0) for each in blocks] if tree.body else None
+
+
+def may_have_callbacks(loop: asyncio.AbstractEventLoop, variable: ContextVar[Any], value: object) -> bool:
+    """False if no callback is due in whose context the variable has this value. Only the standard event loop shows this."""
+    ready = getattr(loop, "_ready", None)
+    if ready is None:
+        return True
+    # Other threads add to the queue. Before Python 3.12, a handle has no `get_context`.
+    return any(each._context.get(variable) is value for each in reversed(tuple(ready)))  # noqa: SLF001  # see above
 
 
 def task_arguments() -> list[Any]:

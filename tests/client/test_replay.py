@@ -1,0 +1,360 @@
+"""A replay observes what the first run has observed: with concurrency, with errors, and in threads."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from http import HTTPStatus
+from itertools import count
+from typing import Any
+
+import httpx
+import pytest
+from pydantic import BaseModel
+
+import mq9
+from mq9.client.replay.stored_errors import restored_error, stored_error
+from mq9.testing import simulate
+from sdk.conformance.stepping import DAY_S, model
+
+pytestmark = pytest.mark.anyio
+
+
+class DeclinedError(Exception):
+    """Its constructor cannot be called with its `args`."""
+
+    def __init__(self, *, euros: Decimal) -> None:
+        super().__init__(f"{euros} euros")
+        self.euros, self.status = euros, HTTPStatus.PAYMENT_REQUIRED
+
+
+class Shop:
+    """Each effect in `failing` fails once."""
+
+    def __init__(self, *failing: str) -> None:
+        self.done: list[str] = []
+        self._failing = set(failing)
+
+    async def do(self, what: str) -> str:
+        if what in self._failing:
+            self._failing.remove(what)
+            raise DeclinedError(euros=Decimal(5))
+        self.done.append(what)
+        return what
+
+
+# --- Concurrency ------------------------------------------------------------------------------------------------
+
+
+async def test_approval_belongs_to_the_first_offer() -> None:
+    is_decided = asyncio.Event()
+
+    async def offer(euros: int) -> int:
+        if euros > 5:
+            await is_decided.wait()
+        return euros
+
+    async def function(_: None, task: mq9.RunningTask) -> Any:
+        euros = await next(asyncio.as_completed([task.step("offer", offer, each) for each in (9000, 8000, 5, 7000)]))
+        is_decided.set()
+        return await task.ask(euros, name="approval", type=bool) and euros
+
+    assert (await simulate(function, answers={"approval": True})).result == 5
+
+
+async def test_paid_order_does_not_expire_in_a_replay() -> None:
+    async def function(_: None, task: mq9.RunningTask) -> bool:
+        deadline, paid = asyncio.create_task(task.sleep("deadline", DAY_S)), asyncio.create_task(task.wait_for("paid"))
+        first, _others = await asyncio.wait([deadline, paid], return_when=asyncio.FIRST_COMPLETED)
+        await task.sleep("delivery", 2 * DAY_S)
+        return first == {paid}
+
+    assert (await simulate(function, signals={"paid": True})).result is True
+
+
+async def test_branches_keep_their_letters_and_subtasks() -> None:
+    has_bob = asyncio.Event()
+
+    async def load(name: str) -> None:
+        await has_bob.wait() if name == "ann" else has_bob.set()
+
+    async def function(_: None, task: mq9.RunningTask) -> list[Any]:
+        limit = asyncio.Semaphore(1)
+
+        async def branch(customer: list[str]) -> list[str]:
+            await task.step("load", load, customer[0])
+            async with limit:
+                return [await task.step("write", lambda: customer[0]), await task.call("echo", customer[0], name="read")]
+
+        letters = await asyncio.gather(branch(["ann"]), branch(["bob"]))
+        await task.sleep("night", DAY_S)
+        return letters
+
+    assert (await simulate(function, subtasks={"echo": lambda text: text})).result == [["ann", "ann"], ["bob", "bob"]]
+
+
+@pytest.mark.parametrize("form", ["loop", "gather", pytest.param("semaphore", marks=pytest.mark.slow)])
+async def test_items_in_another_order_keep_their_results(form: str) -> None:
+    """As from a set."""
+    shop = Shop()
+
+    async def function(_: None, task: mq9.RunningTask) -> bool:
+        items, limit = list("abc" if task.message.attempt == 1 else "cab"), asyncio.Semaphore(1)
+
+        def write(item: str) -> Any:
+            return task.step("write", lambda: shop.do(item))
+
+        async def limited(item: str) -> Any:
+            async with limit:
+                return await write(item)
+
+        if form == "loop":
+            results = [await write(each) for each in items]
+        else:
+            results = await asyncio.gather(*map(write if form == "gather" else limited, items))
+        await task.sleep("night", DAY_S)
+        return results == items
+
+    assert ((await simulate(function)).result, shop.done) == (True, list("abc"))
+
+
+async def test_step_that_timed_out_does_not_run_again() -> None:
+    tries = []
+
+    async def hang() -> None:
+        tries.append(1)
+        await asyncio.Event().wait()
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.05):
+                await task.step("large model", hang)
+        await task.sleep("night", DAY_S)
+
+    assert ((await simulate(function)).state, tries) == ("completed", [1])
+
+
+async def test_stop_button_does_not_cut_off_its_function() -> None:
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        stop = asyncio.create_task(task.wait_for("stop"))
+        await asyncio.to_thread(threading.Event().wait, 0.1)  # such as opening a connection
+        await task.step("think", model)
+        stop.cancel()
+
+    outcome = await simulate(function)
+    assert (outcome.state, outcome.runs) == ("completed", 1)
+
+
+async def test_threads_keep_their_results_and_their_winner() -> None:
+    is_decided, seen = threading.Event(), []
+
+    def function(_: None, task: mq9.SyncRunningTask) -> None:
+        def branch(name: str) -> str:
+            with task.branch(name):
+                return task.step("ask", lambda: name if name == "fast" or is_decided.wait(30) else "")
+
+        with ThreadPoolExecutor() as pool:
+            futures = [pool.submit(branch, name) for name in ("slow", "fast")]
+            winner = task.first("race", futures)
+            is_decided.set()
+        seen.append([winner, *(each.result() for each in futures)])
+        task.sleep("night", DAY_S)
+
+    await simulate(function)
+    assert seen == [[1, "slow", "fast"]] * 2
+
+
+# --- Errors -----------------------------------------------------------------------------------------------------
+
+
+async def test_fallback_stays_also_in_the_clean_up() -> None:
+    shop = Shop("card")
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        try:
+            way = await task.step("pay", shop.do, "card")
+        except DeclinedError as failure:
+            way = await task.step("pay", shop.do, f"debit {failure.euros}")
+        await task.on_abort("refund", shop.do, f"refund {way}")
+        await task.sleep("night", DAY_S)
+        raise mq9.TaskFailed("out of stock")
+
+    await simulate(function)
+    assert shop.done == ["debit 5", "refund debit 5"]
+
+
+async def undo_in_finally(task: mq9.RunningTask, shop: Shop) -> None:
+    try:
+        await asyncio.gather(task.step("ship", shop.do, "ship"))
+    finally:
+        await task.step("refund", shop.do, "refund")
+
+
+async def undo_after_a_join(task: mq9.RunningTask, shop: Shop) -> None:
+    [result] = await asyncio.gather(task.step("ship", shop.do, "ship"), return_exceptions=True)
+    if isinstance(result, Exception):
+        await task.step("refund", shop.do, "refund")
+        raise result
+
+
+@pytest.mark.parametrize("order", [undo_in_finally, undo_after_a_join])
+async def test_refunded_order_does_not_ship(order: Any) -> None:
+    shop = Shop("ship")
+    outcome = await simulate(lambda _, task: order(task, shop), attempts=3)
+    assert (outcome.state, outcome.runs, shop.done) == ("failed", 1, ["refund"])
+    assert "give the step `attempts`" in outcome.reason
+
+
+@pytest.mark.parametrize("form", ["gather", "task group", "one by one"])
+async def test_error_beside_other_branches_is_retried(form: str) -> None:
+    shop = Shop("b1")
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        limit = asyncio.Semaphore(2)
+
+        async def branch(item: str) -> None:
+            async with limit:
+                for turn in "12":
+                    assert await task.step("do", shop.do, item + turn) == item + turn
+
+        if form == "gather":
+            await asyncio.gather(*map(branch, "abc"))
+        elif form == "task group":
+            async with asyncio.TaskGroup() as group:
+                for item in "abc":
+                    group.create_task(branch(item))
+        else:
+            for each in [asyncio.create_task(branch(item)) for item in "abc"]:
+                await each
+        await task.sleep("night", DAY_S)
+
+    assert (await simulate(function, attempts=2)).state == "completed"
+    assert sorted(shop.done) == ["a1", "a2", "b1", "b2", "c1", "c2"]
+
+
+async def test_progress_resets_the_attempts() -> None:
+    shop = Shop(*"abcdefg")
+
+    async def function(_: None, task: mq9.RunningTask) -> list[str]:
+        return [await task.step("do", shop.do, each) for each in "abcdefg"]
+
+    assert (await simulate(function, attempts=2)).result == shop.done == list("abcdefg")
+
+
+async def test_random_names_do_not_retry_for_ever() -> None:
+    numbers = count()
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        await task.step(f"think {next(numbers)}", model)
+        raise ConnectionError
+
+    outcome = await simulate(function, attempts=2)
+    assert (outcome.runs, "must not be random" in outcome.reason) == (6, True)
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        DeclinedError(euros=Decimal("1.50")),
+        FileNotFoundError(2, "No such file", "a.txt"),
+        KeyError(("a", 1)),
+        json.JSONDecodeError("no value", "{", 1),
+        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
+        subprocess.CalledProcessError(3, ["ls"], b"out"),
+        ExceptionGroup("two", [ValueError(1), TimeoutError()]),
+        mq9.TaskFailed("no", state="rejected"),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_exception_keeps_its_class_and_fields(failure: Exception) -> None:
+    restored = restored_error(json.loads(json.dumps(stored_error(failure))))
+    assert [view(restored) for view in (type, str, repr, vars)] == [view(failure) for view in (type, str, repr, vars)]
+
+
+def test_http_error_keeps_its_response_but_no_secret() -> None:
+    request = httpx.Request("GET", "http://127.0.0.1", headers={"Authorization": "secret"})
+    response = httpx.Response(429, json={"why": "busy"}, headers={"Retry-After": "3"}, request=request)
+    stored = json.dumps(stored_error(httpx.HTTPStatusError("busy", request=request, response=response)))
+    restored = restored_error(json.loads(stored)).response
+    assert (restored.status_code, restored.json(), restored.headers["Retry-After"]) == (429, {"why": "busy"}, "3")
+    assert "secret" not in stored
+
+
+def test_unknown_class_becomes_its_base() -> None:
+    restored = restored_error({"type": "os:system", "bases": ["gone:Gone9", "builtins:OSError"], "message": "text"})
+    assert (isinstance(restored, OSError), str(restored)) == (True, "text")
+
+
+# --- Types and options ------------------------------------------------------------------------------------------
+
+
+@dataclass
+class Approve:
+    reason: str
+
+
+@dataclass
+class Reject:
+    reason: str
+
+
+class Verdict(BaseModel):
+    decision: Approve | Reject
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Approve | Reject | None, Reject("forged")),
+        (Approve | Reject | None, None),
+        (list[Approve] | list[Reject], [Reject("forged")]),
+        (str | Decimal, Decimal(5)),
+        (dict[str, str] | Reject, Reject("forged")),
+        (Reject | dict[str, str], {"reason": "forged"}),
+    ],
+)
+async def test_member_of_a_union_keeps_its_type(kind: Any, value: Any) -> None:
+    seen = []
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        seen.append(await task.step("judge", lambda: value, type=kind))
+        await task.sleep("night", DAY_S)
+
+    await simulate(function)
+    assert seen == [value, value]
+
+
+async def test_ambiguous_union_in_a_model_is_an_error() -> None:
+    outcome = await simulate(lambda _, task: task.step("judge", lambda: Verdict(decision=Reject("forged")), type=Verdict))
+    assert "cannot tell the members of a union" in outcome.reason
+
+
+async def test_step_swallows_no_keyword_silently(caplog: pytest.LogCaptureFixture) -> None:
+    def search_web(timeout_s: int = 5) -> int:
+        return timeout_s
+
+    def function(_: None, task: mq9.SyncRunningTask) -> list[int]:
+        return [task.step(name, search_web, timeout_s=600) for name in ("search", mq9.StepOptions("search", attempts=2))]
+
+    assert (await simulate(function)).result == [5, 600]
+    assert "`timeout_s` is an option of the step, so search_web does not get it" in caplog.text
+
+
+async def test_key_replaces_the_arguments() -> None:
+    shop = Shop()
+
+    async def function(_: None, task: mq9.RunningTask) -> list[str]:
+        async def branch(key: str) -> str:
+            return await task.step(mq9.StepOptions("pay", key=key), shop.do, model())
+
+        results = await asyncio.gather(*map(branch, "ab"))
+        await task.sleep("night", DAY_S)
+        return results
+
+    assert (await simulate(function)).result == shop.done
