@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
@@ -275,3 +276,20 @@ def test_overview_names_agents_that_block_each_other(chromium: Browser, tmp_path
         chromium.open(f"http://127.0.0.1:{server.server.monitor_port}/console/")
         _see(chromium, " and mailbox ", " block each other", "Start more workers")
         chromium.open("about:blank")
+
+
+def test_paused_task_shows_both_calls_and_resumes(tab: Browser, boss: RawClient, server: ServerProcess) -> None:
+    task = _submit(boss)
+    _update(boss, _take(boss), "", pause={"reason": "another call", "expected": "step 'charge'", "actual": MARKUP})
+    _see(tab, "Roll the workers back")
+    with urlopen(f"{server.monitor_url}/metrics", timeout=30) as metrics:
+        assert b"\nmq9_tasks_paused 1.0" in metrics.read()
+    tab.run(f"location.hash = '#/task/{BOX}/{task}'")
+    _see(tab, "Why it is paused", "step 'charge'", MARKUP)
+    tab.run(f"{_click('Resume')}; {_confirm()}")
+    _update(boss, _take(boss), "input-required", event="Pay?", question_key="k", wait={"until_ms": 1})
+    message = _take(boss)
+    _see(tab, "Resumed")
+    tab.wait_for(_click("No"))
+    _update(boss, message, "input-required", event="Pay?", question_key="k")
+    assert _take(boss)["payload"] == "false"

@@ -72,6 +72,13 @@ tests:
         exp_samples: [{ labels: '{alertname="Mq9TasksWaitForAnswers"}', value: 1 }]
   - interval: 1m
     input_series:
+      - { series: 'mq9_tasks_paused{instance="b1"}', values: "0x3 2x9" }
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing", alertname="Mq9TasksPaused"})'
+        eval_time: 6m
+        exp_samples: [{ labels: '{alertname="Mq9TasksPaused"}', value: 1 }]
+  - interval: 1m
+    input_series:
       - { series: 'mq9_peer_connected{instance="b1", peer="away"}', values: "1x3 0x20" }
       - { series: 'mq9_peer_connected{instance="b1", peer="slow"}', values: "1x23" }
       - { series: 'mq9_peer_oldest_seconds{instance="b1", peer="away"}', values: "0x3 1000x20" }
