@@ -10,6 +10,7 @@ import logging
 import sys
 import threading
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
 from itertools import count
@@ -266,6 +267,12 @@ class Runs:
             emit(event="stopped", on=actor)
             raise
 
+    async def act_as_branch(self, names: list[str]) -> Any:
+        """They are in a list, because the client would tell branches apart by the actor, which differs in each run."""
+        actor, *scope = names
+        with mq9.current_task().branch(*scope) if scope else nullcontext():
+            return await self.act(actor)
+
     async def call(self, request: dict[str, Any], actor: str) -> None:
         task, name, arguments, options = mq9.current_task(), request["id"], request["args"], request["options"]
         if request["call"] == "block":
@@ -273,14 +280,14 @@ class Runs:
             emit(id=name, ok=None)
         elif request["call"] == "branch":
             objects[name] = asyncio.Queue()
-            self.branches.add(branch := asyncio.create_task(self.act(name)))
+            self.branches.add(branch := asyncio.create_task(self.act_as_branch([name, *arguments])))
             branch.add_done_callback(self.branches.remove)
             emit(id=name, ok={"$record": {}})
         elif request["call"] in ("step", "on_abort"):
-            event, on = ("try", actor) if request["call"] == "step" else ("cleanup", self.worker)
+            event = ["try", actor] if request["call"] == "step" else ["cleanup", self.worker]  # see `act_as_branch`
 
             async def try_once(*_: Any) -> Any:
-                return await self.act(self.announce(event, on, {"name": arguments[0], "key": task.step_key}))
+                return await self.act(self.announce(event[0], event[1], {"name": arguments[0], "key": task.step_key}))
 
             if "type" in options:
                 options["type"] = int
@@ -311,7 +318,7 @@ class ReplayCheck:
         self._checking = asyncio.ensure_future(client.check_replay(address, runs))
 
     async def wait(self) -> list[dict[str, str]]:
-        return [{"task": each.task, "problem": str(each)} for each in await self._checking if each.pauses]
+        return [{"task": each.task, "problem": each.problem} for each in await self._checking if each.problem]
 
 
 def outcome(request: dict[str, Any], last: BaseException) -> Any:
@@ -321,6 +328,23 @@ def outcome(request: dict[str, Any], last: BaseException) -> Any:
     is_grouped = request["options"].pop("grouped", False)
     failure = last if request["call"] == "rethrow" else failure_of(*request["args"], **request["options"])
     raise BaseExceptionGroup("branches", [failure]) if is_grouped else failure
+
+
+def start_runs(request: dict[str, Any], target: Any) -> Any:
+    """A worker, or a replay check."""
+    runs = Runs(request["id"], reads_snapshot=request["options"].pop("reads_snapshot", True))
+    if request["call"] == "replay_check":
+        return ReplayCheck(target, request["args"][0], runs)
+    worker = target.work(*request["args"], runs, **request["options"])
+    worker.start()
+    return worker
+
+
+async def bulk_with_progress(client: mq9.Client, arguments: list[Any], options: dict[str, Any]) -> Any:
+    progress: list[int] = []
+    value = to_json(await client.task_bulk(*arguments, on_progress=lambda each: progress.append(each.done), **options))
+    value["$record"]["progress"] = progress
+    return value
 
 
 async def answer(request: dict[str, Any], target: Any) -> None:
@@ -337,16 +361,10 @@ async def answer(request: dict[str, Any], target: Any) -> None:
         await target.save(*arguments)
     elif call == "file":
         value = target.message.file
-    elif call == "work":
-        runs = Runs(name, reads_snapshot=options.pop("reads_snapshot", True))
-        value = target.work(*arguments, runs, **options)
-        value.start()
-    elif call == "replay_check":
-        value = ReplayCheck(target, arguments[0], Runs(name, reads_snapshot=True))
+    elif call in ("work", "replay_check"):
+        value = start_runs(request, target)
     elif call == "task_bulk" and options.pop("on_progress", False):
-        progress: list[int] = []
-        value = to_json(await target.task_bulk(*arguments, on_progress=lambda each: progress.append(each.done), **options))
-        value["$record"]["progress"] = progress
+        value = await bulk_with_progress(target, arguments, options)
     elif call == "agent":
         value = await target.agent(*arguments, **options).__aenter__()
     elif call == "close" and isinstance(target, Agent):

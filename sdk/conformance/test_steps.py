@@ -45,6 +45,8 @@ async def test_later_runs_get_the_results(client: Any) -> None:
     assert await task.result() == "sent"
     assert (await task.steps())[0].result is None  # it belongs to the owner of the mailbox
     steps = await (await client.task(f"{box}/{task.id.rpartition('/')[2]}")).steps()
+    assert any(each.kind == "warning" for each in steps)
+    steps = [each for each in steps if each.kind != "warning"]
     names = [*["think"] * 5, "dropped", "send", "added", "send"]
     assert [(each.name, each.kind) for each in steps] == list(zip(names, [*["step"] * 6, "failure", "step", "step"], strict=True))
     assert (steps[0].result, steps[0].attempt, steps[-1].attempt) == (results[0], 1, 2)
@@ -53,13 +55,14 @@ async def test_later_runs_get_the_results(client: Any) -> None:
 
 
 async def test_branches_change_their_order(client: Any) -> None:
-    """S17: equal names belong to their input, and equal calls to their order, whichever ends first."""
-    box, texts = await new_box(client), {name: model() for name in ("b", "first", "second")}
+    """S17: equal names belong to their input, and equal calls to their branch, whichever comes first."""
+    box, texts = await new_box(client), {name: model() for name in ("a", "b", "first", "second")}
     await client.submit(box, "go")
     worker = await client.work(box)
     run = await worker.event("run")
-    one, two = await run.branch(), await run.branch()
+    one, two = await run.branch("one"), await run.branch("two")
     await run_step(two, "read", texts["b"], input="b")
+    await run_step(one, "read", texts["a"], input="a")
     (first_call, first), (second_call, second) = await begin_step(one, "draft"), await begin_step(two, "draft")
     assert first.key != second.key
     await second.finish(texts["second"])
@@ -69,10 +72,9 @@ async def test_branches_change_their_order(client: Any) -> None:
     await run.fail("crash")
 
     run = await worker.event("run")
-    one, two = await run.branch(), await run.branch()
-    assert await run_step(one, "read", "new", input="a") == "new"
-    assert await two.step("read", input="b") == texts["b"]
-    assert [await one.step("draft"), await two.step("draft")] == [texts["first"], texts["second"]]
+    one, two = await run.branch("one"), await run.branch("two")
+    assert await asyncio.gather(one.step("read", input="a"), two.step("read", input="b")) == [texts["a"], texts["b"]]
+    assert await asyncio.gather(two.step("draft"), one.step("draft")) == [texts["second"], texts["first"]]
 
 
 async def test_answer_waits_for_its_own_branch(client: Any) -> None:
@@ -356,7 +358,7 @@ async def test_sealed_task(clocked: MemoryServer, sdk: Driver) -> None:
     async with mq9.connect(clocked.url) as reader:
         name = run.task.rpartition("/")[2]
         stored = [await reader.command(each, box, name, fields={"values": True}) for each in ("TASK.STEPS", "TASK.SIGNALS")]
-    assert (len(stored[0]["steps"]), len(stored[1]["signals"])) == (6, 1)
+    assert (sum(each["kind"] != "calls" for each in stored[0]["steps"]), len(stored[1]["signals"])) == (6, 1)
     assert not any(text in json.dumps(stored) for text in ("secret", secret))
     await (await worker.event("run")).fail("a bug", state="failed")
     await until(task, state="failed")
