@@ -1,0 +1,328 @@
+"""mq9 as an engine of Pydantic AI's durable execution.
+
+The base class records the operations of capabilities and workspaces. For models and tools, it would demand registered ids, in
+order to find them in another process. A step runs in the process of its agent, so this class wraps the objects of the run.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from itertools import count
+from types import SimpleNamespace
+from typing import Any, Final
+
+from pydantic import ConfigDict, TypeAdapter
+from pydantic_ai import exceptions
+from pydantic_ai._enqueue import unit_bodies_run_here
+from pydantic_ai._event_registry import event_registry_version
+from pydantic_ai.agent import AbstractAgent
+from pydantic_ai.capabilities import AbstractCapability, CombinedCapability
+from pydantic_ai.durable_exec import (
+    JSON_CODEC,
+    BaseDurabilityCapability,
+    CallToolResult,
+    CapabilityOperationId,
+    DurabilityEngineSpec,
+    DurableOperationId,
+    JournalCallableOperationBackend,
+    RoleBasedOperationConfig,
+    conversation_id_from_run_id,
+    durable_unit_scope,
+)
+from pydantic_ai.durable_exec._capability_operation import collect_capability_operations
+from pydantic_ai.durable_exec._toolset import record_tool_call_result, run_args_validator
+from pydantic_ai.external_events import _IN_PROCESS_WAITER, ExternalEventError, ExternalEventWaiter
+from pydantic_ai.messages import ToolCallPart, ToolReturn
+from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.tools import RunContext
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, ToolsetTool, WrapperToolset
+from pydantic_ai.usage import RunUsage
+from pydantic_core import PydanticSerializationError
+
+from mq9 import TaskFailed
+from mq9.integrations.agent_output import AgentOutput
+from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, current_run
+from mq9.integrations.durable.context_log import ContextLog
+from mq9.integrations.pydantic_ai.models import StepModel, with_steps
+
+SUBTASK: Final = "mq9_subtask"  # in the metadata of a tool
+APPROVED: Final = "approved"  # the variant of the step of a tool after its approval
+_BASE64: Final = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+Outcome = dict[str, Any]
+Body = Callable[[RunContext[Any]], Awaitable[Any]]
+
+
+@dataclass
+class Execution:
+    """One call of a tool on its way through the hooks. A toolset gets only the validated arguments."""
+
+    call: ToolCall
+    is_blocked: bool = False  # by a hook, in an earlier run
+    has_arrived: bool = False
+    is_step: bool = True
+    outcome: Outcome | None = None  # of its step
+
+
+execution: Final[ContextVar[Execution]] = ContextVar("execution")
+agent_output: Final[ContextVar[AgentOutput | None]] = ContextVar("agent_output", default=None)
+
+
+def tool_call(part: ToolCallPart) -> ToolCall:
+    """The call as the model has written it."""
+    return ToolCall(part.tool_name, part.tool_call_id, part.args_as_json_str())
+
+
+def _run() -> AgentRun:
+    run = current_run()
+    assert run is not None, "only the runs of the adapter have this capability"
+    return run
+
+
+class Durability(BaseDurabilityCapability[Any]):
+    """`added` are the other capabilities that the run gets besides those of the agent."""
+
+    engine_spec = DurabilityEngineSpec(
+        engine_name="mq9",
+        durable_unit_noun="step",
+        durable_container_noun="task",
+        codec=JSON_CODEC,
+        serialization_failure=TaskFailed,
+        accepts_cancellation_token=True,
+        _suspends_by_ending_run=True,
+    )
+
+    def __init__(self, *added: Any) -> None:
+        super().__init__(name="agent")
+        self.declared: list[AbstractCapability[Any]] = []  # all capabilities, before `for_run` copies some
+        self._added = [each for each in added if isinstance(each, AbstractCapability)]
+
+    @property
+    def in_durable_context(self) -> bool:
+        return current_run() is not None
+
+    def get_durable_operation_backend(self) -> _Backend:
+        return _Backend(agent_name=self.name, config=RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None))
+
+    def get_default_run_id(self) -> str:
+        return conversation_id_from_run_id(_run().key_of(ToolCall("", "run", "")))
+
+    def get_default_conversation_id(self, run_id: str) -> str:
+        return conversation_id_from_run_id(run_id)
+
+    def external_event_waiter(self) -> ExternalEventWaiter:
+        return _Waiter()
+
+    # --- Nothing needs a registration -------------------------------------------------------------------------
+
+    def _bind_to_agent(self, agent: AbstractAgent[Any, Any]) -> None:
+        """See `get_wrapper_toolset`."""
+
+    def _bind_models(self, agent: AbstractAgent[Any, Any]) -> None:
+        """See `get_wrapper_model`."""
+
+    def _bind_capability_operations(self, agent: AbstractAgent[Any, Any]) -> None:
+        """Also those of the run. The framework finds an operation by the id of its capability, so each gets one."""
+        whole: Any = SimpleNamespace(root_capability=CombinedCapability([agent.root_capability, *self._added]))
+        self.declared = []
+        whole.root_capability.apply(self.declared.append)
+        for leaf in self.declared:
+            if leaf.id is None and collect_capability_operations(leaf):
+                ids = (f"{type(leaf).__name__}_{number}" for number in count(1))
+                leaf.id = next(each for each in ids if all(each != other.id for other in self.declared))
+        super()._bind_capability_operations(whole)
+
+    def _find_model_id(self, model: Model) -> str:
+        self.register_model(model_id := f"{model.model_id} {id(model)}", model)
+        return model_id
+
+    def _prepare_workspace(self, ctx: RunContext[Any], workspace: Any, *, explicit: bool) -> Any:
+        if explicit or self._bound_workspace_operation is None:
+            return workspace
+        return super()._prepare_workspace(ctx, workspace, explicit=explicit)
+
+    # --- Models -----------------------------------------------------------------------------------------------
+
+    def get_wrapper_model(self, model: Model) -> Model:
+        return with_steps(model, _run(), agent_output.get())
+
+    async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any) -> Any:
+        """Hooks can call this model themselves, for example to compact the history."""
+        request_context.model = StepModel(request_context.model, _run(), None)
+        return await handler(request_context)
+
+    async def before_model_request(self, ctx: RunContext[Any], request_context: ModelRequestContext) -> ModelRequestContext:
+        return request_context
+
+    async def prepare_model_request(self, ctx: RunContext[Any], request_context: ModelRequestContext) -> ModelRequestContext:
+        if isinstance(request_context.model, StepModel):
+            request_context.model = request_context.model.wrapped
+        return request_context
+
+    # --- Tools ------------------------------------------------------------------------------------------------
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        return StepToolset(toolset, self)
+
+    async def run_unit(self, ctx: RunContext[Any], owner: str | None, body: Body, step: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Run `body` in `step`. A replay also restores what it has queued, emitted, used and written."""
+        with unit_bodies_run_here() as run_here:
+            outcome = await _keeping_state(ctx, owner, partial(self._outcome_of, ctx, body), step)
+        if "usage" in outcome:
+            ctx.usage.incr(JSON_CODEC.load(RunUsage, outcome["usage"]))
+        if "kind" not in outcome or "deferred" in outcome:
+            return _result_of_release_6(outcome)
+        return await self._recorded_tool_result(recorded_in(outcome), ctx, run_here=run_here)
+
+    async def _outcome_of(self, ctx: RunContext[Any], body: Body) -> Outcome:
+        before = copy.deepcopy(ctx.usage)
+        with durable_unit_scope(), self._tool_run_context_scope(ctx) as own:
+            own.usage = copy.deepcopy(before)  # parallel tools must not count each other's subagents
+            outcome = outcome_of(await record_tool_call_result(body(own)))
+        return outcome if own.usage == before else outcome | {"usage": JSON_CODEC.dump(RunUsage, own.usage - before)}
+
+
+@lru_cache(maxsize=1)
+def _results(_version: int) -> TypeAdapter[Any]:
+    """An adapter knows only the classes of events that exist when it is built."""
+    return TypeAdapter(list[CallToolResult], config=_BASE64)
+
+
+def outcome_of(recorded: Any) -> Outcome:
+    """A `CallToolResult` as JSON. Raises TaskFailed, because another attempt would only repeat the tool."""
+    try:
+        return dict(json.loads(_results(event_registry_version()).dump_json([recorded], by_alias=True))[0])
+    except PydanticSerializationError as failure:
+        raise TaskFailed(f"the result of a tool cannot be stored: {failure}") from None
+
+
+def recorded_in(outcome: Outcome) -> Any:
+    """The inverse of `outcome_of`."""
+    return _results(event_registry_version()).validate_json(json.dumps([outcome]))[0]
+
+
+async def _keeping_state(
+    ctx: RunContext[Any], owner: str | None, function: Callable[[], Awaitable[Any]], step: Callable[[Any], Awaitable[Any]]
+) -> Outcome:
+    """The step also keeps what it writes into the capability with the id `owner`, such as a plan."""
+    state = _state_of(ctx, owner)
+    log, has_run = ContextLog(state, state.get("")), False
+
+    async def with_changes() -> Any:
+        nonlocal has_run
+        has_run = True
+        with log.recording() as take_changes:
+            outcome, changes = await function(), take_changes()
+        return outcome | {"capability": changes} if changes else outcome
+
+    outcome = dict(await step(with_changes))
+    if (changes := outcome.pop("capability", None)) and not has_run:
+        log.apply(changes)
+    return outcome
+
+
+def _state_of(ctx: RunContext[Any], owner: str | None) -> dict[str, Any]:
+    """The attributes of a capability that `for_run` has created, and those of the objects that it has created with it."""
+    capability = ctx.capabilities.get(owner or "")
+    if capability is None or (durability := Durability.from_run_context(ctx)) is None:
+        return {}
+    shared = {id(each) for leaf in durability.declared for each in (leaf, *vars(leaf).values())}
+    if id(capability) in shared:
+        return {}
+    objects = {"": capability, **vars(capability)}
+    return {name: vars(each) for name, each in objects.items() if id(each) not in shared and hasattr(each, "__dict__")}
+
+
+@dataclass
+class StepToolset(WrapperToolset[Any]):
+    """Each call of a tool, and each call of its `args_validator`, is a step."""
+
+    durability: Durability
+
+    def visit_and_replace(self, visitor: Callable[[AbstractToolset[Any]], AbstractToolset[Any]]) -> AbstractToolset[Any]:
+        return self if visitor is with_tool_steps else super().visit_and_replace(visitor)
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        return {
+            name: replace(tool, args_validator_func=partial(self._validate, tool)) if tool.args_validator_func else tool
+            for name, tool in (await super().get_tools(ctx)).items()
+        }
+
+    async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **args: Any) -> None:
+        key = f"{ctx.run_step} {ctx.tool_call_id} {ctx.tool_call_approved}"
+        step = partial(_run().call_other, f"validate {tool.tool_def.name}", key=key)
+        await self.durability.run_unit(ctx, tool.tool_def.capability_id, partial(run_args_validator, tool, args), step)
+
+    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]) -> Any:
+        run, current, definition = _run(), execution.get(), tool.tool_def
+        if current.is_blocked:
+            raise exceptions.SkipToolExecution(None)
+        current.has_arrived = True
+        current.is_step = not (run.has_steps(name) or definition.durable is False or SUBTASK in (definition.metadata or {}))
+
+        async def body(own: RunContext[Any]) -> Any:
+            return await self.wrapped.call_tool(name, tool_args, own, tool)
+
+        async def step(function: Any) -> Any:
+            current.outcome = await run.call_tool(current.call, function, variant=APPROVED if ctx.tool_call_approved else "")
+            return current.outcome
+
+        try:
+            if not current.is_step:
+                return await run.call_tool(current.call, partial(body, ctx), is_step=False)
+            return await self.durability.run_unit(ctx, definition.capability_id, body, step)
+        except Refused:
+            return REFUSAL
+
+
+def with_tool_steps(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
+    """A visitor for the toolsets that no `StepToolset` contains."""
+    return StepToolset(leaf, Durability()) if isinstance(leaf, FunctionToolset) else leaf
+
+
+class _Backend(JournalCallableOperationBackend[None]):
+    """It gets the methods with `@durable_operation`, and the calls of workspaces."""
+
+    async def execute(
+        self, *, operation_id: DurableOperationId, name: str, body: Any, cache_key: tuple[object, ...], config: None
+    ) -> object:
+        assert isinstance(operation_id, CapabilityOperationId)
+        name, ctx = f"{operation_id.capability_id}.{operation_id.operation}", cache_key[-1]
+        if not isinstance(ctx, RunContext):  # a workspace
+            return await _run().call_other(name, body, key=repr(cache_key[0]))
+        step = partial(_run().call_other, name, key=f"{name} {ctx.run_step} {ctx.tool_call_id}")
+        return await _keeping_state(ctx, operation_id.capability_id, body, step)
+
+
+class _Waiter(ExternalEventWaiter):
+    """The wait stays in the process, where `resolve_external_event` looks for it, and a step keeps its outcome."""
+
+    async def wait(self, name: str, **options: Any) -> Any:
+        async def outcome() -> Outcome:
+            try:
+                return {"payload": await _IN_PROCESS_WAITER.wait(name, **options)}
+            except ExternalEventError as failure:
+                return {"error": str(failure)}
+
+        stored = await _run().call_other(name, outcome, key="external event")
+        if "error" in stored:
+            raise ExternalEventError(stored["error"])
+        return stored["payload"]
+
+
+def _result_of_release_6(outcome: Outcome) -> Any:
+    if "retry" in outcome:
+        raise exceptions.ModelRetry(outcome["retry"])
+    if "failed" in outcome:
+        raise exceptions.ToolFailed(outcome["failed"])
+    if "needs_approval" in outcome:
+        raise exceptions.ApprovalRequired(outcome["needs_approval"])
+    if "deferred" in outcome:
+        raise exceptions.CallDeferred(outcome["deferred"], kind=outcome["kind"])
+    result: ToolReturn[Any] = recorded_in({"kind": "tool_return", "result": outcome | {"kind": "tool-return"}}).result
+    return result.return_value if outcome.keys() == {"return_value"} else result
