@@ -38,6 +38,7 @@ async def test_saver_passes_the_tests_of_langgraph(shared_server: ServerProcess)
         return await task.ask("Go on?")
 
     async with mq9.connect(shared_server.url) as client:
+        client.cached_runs = 0
         address = await client.mailbox_create(ttl_s=3600, max_deliver=1)
         async with client.work(address, check):
             task, report = await client.submit(address, "check"), {}

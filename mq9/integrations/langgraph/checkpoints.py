@@ -1,11 +1,12 @@
 """A checkpointer that stores each change as a row of the running task. A later run reads the rows, and has the same state.
 
 {"put": PLACE, "parent", "checkpoint", "metadata", "values": [[channel, version, VALUE]]}
-{"writes": PLACE, "task", "path", "values": [[index, channel, bytes]]}
+{"writes": PLACE, "task", "path", "values": [[index, channel, VALUE]]}
 {"delete": thread}
 
 PLACE is the thread, the namespace and the id of a checkpoint. A list, such as the messages, grows from one checkpoint to the
 next. So its VALUE has only the new items, and the number of those that it keeps from the previous version.
+In each list, a reference of earlier_items.py stands for items of the conversation.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import base64
 import secrets
 from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from itertools import islice
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -33,6 +34,9 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from mq9 import RunningTask
 from mq9.adapters import GRAPH, KeyedSteps, running_loop
 from mq9.errors import error
+from mq9.integrations.langgraph.earlier_items import EarlierItems
+
+TASK_PREFIX: Final = "mq9 "  # of the task of LangGraph in which a tool runs
 
 Result = TypeVar("Result")
 Change = dict[str, Any]
@@ -61,7 +65,7 @@ class _Write(NamedTuple):
     task: str
     position: int
     channel: str
-    value: Encoded
+    value: Any
 
 
 class _Thread:
@@ -82,6 +86,7 @@ class TaskSaver(BaseCheckpointSaver[str]):
 
     def __init__(self, steps: KeyedSteps, mirror: BaseCheckpointSaver[Any] | None = None) -> None:
         super().__init__(serde=mirror.serde if mirror is not None else None)
+        self.earlier = EarlierItems()
         self._steps, self._mirror = steps, mirror
         self._threads: dict[tuple[str, str], _Thread] = {}
         self._lock = asyncio.Lock()  # the rows must have the order of the changes
@@ -119,7 +124,9 @@ class TaskSaver(BaseCheckpointSaver[str]):
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        values = [[WRITES_IDX_MAP.get(name, index), name, self._encode(value)] for index, (name, value) in enumerate(writes)]
+        values = [
+            [WRITES_IDX_MAP.get(name, index), name, self._encode_value(value)] for index, (name, value) in enumerate(writes)
+        ]
         async with self._lock:
             await self._store({"writes": list(_Place.of(config)), "task": task_id, "path": task_path, "values": values})
         if self._mirror is not None:
@@ -140,9 +147,9 @@ class TaskSaver(BaseCheckpointSaver[str]):
             thread = self._thread(place)
             thread.checkpoints[place.id] = change
             for channel, version, value in change["values"]:
-                if isinstance(value, dict):
+                if is_list := isinstance(value, dict) and "keep" in value:
                     thread.lists[channel] = thread.lists.get(channel, [])[: value["keep"]] + value["add"]
-                thread.values[channel, version] = thread.lists[channel] if isinstance(value, dict) else value
+                thread.values[channel, version] = thread.lists[channel] if is_list else value
         elif "writes" in change:
             place = _Place(*change["writes"])
             writes = self._thread(place).writes.setdefault(place.id, {})
@@ -154,7 +161,14 @@ class TaskSaver(BaseCheckpointSaver[str]):
                 del self._threads[key]
 
     def _thread(self, place: _Place) -> _Thread:
-        return self._threads.setdefault((place.thread, place.namespace), _Thread())
+        namespace = place.namespace
+        if ":" not in namespace:  # a subagent with `checkpointer=True` keeps its state from one call of its tool to the next
+            namespace = "|".join(each for each in namespace.split("|") if not each.startswith(TASK_PREFIX))
+        return self._threads.setdefault((place.thread, namespace), _Thread())
+
+    def lasting_namespaces(self) -> Sequence[str]:
+        """Those that do not belong to one run of a node."""
+        return [namespace for _, namespace in self._threads if ":" not in namespace]
 
     # --- Reading ----------------------------------------------------------------------------------------------
 
@@ -195,7 +209,7 @@ class TaskSaver(BaseCheckpointSaver[str]):
             checkpoint=checkpoint,
             metadata=self._decode(stored["metadata"]),
             parent_config=place._replace(id=stored["parent"]).config if stored["parent"] else None,
-            pending_writes=[(each.task, each.channel, self._decode(each.value)) for each in writes],
+            pending_writes=[(each.task, each.channel, self._decode_value(each.value)) for each in writes],
         )
 
     def get_next_version(self, current: str | float | None, channel: None) -> str:
@@ -238,10 +252,16 @@ class TaskSaver(BaseCheckpointSaver[str]):
         return decode(self.serde, text)
 
     def _encode_value(self, value: Any) -> Any:
-        return [self._encode(item) for item in value] if type(value) is list else self._encode(value)
+        if type(value) is list:
+            return self.earlier.shortened([self._encode(item) for item in value])
+        if self.earlier and type(value) is dict and "messages" in value:  # the input of a subgraph
+            return {"fields": [[self._encode(name), self._encode_value(each)] for name, each in value.items()]}
+        return self._encode(value)
 
-    def _decode_value(self, value: Encoded | Sequence[Encoded]) -> Any:
-        return self._decode(value) if isinstance(value, str) else [self._decode(item) for item in value]
+    def _decode_value(self, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {self._decode(name): self._decode_value(each) for name, each in value["fields"]}
+        return self._decode(value) if isinstance(value, str) else [self._decode(item) for item in self.earlier.expanded(value)]
 
 
 def encode(serde: SerializerProtocol, value: Any) -> Encoded:
@@ -256,8 +276,8 @@ def decode(serde: SerializerProtocol, text: Encoded) -> Any:
     return serde.loads_typed((kind, base64.b64decode(data)))
 
 
-def _difference(previous: list[Encoded], value: Encoded | list[Encoded]) -> Any:
-    if isinstance(value, str):
+def _difference(previous: list[Encoded], value: Any) -> Any:
+    if not isinstance(value, list):
         return value
     pairs = enumerate(zip(previous, value, strict=False))
     keep = next((index for index, (old, new) in pairs if old != new), min(len(previous), len(value)))

@@ -1,35 +1,177 @@
-"""Moves the state of a graph between threads and checkpointers. Each task of a conversation has a thread of its own."""
+"""Carries the state of a graph from one task of a conversation to the next. Each task has a thread of its own.
+
+The items of the conversation are messages, and the elements of other long lists. Its state has all other channels.
+A channel of a subgraph with `checkpointer=True` has the name `NAMESPACE|CHANNEL`.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+import hashlib
+import heapq
+from collections import defaultdict
+from contextlib import suppress
+from typing import Any, Final
 
+import msgspec
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, messages_from_dict
 from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointMetadata
+from langgraph.channels import EphemeralValue, UntrackedValue
+from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointMetadata, empty_checkpoint
+from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
-from mq9.integrations.langgraph.checkpoints import Encoded, decode, encode
+from mq9.integrations.durable.agent_run import AgentRun
+from mq9.integrations.durable.turns import NO_RESULT, canonical, paired
+from mq9.integrations.langgraph.checkpoints import Encoded, TaskSaver, decode, encode
+from mq9.integrations.langgraph.earlier_items import EarlierItems
+
+MESSAGES: Final = "messages"  # the conversation in the state of most graphs
+_PREFACE_ID: Final = "mq9-summary"
+_STATE_LIST_CHARS_MAX: Final = 8000  # a shorter list, such as a plan, outlasts the trimming of the turn that has written it
+_START: Final[CheckpointMetadata] = {"source": "fork", "step": -1, "parents": {}}
+
+Item = dict[str, Any]
 
 
-async def history_of(graph: Pregel[Any, Any, Any, Any], state: StateSnapshot) -> Encoded:
-    """The last checkpoint of a task. Some channels store only their changes, so it gets the complete values."""
-    saver = _saver_of(graph)
-    checkpoint = await saver.aget(state.config)
-    assert checkpoint is not None, "the state was read from it"
-    values = {name: value for name, value in state.values.items() if name in checkpoint["channel_versions"]}
-    return encode(saver.serde, {**checkpoint, "channel_values": checkpoint["channel_values"] | values})
+def item_of(serde: SerializerProtocol, value: Any) -> Item:
+    """People can read a message, unless JSON would change it."""
+    if not isinstance(value, BaseMessage):
+        return {"encoded": encode(serde, value)}
+    with suppress(TypeError, ValueError):
+        item: Item = msgspec.json.decode(canonical({name: each for name, each in value if each or name == "content"}))
+        if _value_in(serde, item) == value:
+            return item
+    pairing = {name: getattr(value, name) for name in ("tool_calls", "tool_call_id") if hasattr(value, name)}
+    return {"encoded": encode(serde, value), "type": value.type, **pairing}
 
 
-async def begin_thread(graph: Pregel[Any, Any, Any, Any], config: RunnableConfig, history: Encoded | None) -> str | None:
-    """Give a new thread the result of `history_of`. Returns the id of this checkpoint, behind which the task begins."""
-    if history is None:
+def _value_in(serde: SerializerProtocol, item: Item) -> Any:
+    if "encoded" in item:
+        return decode(serde, item["encoded"])
+    return messages_from_dict([{"type": item["type"], "data": {name: item[name] for name in item.keys() - {"channel"}}}])[0]
+
+
+def upgrade(serde: SerializerProtocol, history: Encoded) -> tuple[list[Item], dict[str, Encoded]]:
+    """Release 0.6 has stored the last checkpoint."""
+    lists, state = _divided(serde, decode(serde, history)["channel_values"])
+    return [item for items in lists for item in items], state
+
+
+def _divided(serde: SerializerProtocol, values: dict[str, Any]) -> tuple[list[list[Item]], dict[str, Encoded]]:
+    """The items of each list, and the state."""
+    lists, state = [], {}
+    for name, value in values.items():
+        if (encoded := _state_form(serde, name, value)) is None:
+            label = {} if name == MESSAGES else {"channel": name}
+            lists.append([item_of(serde, each) | label for each in value if getattr(each, "id", "") != _PREFACE_ID])
+        elif not name.endswith(("__pregel_tasks", "__start__", "__end__")):
+            state[name] = encoded
+    return lists, state
+
+
+def _state_form(serde: SerializerProtocol, name: str, value: Any) -> Encoded | None:
+    """None if the value consists of items."""
+    is_list = type(value) is list and not name.endswith("__")
+    if is_list and (name == MESSAGES or any(isinstance(each, BaseMessage) for each in value)):
         return None
-    saver = _saver_of(graph)
-    checkpoint: Checkpoint = decode(saver.serde, history)
-    if await saver.aget_tuple(config) is None:
-        await _put_whole(saver, config, checkpoint, {"source": "fork", "step": -1, "parents": {}})
-    return checkpoint["id"]
+    encoded = encode(serde, value)
+    return None if is_list and len(encoded) > _STATE_LIST_CHARS_MAX else encoded
+
+
+def _repaired(items: list[Item]) -> list[Item]:
+    return paired(
+        items,
+        lambda item: [call["id"] for call in (*item.get("tool_calls", ()), *item.get("invalid_tool_calls", ())) if call["id"]],
+        lambda item: [item["tool_call_id"]] if item.get("tool_call_id") else [],
+        lambda item, call_id: {
+            "type": "tool",
+            "content": NO_RESULT,
+            "tool_call_id": call_id,
+            "id": f"{item.get('id')} {call_id}",
+        },
+    )
+
+
+class Thread:
+    """That of one task."""
+
+    def __init__(self, run: AgentRun, serde: SerializerProtocol) -> None:
+        self.earlier = EarlierItems()
+        self._run, self._serde = run, serde
+        self._state: dict[str, Encoded] = run.conversation.state or {}
+        self._values = {name: decode(serde, each) for name, each in self._state.items()}
+        lists: defaultdict[str, list[Item]] = defaultdict(list)
+        for item in run.conversation.items:
+            lists[item.get("channel", MESSAGES)].append(item)
+        for name, stored in lists.items():
+            items = _repaired(stored) if name == MESSAGES else stored
+            self._values[name] = values = [_value_in(serde, item) for item in items]
+            for item, value in zip(items, values, strict=True):
+                self.earlier.add(name, hashlib.sha256(canonical(item)).hexdigest()[:12], encode(serde, value))
+        if preface := run.conversation.preface:
+            self._values[MESSAGES] = [HumanMessage(preface, id=_PREFACE_ID), *self._values.get(MESSAGES, ())]
+
+    async def begin(self, saver: BaseCheckpointSaver[Any], config: RunnableConfig) -> None:
+        """Give a new thread the state of the conversation. The root comes last, because it shows that all are stored."""
+        if not self._values or await saver.aget_tuple(config) is not None:
+            return
+        checkpoints: defaultdict[str, Checkpoint] = defaultdict(empty_checkpoint)
+        for name, value in self._values.items():
+            namespace, _, channel = name.rpartition("|")
+            checkpoints[namespace]["channel_values"][channel] = value
+            checkpoints[namespace]["channel_versions"][channel] = saver.get_next_version(None, None)
+        for namespace in sorted(checkpoints, reverse=True):
+            await _put_whole(saver, _within(config, namespace), checkpoints[namespace], _START)
+
+    async def on_values(self, graph: Pregel[Any, Any, Any, Any], values: Any) -> None:
+        """After each superstep: what must outlast a cancellation, besides the calls of models and tools."""
+        if isinstance(graph.output_channels, str) or not isinstance(values, dict):
+            return
+        messages = values.get(MESSAGES) if type(values.get(MESSAGES)) is list else None
+        new = (messages or [])[len(self._values.get(MESSAGES, ())) :]
+        if not any(isinstance(each, AIMessage | ToolMessage) for each in new):  # middleware can still redact it
+            await self._run.conversation.add([item_of(self._serde, each) for each in new], key="prompt")
+        forms = {name: _state_form(self._serde, name, value) for name, value in _lasting(graph, values).items()}
+        state = self._state | {name: each for name, each in forms.items() if each is not None}
+        if state != self._state:
+            self._state = state
+            await self._run.conversation.set_state(state)
+
+    async def end(self, graph: Pregel[Any, Any, Any, Any], config: RunnableConfig, snapshot: StateSnapshot) -> None:
+        saver = graph.checkpointer
+        assert isinstance(saver, BaseCheckpointSaver), "the worker gives each graph one"
+        stateful = [name for name, each in graph.get_subgraphs(recurse=True) if getattr(each, "checkpointer", None) is True]
+        values = {}
+        for namespace in saver.lasting_namespaces() if isinstance(saver, TaskSaver) else ["", *stateful]:
+            checkpoint = await saver.aget(_within(config, namespace)) or empty_checkpoint()
+            values |= {f"{namespace}|{name}".lstrip("|"): each for name, each in checkpoint["channel_values"].items()}
+        if not isinstance(graph.output_channels, str):
+            values |= _lasting(graph, snapshot.values)  # some channels store only their changes
+        lists, state = _divided(self._serde, values)
+        await self._run.end(lambda: self._merged(lists), state or None)
+
+    def _merged(self, lists: list[list[Item]]) -> list[Item]:
+        """Earlier items keep their order, and so their turns."""
+        if len(lists) == 1:
+            return lists[0]
+        earlier = self._run.conversation.items
+        places = {canonical(item): index for index, item in reversed(list(enumerate(earlier)))}
+        return list(heapq.merge(*lists, key=lambda item: places.get(canonical(item), len(earlier))))
+
+
+def awaits_input(snapshot: StateSnapshot) -> bool:
+    """Whether the thread has nothing but the state of earlier turns."""
+    return snapshot.metadata is None or snapshot.metadata.items() >= _START.items()
+
+
+def _lasting(graph: Pregel[Any, Any, Any, Any], values: dict[str, Any]) -> dict[str, Any]:
+    names = values.keys() & graph.channels.keys()
+    return {name: values[name] for name in names if not isinstance(graph.channels[name], EphemeralValue | UntrackedValue)}
+
+
+def _within(config: RunnableConfig, namespace: str) -> RunnableConfig:
+    return {"configurable": {"thread_id": config["configurable"]["thread_id"], "checkpoint_ns": namespace}}
 
 
 async def take_over_newer(saver: BaseCheckpointSaver[Any], mirror: BaseCheckpointSaver[Any], config: RunnableConfig) -> None:
@@ -44,8 +186,3 @@ async def _put_whole(
 ) -> None:
     config: RunnableConfig = {"configurable": {"checkpoint_ns": "", **parent["configurable"]}}
     await saver.aput(config, checkpoint, metadata, checkpoint["channel_versions"])
-
-
-def _saver_of(graph: Pregel[Any, Any, Any, Any]) -> BaseCheckpointSaver[Any]:
-    assert isinstance(graph.checkpointer, BaseCheckpointSaver), "the worker gives each graph one"
-    return graph.checkpointer

@@ -22,21 +22,33 @@ from uuid import UUID
 from langchain_core.caches import BaseCache
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.globals import get_llm_cache, set_llm_cache
-from langchain_core.messages import message_to_dict, messages_from_dict
+from langchain_core.messages import AIMessageChunk, message_chunk_to_message, message_to_dict, messages_from_dict
 from langchain_core.outputs import ChatGeneration, Generation, LLMResult
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp
 from pydantic_core import to_jsonable_python
 
-from mq9 import RetryLater
+from mq9 import RetryLater, Usage
 from mq9.adapters import FAILED_NODE, running_loop
 from mq9.errors import Mq9Error
+from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply
+from mq9.integrations.durable.failures import Truncated
+from mq9.integrations.langgraph.checkpoints import TASK_PREFIX
+from mq9.integrations.langgraph.conversation import item_of
+from mq9.integrations.langgraph.effects import NODE, Effects, source_of
 from mq9.integrations.langgraph.questions import is_caused_by_answer
 
 Result = TypeVar("Result")
 
-_NODE: Final = "langgraph_checkpoint_ns"  # in the metadata; it names one run of one node
+_HOOK_NODES: Final = (
+    ".before_agent:",
+    ".before_model:",
+    ".after_model:",
+    ".after_agent:",
+)  # their models do not address the user
+_END_KEYS: Final = ("finish_reason", "normalized_finish_reason", "finish_state", "stop_reason", "stopReason", "done_reason")
 _NODE_TAG: Final = "graph:step:"  # begins a tag of the node itself, and of no chain inside it
 
 _starting: Final[ContextVar[_Call | None]] = ContextVar("starting", default=None)
@@ -45,11 +57,17 @@ _starting: Final[ContextVar[_Call | None]] = ContextVar("starting", default=None
 class _Call:
     """One call of a chat model. Its step runs on the event loop of the worker, and waits for `finish`."""
 
-    def __init__(self, run: AgentRun, model: ModelName, scope: str, *, is_shown: bool) -> None:
+    def __init__(self, run: AgentRun, metadata: dict[str, Any], scope: str, effects: Effects | None) -> None:
+        """Without `effects`, neither pages nor the conversation get the response."""
         self.is_open = True
         self.has_step = False
         self.began_on_loop = running_loop() is run.steps.loop
-        self.run, self._model, self._scope, self._is_shown = run, model, scope, is_shown
+        self.run, self._metadata, self._scope, self._effects = run, metadata, scope, effects
+        self._model = ModelName(metadata.get("ls_model_name") or "", metadata.get("ls_provider") or "")
+        self._source = source_of(metadata.get(NODE, ""))
+        self._output = effects.output_of(self._source).response() if effects else None
+        self._seen: dict[str, Any] = {}  # the metadata of all chunks
+        self._billed = Usage()
         self._context = copy_context()  # of the step, as soon as it runs
         self._needs_request: Future[None] = Future()
         self._reply: Future[ModelReply] = Future()
@@ -59,12 +77,28 @@ class _Call:
         """Without a prompt, no later run gets this response."""
         self.has_step = True
         scope = self._scope if prompt else secrets.token_hex(8)
-        self._step = _on_loop(self.run, self.run.call_model(self._model, self._wait_for_reply, scope=scope, prompt=prompt))
+        key = prompt and f"{self._model.name} {prompt}"
+        step = self.run.call_model(self._model, self._wait_for_reply, scope=scope, prompt=key, items=self._items_in)
+        self._step = _on_loop(self.run, step)
 
     async def _wait_for_reply(self) -> ModelReply:
         self._context = copy_context()
         self._needs_request.set_result(None)
-        return await asyncio.wrap_future(self._reply)
+        try:
+            reply = await asyncio.wrap_future(self._reply)
+        finally:
+            if self._billed:
+                self.run.on_billed(self._billed.input_tokens, self._billed.output_tokens)
+        if self._effects is not None and self.run.streams:
+            self._effects.on_calls(self._source, reply.value[0]["data"].get("tool_calls", []))
+        return reply
+
+    def _items_in(self, value: Any) -> list[Any]:
+        if self._effects is None or TASK_PREFIX in self._scope or not value[0]["data"].get("tool_calls"):
+            return []
+        message = message_chunk_to_message(messages_from_dict(value)[0])
+        message.name = self._metadata.get("lc_agent_name") or message.name
+        return [item_of(JsonPlusSerializer(), message)]
 
     async def stored(self) -> list[Generation] | None:
         """The response of an earlier run. None: the step waits for a new one."""
@@ -76,11 +110,19 @@ class _Call:
         self.is_open = False
         return [ChatGeneration(message=messages_from_dict([each])[0], generation_info=each["info"]) for each in await step]
 
-    def on_token(self, text: str) -> None:
+    def on_chunk(self, chunk: Any) -> None:
+        """Raises Truncated at the last one, which LangChain adds itself if the provider has sent none."""
         if not self.has_step:
             self.begin("")
-        if self._is_shown:
-            self._context.copy().run(self.run.emit_text, text)
+        usage = getattr(chunk, "usage_metadata", None) or {}
+        self._billed += Usage(0 if self._billed else 1, usage.get("input_tokens", 0), usage.get("output_tokens", 0))
+        self._seen |= {name: each for name, each in chunk.response_metadata.items() if each}
+        is_added = getattr(chunk, "chunk_position", None) == "last" and not chunk.response_metadata
+        has_end = not self._seen.keys().isdisjoint(_END_KEYS) or self._seen.get("status") in ("completed", "incomplete")
+        if is_added and "model_provider" in self._seen and not has_end:  # local and fake models report no end
+            raise Truncated
+        if self._output is not None:
+            self._context.copy().run(_show, chunk, self._output)
 
     async def finish(self, generations: Sequence[Generation]) -> None:
         """Returns when the step is stored."""
@@ -110,6 +152,13 @@ class _Call:
     def _can_wait(self) -> bool:
         """Not if a node with `async` has called `invoke`: it blocks the loop of the step, and its callbacks get another one."""
         return not self.began_on_loop or running_loop() is self.run.steps.loop
+
+
+def _show(chunk: Any, output: AgentOutput) -> None:
+    if chunk.additional_kwargs or not isinstance(chunk.content, str):
+        reasoning = "".join(each.get("reasoning") or "" for each in chunk.content_blocks if each["type"] == "reasoning")
+        output.reasoning(reasoning or chunk.additional_kwargs.get("reasoning_content") or "")
+    output.text(str(chunk.text))
 
 
 def _reply_with(generations: Sequence[Any]) -> ModelReply:
@@ -166,31 +215,32 @@ class ModelSteps(BaseCallbackHandler):
     run_inline = True  # the cache must see the variable that `on_chat_model_start` sets
     raise_error = True
 
-    def __init__(self, run: AgentRun, failures: Counter[str]) -> None:
-        self._run = run
+    def __init__(self, run: AgentRun, effects: Effects, failures: Counter[str]) -> None:
+        self._run, self._effects = run, effects
         self._failures = failures  # by node
         self._calls: dict[UUID, _Call] = {}
         self._nodes: dict[UUID, str] = {}  # those that run
         self._with_calls: set[str] = set()
 
     @classmethod
-    async def open(cls, run: AgentRun) -> ModelSteps:
+    async def open(cls, run: AgentRun, effects: Effects) -> ModelSteps:
         if not isinstance(cache := get_llm_cache(), _StepCache):
             set_llm_cache(_StepCache(cache))
-        return cls(run, Counter(await run.steps.checkpoints(FAILED_NODE)))
+        return (_StreamedSteps if run.streams else cls)(run, effects, Counter(await run.steps.checkpoints(FAILED_NODE)))
 
     def on_chat_model_start(self, serialized: Any, messages: Any, *, run_id: UUID, **fields: Any) -> None:
         metadata = fields.get("metadata") or {}
-        node = metadata.get(_NODE, "")
-        model = ModelName(metadata.get("ls_model_name") or "", metadata.get("ls_provider") or "")
-        is_shown = TAG_NOSTREAM not in (fields.get("tags") or ())
+        node = metadata.get(NODE, "")
+        is_shown = TAG_NOSTREAM not in (fields.get("tags") or ()) and not any(each in node for each in _HOOK_NODES)
         self._with_calls.add(node)
-        self._calls[run_id] = call = _Call(self._run, model, f"{node} {self._failures[node]}", is_shown=is_shown)
+        self._calls[run_id] = call = _Call(
+            self._run, metadata, f"{node} {self._failures[node]}", self._effects if is_shown else None
+        )
         _starting.set(call)
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         if (call := self._calls.get(run_id)) is not None:
-            call.on_token(str(chunk.text) if chunk is not None else token)
+            call.on_chunk(getattr(chunk, "message", None) or AIMessageChunk(token))
 
     async def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
         if (call := self._calls.pop(run_id, None)) is not None and call.is_open:
@@ -202,7 +252,7 @@ class ModelSteps(BaseCallbackHandler):
 
     def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **fields: Any) -> None:
         if any(tag.startswith(_NODE_TAG) for tag in fields.get("tags") or ()):
-            self._nodes[run_id] = (fields.get("metadata") or {}).get(_NODE, "")
+            self._nodes[run_id] = (fields.get("metadata") or {}).get(NODE, "")
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **_: Any) -> None:
         self._with_calls.discard(self._nodes.pop(run_id, ""))
@@ -222,6 +272,16 @@ class ModelSteps(BaseCallbackHandler):
         """The graph has ended. A node may have left a stream before its end."""
         for call in self._calls.values():
             call.cancel()
+
+
+class _StreamedSteps(ModelSteps):
+    """A model streams if one of its callbacks has these methods."""
+
+    def tap_output_aiter(self, run_id: UUID, output: Result) -> Result:
+        return output
+
+    def tap_output_iter(self, run_id: UUID, output: Result) -> Result:
+        return output
 
 
 def _on_loop(run: AgentRun, work: Coroutine[Any, Any, Result]) -> Future[Result]:

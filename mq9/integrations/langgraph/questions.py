@@ -24,6 +24,8 @@ from mq9.adapters import QUESTION_NOTE, AnswerUse, AskOptions, CallSite, consent
 from mq9.integrations.durable.agent_run import AgentRun
 from mq9.integrations.langgraph.answers import answer_rules, resume_value
 from mq9.integrations.langgraph.breakpoints import AnyGraph
+from mq9.integrations.langgraph.effects import Effects
+from mq9.integrations.langgraph.synchronous import view_of
 from mq9.integrations.langgraph.tools import tool_nodes, with_subgraphs
 
 log = logging.getLogger("mq9.integrations")
@@ -130,12 +132,13 @@ class Questions(BaseCallbackHandler):
         while self._unsaved:
             await self._save(self._unsaved.pop(0))
 
-    def guarded(self, saver: BaseCheckpointSaver[Any]) -> BaseCheckpointSaver[Any]:
-        """The same checkpointer, which stores no interrupt before its note, and no answer of a node that has failed."""
+    def guarded(self, saver: BaseCheckpointSaver[Any], effects: Effects) -> BaseCheckpointSaver[Any]:
+        """The same checkpointer, which stores no write before its effects and notes, and no answer of a failed node."""
         loop = self._run.steps.loop
 
         @wraps(type(saver).aput_writes)  # LangGraph reads the signature
         async def aput_writes(_: Any, config: Any, writes: Writes, *args: Any, **keywords: Any) -> None:
+            await effects.save()
             await self._save_notes_before(writes)
             await saver.aput_writes(config, _without_failed_answer(writes), *args, **keywords)
 
@@ -145,10 +148,7 @@ class Questions(BaseCallbackHandler):
                 asyncio.run_coroutine_threadsafe(self._save_notes_before(writes), loop).result()
             saver.put_writes(config, _without_failed_answer(writes), *args, **keywords)
 
-        subclass = type(type(saver).__name__, (type(saver),), {"aput_writes": aput_writes, "put_writes": put_writes})
-        view: BaseCheckpointSaver[Any] = object.__new__(subclass)
-        view.__dict__ = saver.__dict__  # a copy would have its own state, such as a connection that it opens later
-        return view
+        return view_of(saver, aput_writes=aput_writes, put_writes=put_writes)
 
 
 def is_caused_by_answer(failure: BaseException) -> bool:

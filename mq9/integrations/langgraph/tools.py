@@ -6,10 +6,12 @@ get the answer for another tool that has finished, and that a later run skips.
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
+from uuid import uuid4
 
 from langchain_core.messages import ToolMessage, message_to_dict, messages_from_dict
 from langchain_core.runnables import RunnableConfig
@@ -23,9 +25,11 @@ from langgraph.pregel import Pregel
 from pydantic import ValidationError
 
 from mq9.integrations.durable.agent_run import ToolCall, ask_agent, current_run, tool_name_for
-from mq9.integrations.langgraph.checkpoints import decode, encode
+from mq9.integrations.langgraph.checkpoints import TASK_PREFIX, decode, encode
+from mq9.integrations.langgraph.conversation import item_of
+from mq9.integrations.langgraph.effects import current_effects, tool_messages_in
+from mq9.integrations.langgraph.synchronous import is_threaded_node, running_node
 
-TASK_PREFIX: Final = "mq9 "  # of the names of these tasks
 _SUBTASK: Final = "mq9_subtask"  # in the metadata of a tool
 _serde: Final = JsonPlusSerializer()
 
@@ -34,7 +38,8 @@ def agent_tool(agent: str, description: str, *, name: str = "", hand_off: bool =
     """A tool that gives a subtask to this name, address or `Capability`. With `hand_off`, its result ends the agent."""
 
     async def ask(text: str) -> str:
-        return await ask_agent(agent, text, is_hand_off=hand_off)
+        effects = current_effects.get() if hand_off else None
+        return await ask_agent(agent, text, is_hand_off=hand_off, output=effects.output_of("") if effects else None)
 
     name = name or tool_name_for(agent, "transfer_to" if hand_off else "ask")
     return StructuredTool.from_function(
@@ -49,7 +54,7 @@ def make_tools_steps(graph: Pregel[Any, Any, Any, Any]) -> None:
         for name, tool in tools.items():
             if "ainvoke" not in vars(tool):
                 tools[name] = tool.model_copy()
-                vars(tools[name])["ainvoke"] = partial(_invoke, tool)
+                vars(tools[name]).update(ainvoke=partial(_invoke, tool), invoke=partial(_invoke_in_thread, tool))
 
 
 def with_subgraphs(graph: Pregel[Any, Any, Any, Any]) -> list[Pregel[Any, Any, Any, Any]]:
@@ -62,16 +67,24 @@ def tool_nodes(graph: Pregel[Any, Any, Any, Any]) -> list[ToolNode]:
     return [node.bound for each in with_subgraphs(graph) for node in each.nodes.values() if isinstance(node.bound, ToolNode)]
 
 
+def _invoke_in_thread(tool: BaseTool, call: Any, config: RunnableConfig | None = None, **options: Any) -> Any:
+    run = current_run()
+    if run is None or not is_threaded_node():
+        return tool.invoke(call, config, **options)
+    return asyncio.run_coroutine_threadsafe(_invoke(tool, call, config, **options), run.steps.loop).result()
+
+
 async def _invoke(tool: BaseTool, call: Any, config: RunnableConfig | None = None, **options: Any) -> Any:
     run = current_run()
     if run is None or not isinstance(call, dict) or call.get("type") != "tool_call":
         return await tool.ainvoke(call, config, **options)
-    node, call_id = get_config()["metadata"]["langgraph_checkpoint_ns"], call["id"] or ""
+    node, call_id = running_node(), call["id"] or ""
 
     async def own_task() -> Any:
         is_step = not (run.has_steps(tool.name) or _SUBTASK in (tool.metadata or {}))
         outcome, named = partial(_outcome_of, tool, call), ToolCall(tool.name, call_id, _arguments_in(tool, call))
-        return await run.call_tool(named, outcome, is_step=is_step, scope=node, passing=(GraphBubbleUp, ValidationError))
+        passing, items = (GraphBubbleUp, ValidationError), None if TASK_PREFIX in node else partial(_items_in, call_id)
+        return await run.call_tool(named, outcome, is_step=is_step, scope=node, passing=passing, items=items)
 
     name = f"{TASK_PREFIX}{tool.name} {call_id.encode(errors='replace').hex()}"
     as_task: Callable[..., Callable[[], Awaitable[Any]]] = task(name=name)  # the types of LangGraph fail for a coroutine function
@@ -79,7 +92,18 @@ async def _invoke(tool: BaseTool, call: Any, config: RunnableConfig | None = Non
 
 
 async def _outcome_of(tool: BaseTool, call: dict[str, Any]) -> dict[str, Any]:
-    return _stored_form(await tool.ainvoke(call, get_config()))
+    result = await tool.ainvoke(call, get_config())
+    for message in tool_messages_in(result):  # the graph would add these later, and the conversation would have two versions
+        message.id = message.id or str(uuid4())
+        if message.tool_call_id == call["id"]:
+            message.name = message.name or call["name"]
+    if (effects := current_effects.get()) is not None:
+        await effects.save()
+    return _stored_form(result)
+
+
+def _items_in(call_id: str, stored: dict[str, Any]) -> list[Any]:
+    return [item_of(_serde, each) for each in tool_messages_in(_result_in(stored)) if each.tool_call_id == call_id]
 
 
 def _arguments_in(tool: BaseTool, call: dict[str, Any]) -> str:

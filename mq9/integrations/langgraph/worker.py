@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
+from langchain_core.messages import AIMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.checkpoint.base import BaseCheckpointSaver
@@ -22,18 +25,26 @@ from pydantic_core import to_jsonable_python
 
 from mq9 import RunningTask
 from mq9.errors import error
+from mq9.integrations.agent_output import AgentOutput, Hold
 from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, split_options
+from mq9.integrations.durable.context_log import own_copy
 from mq9.integrations.langgraph.breakpoints import find_breakpoints
-from mq9.integrations.langgraph.checkpoints import TaskSaver
-from mq9.integrations.langgraph.conversation import begin_thread, history_of, take_over_newer
+from mq9.integrations.langgraph.checkpoints import TASK_PREFIX, TaskSaver
+from mq9.integrations.langgraph.conversation import MESSAGES, Thread, awaits_input, take_over_newer, upgrade
+from mq9.integrations.langgraph.effects import Effects, open_effects
 from mq9.integrations.langgraph.models import ModelSteps
 from mq9.integrations.langgraph.questions import Questions, is_caused_by_answer
-from mq9.integrations.langgraph.tools import TASK_PREFIX, make_tools_steps
-
-MESSAGES: Final = "messages"  # the conversation in the state of most graphs
+from mq9.integrations.langgraph.synchronous import asynchronous, move_into_threads
+from mq9.integrations.langgraph.tools import make_tools_steps, with_subgraphs
 
 INTERRUPT: Final = "__interrupt__"  # LangGraph reports an interrupt as a step with this name
-_FRAMEWORK: Final = Framework("langgraph", (GraphRecursionError,), skips_steps=True)
+_KEEPING_TEXT: Final = (
+    "HumanInTheLoopMiddleware",
+    "TodoListMiddleware",
+    "ModelCallLimitMiddleware",
+    "ToolCallLimitMiddleware",
+    "_ParentNotifierMiddleware",  # of deepagents
+)
 
 Graph = CompiledStateGraph[Any, Any, Any, Any]
 
@@ -49,68 +60,123 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
         raise error("INVALID_REQUEST", reason="`graph_worker` needs a compiled graph: pass the result of `compile()`")
     own, others = split_options(options)
     make_tools_steps(graph)
-    breakpoints = {f"{name}_nodes": others[name] for name in ("interrupt_before", "interrupt_after") if others.get(name)}
+    for each in with_subgraphs(graph):
+        move_into_threads(each)
+    serde = (graph.checkpointer if isinstance(graph.checkpointer, BaseCheckpointSaver) else BaseCheckpointSaver).serde
+    framework = Framework("langgraph", (GraphRecursionError,), skips_steps=True, upgrade=partial(upgrade, serde))
+    holds_text = own.get("hold_text", _can_refuse_text(graph))
 
-    async def run(payload: Any, task: RunningTask) -> Any:
-        async with open_run(_FRAMEWORK, graph.get_name(), None, own) as agent_run:
-            await agent_run.steps.repeat_output()
-            with closing(await ModelSteps.open(agent_run)) as models:
-                questions = await Questions.open(agent_run, graph)
-                config: RunnableConfig = {"configurable": {"thread_id": _thread_id(task)}, "callbacks": [models, questions]}
-                config = merge_configs(others.get("config"), config)
-                checkpointer = questions.guarded(await _checkpointer(graph, task, config))
-                durable = graph.copy({"checkpointer": checkpointer, **breakpoints})
-                state = await _run_to_end(durable, agent_run, questions, payload, options=others | {"config": config})
-            if agent_run.earlier.session:
-                history = await history_of(durable, state)
-                await agent_run.end(lambda: history)
+    async def work(payload: Any, task: RunningTask) -> Any:
+        context, output = _own_context(graph, others.get("context")), AgentOutput(task, graph.get_name())
+        async with open_run(framework, graph.get_name(), None, own) as run:
+            with Hold("text", "reasoning") if holds_text else nullcontext():
+                async with open_effects(run, output, context, holds_text=holds_text) as effects:
+                    driver = _Driver(run, Thread(run, serde), effects, await Questions.open(run, graph))
+                    state = await driver.run_graph(graph, payload, others | {"context": context})
+        match state.values:
+            case {"messages": [*_, AIMessage() as last]} if holds_text and run.streams:
+                output.response().text(str(last.text))
         return _output(graph, state, is_text=_is_message(graph, payload))
 
-    return run
+    return work
 
 
-async def _checkpointer(graph: Graph, task: RunningTask, config: RunnableConfig) -> BaseCheckpointSaver[Any]:
-    """That of the program, unless it would lose its checkpoints with the worker."""
-    own = graph.checkpointer if isinstance(graph.checkpointer, BaseCheckpointSaver) else None
-    if own is not None and type(own) is not InMemorySaver:
-        return own
-    saver = await TaskSaver.open(task, mirror=own)
-    if own is not None:
-        await take_over_newer(saver, own, config)
-    return saver
+def _can_refuse_text(graph: Graph) -> bool:
+    """Whether middleware stands between the text of the model and the output."""
+    nodes = [name for each in with_subgraphs(graph) for name in each.nodes]
+    return any(name.endswith((".after_model", ".after_agent")) and not name.startswith(_KEEPING_TEXT) for name in nodes)
 
 
-async def _run_to_end(graph: Graph, run: AgentRun, questions: Questions, payload: Any, options: dict[str, Any]) -> StateSnapshot:
-    config = options["config"]
-    earlier_id = await begin_thread(graph, config, run.earlier.history)
-    while True:
-        state = await graph.aget_state(config)
-        next_input: Any = None  # continues from the checkpoint
-        if state.config["configurable"].get("checkpoint_id") == earlier_id:
-            next_input = _first_messages(payload, run.earlier.quotation) if _is_message(graph, payload) else payload
-        elif not state.tasks:  # `next` lacks the nodes that have ended after the last checkpoint
-            run.steps.skip_answers()
-            return state
-        else:
-            async for checkpoint_id, place in find_breakpoints(graph, state):
-                await questions.pass_breakpoint(checkpoint_id, place)
-            if state.interrupts:
-                next_input = await questions.resume(state.interrupts[0])
-        try:
-            await _advance(graph, run, next_input, options)
-        except Exception as failure:  # only an unusable answer is handled here
-            if not (state.interrupts and is_caused_by_answer(failure)):
-                raise
-            await questions.reopen(state.interrupts[0], failure)
+def _own_context(graph: Graph, context: Any) -> Any:
+    """LangGraph would convert a dictionary at each resumption, into an object that the adapter does not see."""
+    context, schema = own_copy(context), graph.context_schema
+    is_record = hasattr(schema, "__dataclass_fields__") or hasattr(schema, "model_fields")
+    return schema(**context) if schema is not None and is_record and isinstance(context, dict) else context
 
 
-async def _advance(graph: Graph, run: AgentRun, next_input: Any, options: dict[str, Any]) -> None:
-    """Run the graph until it ends or pauses."""
-    modes: list[Any] = ["updates", "messages"] if run.streams else ["updates"]  # with the second one, models stream
-    async for mode, step in graph.astream(next_input, stream_mode=modes, durability="sync", **options):
-        nodes = [name for name in step if not name.startswith(TASK_PREFIX)] if mode == "updates" else []
-        if nodes and INTERRUPT not in nodes:
-            await run.task.progress({"finished": nodes})
+@dataclass
+class _Driver:
+    """One run of a task."""
+
+    run: AgentRun
+    thread: Thread
+    effects: Effects
+    questions: Questions
+    own_saver: BaseCheckpointSaver[Any] | None = None
+
+    async def run_graph(self, graph: Graph, payload: Any, options: dict[str, Any]) -> StateSnapshot:
+        breakpoints = {f"{name}_nodes": options[name] for name in ("interrupt_before", "interrupt_after") if options.get(name)}
+        with closing(await ModelSteps.open(self.run, self.effects)) as models:
+            config = merge_configs(
+                options.get("config"),
+                {"configurable": {"thread_id": _thread_id(self.run.task)}, "callbacks": [models, self.questions, self.effects]},
+            )
+            saver = await self._checkpointer(graph, config)
+            await self.thread.begin(saver, config)
+            graph = graph.copy({"checkpointer": self.questions.guarded(saver, self.effects), **breakpoints})
+            state = await self._run_to_end(graph, payload, options | {"config": config})
+        if self.run.conversation.is_open:
+            await self.thread.end(graph, config, state)
+        return state
+
+    async def _checkpointer(self, graph: Graph, config: RunnableConfig) -> BaseCheckpointSaver[Any]:
+        """That of the program, unless it would lose its checkpoints with the worker."""
+        own = self.own_saver = graph.checkpointer if isinstance(graph.checkpointer, BaseCheckpointSaver) else None
+        if own is not None and type(own) is not InMemorySaver:
+            return await asynchronous(own, config)
+        saver = await TaskSaver.open(self.run.task, mirror=own)
+        saver.earlier = self.thread.earlier
+        if own is not None:
+            await take_over_newer(saver, own, config)
+        return saver
+
+    async def _run_to_end(self, graph: Graph, payload: Any, options: dict[str, Any]) -> StateSnapshot:
+        while True:
+            state = await graph.aget_state(options["config"])
+            next_input: Any = None  # continues from the checkpoint
+            if awaits_input(state):
+                next_input = _first_messages(payload, self.run.conversation.quotation) if _is_message(graph, payload) else payload
+            elif not state.tasks:  # `next` lacks the nodes that have ended after the last checkpoint
+                self.run.steps.skip_answers()
+                return state
+            else:
+                async for checkpoint_id, place in find_breakpoints(graph, state):
+                    await self.questions.pass_breakpoint(checkpoint_id, place)
+                if state.interrupts:
+                    next_input = await self.questions.resume(state.interrupts[0])
+                if await self._was_updated(graph, options["config"], state):
+                    continue
+            try:
+                await self._advance(graph, next_input, options)
+            except Exception as failure:  # only an unusable answer is handled here
+                if not (state.interrupts and is_caused_by_answer(failure)):
+                    raise
+                await self.questions.reopen(state.interrupts[0], failure)
+
+    async def _was_updated(self, graph: Graph, config: RunnableConfig, state: StateSnapshot) -> bool:
+        """Whether the program has called `update_state` while this run has waited in the memory of its worker."""
+        if self.own_saver is None or not isinstance(saver := graph.checkpointer, BaseCheckpointSaver):
+            return False
+        if isinstance(saver, TaskSaver):
+            await take_over_newer(saver, self.own_saver, config)
+        latest = await saver.aget(config)
+        return latest is not None and latest["id"] != state.config["configurable"]["checkpoint_id"]
+
+    async def _advance(self, graph: Graph, next_input: Any, options: dict[str, Any]) -> None:
+        """Run the graph until it ends or pauses."""
+        modes: list[Any] = ["updates", "custom", "values"] if self.run.conversation.is_open else ["updates", "custom"]
+        events: Any = graph.astream(next_input, **options | {"stream_mode": modes, "durability": "sync", "subgraphs": True})
+        async for path, mode, value in events:
+            if mode == "custom":
+                self.effects.on_custom("|".join(path), value)
+            elif mode == "updates":
+                self.effects.on_tool_end(list(value.values()))
+                nodes = [name for name in value if not name.startswith(TASK_PREFIX)]
+                if nodes and not path and INTERRUPT not in nodes:
+                    await self.run.task.progress({"finished": nodes})
+            elif not path:
+                await self.thread.on_values(graph, value)
+        await self.effects.save(has_paused=True)
 
 
 def _is_message(graph: Graph, payload: Any) -> bool:

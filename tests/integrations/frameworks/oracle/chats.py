@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from tests.integrations.frameworks.model_server import ModelServer, Turn
 
-SECRET = "4111"  # noqa: S105  # a word of the model
+SECRET = "4111"  # a word of the model
 _WORDS = ("tea", "coffee", "crème", "茶")
 _RESULTS_MAX = 7  # of tools in one turn
 
@@ -66,8 +66,8 @@ def items_of(request: dict[str, Any]) -> list[Item]:
         content = each.get("content") or each.get("output") or ""
         text = content if isinstance(content, str) else "".join(part.get("text", "") for part in content)
         items.append(Item(each.get("role", "tool"), text, each.get("tool_call_id") or each.get("call_id", "")))
-        for call in each.get("tool_calls") or ():
-            items.append(Item("call", f"{call['function']['name']} {call['function']['arguments']}", call["id"]))
+        calls = each.get("tool_calls") or ()
+        items += [Item("call", f"{call['function']['name']} {call['function']['arguments']}", call["id"]) for call in calls]
     return items
 
 

@@ -1,0 +1,95 @@
+"""Runs middleware and checkpointers without `async` in threads. LangGraph supports them only under `invoke`."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
+from functools import partial, wraps
+from typing import Any, Final
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.config import get_config
+from langgraph.pregel import Pregel
+
+from mq9.errors import error
+
+_SAVER_METHODS: Final = ("get_tuple", "put", "put_writes", "get_delta_channel_history", "get_transcript")
+_threaded_node: Final[ContextVar[str]] = ContextVar("threaded_node", default="")
+
+
+def running_node() -> str:
+    """The name of this run of the node, with those of the enclosing nodes."""
+    return str(get_config()["metadata"]["langgraph_checkpoint_ns"])
+
+
+def is_threaded_node() -> bool:
+    """Whether this module has moved the running node into a thread."""
+    return bool(_threaded_node.get()) and _threaded_node.get() == running_node()
+
+
+def move_into_threads(graph: Pregel[Any, Any, Any, Any]) -> None:
+    """For the nodes whose middleware has no variant with `async`. Raises INVALID_REQUEST."""
+    for node in graph.nodes.values():
+        fields = vars(node.bound)
+        wrappers = [fields.get(name) for name in ("func", "afunc", "_wrap_tool_call", "_awrap_tool_call")]
+        missing = {each.__name__[0] == "a": each.__self__.name for each in _unimplemented_in(wrappers, set())}
+        lacks_async, lacks_sync = missing.get(True), missing.get(False)
+        if lacks_async and lacks_sync:
+            reason = f"the middleware {lacks_sync} has `async`, and {lacks_async} does not: LangChain cannot combine them"
+            raise error("INVALID_REQUEST", reason=reason)
+        if lacks_async or (fields.get("_wrap_tool_call") and not fields.get("_awrap_tool_call")):
+            fields["afunc"] = partial(_in_own_thread, fields["func"])
+
+
+def _unimplemented_in(values: list[Any], seen: set[int]) -> Iterator[Any]:
+    """The methods that only raise NotImplementedError. A compiled agent has its middleware nowhere but in closures."""
+    for value in values:
+        if inspect.ismethod(value) and value.__qualname__.startswith(("AgentMiddleware.wrap_", "AgentMiddleware.awrap_")):
+            yield value
+        elif inspect.isfunction(value) and id(value) not in seen:
+            seen.add(id(value))
+            for cell in value.__closure__ or ():
+                with suppress(ValueError):  # the variable has no value
+                    yield from _unimplemented_in([cell.cell_contents], seen)
+
+
+async def _in_own_thread(function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Any:
+    """The node waits for its tools, which need the threads of the default pool."""
+    context, pool = copy_context(), ThreadPoolExecutor(1)
+    context.run(_threaded_node.set, running_node())
+    try:
+        return await asyncio.wrap_future(pool.submit(context.run, function, *args, **keywords))
+    finally:
+        pool.shutdown(wait=False)
+
+
+async def asynchronous(saver: BaseCheckpointSaver[Any], config: RunnableConfig) -> BaseCheckpointSaver[Any]:
+    """The same checkpointer, with the methods that `SqliteSaver` and `PostgresSaver` lack."""
+    with suppress(NotImplementedError):
+        await saver.aget_tuple(config)
+        return saver
+
+    def in_thread(name: str) -> Any:
+        @wraps(getattr(type(saver), name))  # LangGraph reads the signature
+        async def method(_: Any, *args: Any, **keywords: Any) -> Any:
+            return await asyncio.to_thread(getattr(saver, name), *args, **keywords)
+
+        return method
+
+    async def alist(_: Any, *args: Any, **keywords: Any) -> AsyncIterator[Any]:
+        for each in await asyncio.to_thread(lambda: list(saver.list(*args, **keywords))):
+            yield each
+
+    return view_of(saver, alist=alist, **{f"a{name}": in_thread(name) for name in _SAVER_METHODS if hasattr(saver, name)})
+
+
+def view_of(saver: BaseCheckpointSaver[Any], **methods: Any) -> BaseCheckpointSaver[Any]:
+    """The same checkpointer with other methods."""
+    view: BaseCheckpointSaver[Any] = object.__new__(type(type(saver).__name__, (type(saver),), methods))
+    view.__dict__ = saver.__dict__  # a copy would have its own state, such as a connection that it opens later
+    return view
