@@ -9,6 +9,7 @@ import { InflightMessages } from "../dist/esm/inflight.js";
 import { Lease } from "../dist/esm/leases.js";
 import { Backoff } from "../dist/esm/retry.js";
 import { decodePayload } from "../dist/esm/values.js";
+import { replayScenario } from "./scenarios.js";
 
 const logger = process.env.MQ9_DRIVER_LOG ? console : { warn() {}, error() {} };
 const objects = new Map(); // the results of earlier calls, by their ids
@@ -95,6 +96,8 @@ function errorOf(failure) {
 
 const functions = {
   connect: (servers, options = {}) => connect(servers ?? undefined, { logger, ...options }),
+
+  replayScenario,
 
   readFile: (file) => file.read(),
 
@@ -261,6 +264,8 @@ class Actor {
       const [method, event, on] = call === "step" ? ["step", "try", this.id] : ["onAbort", "cleanup", this.script.worker];
       const tryOnce = () => this.script.announce(event, on, { name: args[0], key: currentTask().stepKey });
       emit({ id, ok: plain(await task[method](args[0], tryOnce, toOptions(options))) });
+    } else if (call === "race") {
+      emit({ id, ok: await Promise.race(args.map((name) => task.waitFor(name).then(() => name))) });
     } else if (call === "sleep") {
       emit({ id, ok: plain(await task.sleep(args[0], args.length > 1 ? args[1] * 1000 : new Date(toOptions(options).at))) });
     } else if (call === "wait" || call === "relay") {
@@ -302,6 +307,10 @@ async function answer({ id, on, call, args, options: given }, target) {
     } else if (call === "task_bulk" && given.on_progress) {
       const progress = [];
       value = { ...(await target.taskBulk(...args, { ...options, onProgress: ({ done }) => progress.push(done) })), progress };
+    } else if (call === "replay_check") {
+      const differences = target.checkReplay(...args, scriptedFunction(id, options), options);
+      differences.catch(() => {}); // `wait` reports it
+      value = Object.create({ wait: async () => (await differences).filter(({ pauses }) => pauses) });
     } else if (call === "command") {
       const [name, ...tokens] = args;
       value = await target.command(name, tokens, given.fields, options);
@@ -315,9 +324,19 @@ async function answer({ id, on, call, args, options: given }, target) {
     calls.delete(id);
   }
   objects.set(id, value);
-  const isData = ["json", "result", "results", "command", "inflight", "ask", "value", "call", "input", "wait_for"].includes(
-    call,
-  );
+  const isData = [
+    "json",
+    "result",
+    "results",
+    "command",
+    "inflight",
+    "ask",
+    "value",
+    "call",
+    "input",
+    "wait_for",
+    "wait",
+  ].includes(call);
   emit({ id, ok: isData ? plain(value) : toJson(value) });
 }
 

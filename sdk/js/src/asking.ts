@@ -2,36 +2,78 @@
 
 import { consentIn, onlyTests } from "./approvals.js";
 import { TaskFailed } from "./errors.js";
-import { type Call, checkName, inputJson, newRow, resultIn, unnamedQuestion } from "./history.js";
+import { checkName, inputJson, resultIn } from "./history.js";
 import { type AskOptions, askFields, fits } from "./questions.js";
+import { newRow } from "./replay/journal.js";
+import { lastRowOf, recordOf } from "./replay/machine.js";
+import type { Call, CallFields } from "./replay/matching.js";
 import type { Run } from "./run.js";
-import type { Asked, Snapshot } from "./snapshots.js";
+import { type Asked, isSame, type Snapshot, unnamedQuestion } from "./snapshots.js";
 import { jsonCopy } from "./values.js";
-import { pause } from "./waits.js";
 import { type Fields, randomHex } from "./wire.js";
 
 const REF_BYTES = 6; // JSON keeps such a number exactly in every language
 
 /** See `RunningTask.ask`. */
-export async function ask(run: Run, snapshot: Snapshot, given: unknown, options: AskOptions): Promise<unknown> {
+export async function ask(run: Run, given: unknown, options: AskOptions): Promise<unknown> {
   if (!run.link.current.task) throw new TaskFailed("nobody can answer, because the message was not sent with `submit`");
   const question = jsonCopy(given, "question"); // as the next run finds it
   const fields = askFields(options, Boolean(run.link.seal));
   run.beginWait("ask");
-  const call = callFor(run, question, options.name);
-  for (let row = await run.find("answer", call); row; row = await run.find("answer", call)) {
-    const value = await run.value(row);
-    await run.flush();
-    const answer = structuredClone(resultIn(value)); // the row may be stored after the function has changed the answer
-    const usable = options.type || options.choices ? answer : asUsed(run, question, answer);
-    if (value.default) return usable ?? answer;
-    if (usable !== undefined && fits(usable, options)) return usable;
+  const asking: Asking = { question, options, fields };
+  let described = callFields(run, question, options.name);
+  for (;;) {
+    const { call, value } = await run.perform(described, {
+      signal: options.signal,
+      look: async (call) => run.snapshot.answerTo(recordOf(call).began) && run.link.current.createTimeMs,
+      execute: (call) => execute(run, call, asking),
+      outcome: async (call) => ({ call, value: await run.value(lastRowOf(call)) }),
+    });
+    const answer = asking.answer ?? usableAnswer(run, value, asking);
+    if (answer !== undefined) return answer;
+    // Ask again, without taking the place of a later question. Format 1 has the next answer under the same key.
+    const { began, isByName } = recordOf(call);
+    const hasNext = isByName && run.replay.journal.records.some((each) => !each.isClaimed && isSame(each.began, began));
+    described = { kind: "answer", name: call.name, input: hasNext ? began.key : run.digest(began.key), keyed: true };
   }
-  await pause(0); // a branch beside this one may begin with a step
+}
+
+interface Asking {
+  question: unknown;
+  options: AskOptions;
+  fields?: Fields;
+  /** If it has arrived for this run. */
+  answer?: unknown;
+}
+
+/** Takes the answer from the snapshot, or ends the run. */
+async function execute(run: Run, call: Call, asking: Asking): Promise<void> {
+  const { snapshot } = run;
+  const { question, options, fields } = asking;
+  const { began } = recordOf(call);
+  for (let given = snapshot.takeAnswer(began); given; given = snapshot.takeAnswer(began)) {
+    const { ref, value = {} } = given.row;
+    asking.answer = usableAnswer(run, value, asking);
+    if (asking.answer !== undefined) {
+      given.stored = newRow("answer", began, { ref, value });
+      return run.end(call, given.stored);
+    }
+    snapshot.answered.splice(snapshot.answered.indexOf(given), 1);
+  }
   await run.beginNewWork();
-  const asked = { question, row: newRow("answer", call, { ref: nextRef(run, snapshot) }), untilMs: 0, fields };
+  const identity = run.isDurable ? began : unnamedQuestion(run.link.first.sealedId, question);
+  const asked: Asked = { question, row: newRow("answer", identity, { ref: nextRef(run, snapshot) }), untilMs: 0, fields };
+  if (run.isDurable && !run.link.seal) asked.key = run.stableKey({ ...began, name: `${began.id} ${began.name}` });
   if (run.isDurable && fields?.timeout_ms) keepDeadline(asked, fields, { nowMs: run.store.nowMs(), snapshot });
-  return run.waits.wait({ question: asked });
+  return run.waits.wait({ question: asked }, undefined, options.signal);
+}
+
+/** Undefined if the answer does not fit. */
+function usableAnswer(run: Run, value: Fields, { question, options }: Asking): unknown {
+  const answer = structuredClone(resultIn(value)); // the row may be stored after the function has changed the answer
+  const usable = options.type || options.choices ? answer : asUsed(run, question, answer);
+  if (value.default) return usable ?? answer;
+  return usable !== undefined && fits(usable, options) ? usable : undefined;
 }
 
 /** The answer to a question without a type. Undefined if the function needs a yes or a no, and it is neither. */
@@ -47,11 +89,12 @@ function asUsed({ link }: Run, question: unknown, answer: unknown): unknown {
   return answer;
 }
 
-function callFor(run: Run, question: unknown, name?: string): Call {
-  if (name === undefined) return unnamedQuestion(run.history.secret, question);
+function callFields(run: Run, question: unknown, name?: string): CallFields {
+  const input = run.digest(inputJson(question));
+  if (name === undefined) return { kind: "answer", name: run.storedName("question"), input, exact: true };
   checkName(name, "ask");
   run.becomeDurable();
-  return run.history.callWithPlace("answer", name, inputJson(question));
+  return { kind: "answer", name: run.storedName(name), input, placed: true };
 }
 
 /** The record of a run that is not durable has no marks unless it needs them. */

@@ -7,10 +7,10 @@
 
 import { TaskFailed } from "./errors.js";
 import { hasCode } from "./failures.js";
-import { newRow } from "./history.js";
+import { newRow } from "./replay/journal.js";
+import { recordOf } from "./replay/machine.js";
 import type { Run } from "./run.js";
 import type { StepPlan } from "./steps.js";
-import { Suspended } from "./waits.js";
 
 export const CLEANUP_OF = "mq9-cleanup"; // the header that names the first task
 
@@ -18,26 +18,22 @@ export const CLEANUP_OF = "mq9-cleanup"; // the header that names the first task
 export async function addCleanup(run: Run, plan: StepPlan, plans: StepPlan[]): Promise<void> {
   run.beginWait("onAbort");
   run.becomeDurable();
-  const call = run.history.callWithPlace("cleanup", plan.name, plan.input);
-  plans.push(plan);
-  if ((await run.find("cleanup", call)) || run.isCollecting) return;
-  await run.beginNewWork();
-  await run.record(newRow("cleanup", call));
+  const fields = { name: run.storedName(plan.name), input: run.digest(plan.key ?? plan.input), keyed: Boolean(plan.key) };
+  plans.push({ ...plan, role: "cleanup" });
+  return run.perform(
+    { kind: "cleanup", ...fields, placed: true },
+    {
+      execute: (call) => run.end(call, newRow("cleanup", recordOf(call).began)),
+      async outcome() {},
+    },
+  );
 }
 
-/** Wait until the function ends, or needs something that its task has not stored. */
-export async function collect(run: Run, running: Promise<unknown>): Promise<void> {
-  try {
-    await running;
-  } catch (failure) {
-    const mayGetFurther = run.history.unused("cleanup").length && !hasCode(failure, "TASK_FAILED"); // in the next attempt
-    if (mayGetFurther || run.link.stoppedBy) throw failure;
-  } finally {
-    await run.waits.finish(0);
-    run.waits.isSuspended = true;
-    run.link.abort(new Suspended());
-    run.link.renewSignal();
-  }
+/** The names of the recorded clean-ups that the function has not reached. */
+export function missingCleanups({ replay }: Run): string[] {
+  return replay.journal.records
+    .filter(({ began, isClaimed }) => began.kind === "cleanup" && !isClaimed)
+    .map(({ began }) => began.name);
 }
 
 /** Run the steps. One that has failed for good does not stop the others. Throws TaskFailed unless all have ended well. */
@@ -51,7 +47,7 @@ export async function cleanUp(collected: Run, plans: StepPlan[], step: (plan: St
       problems.push(`${plan.name}: ${failure.reason}`);
     }
   }
-  const missing = collected.history.unused("cleanup").map((row) => row.name);
+  const missing = missingCleanups(collected);
   if (missing.length) problems.push(`the function has not reached \`onAbort\` for ${missing.join(", ")}: its code has changed`);
   if (problems.length) throw new TaskFailed(`the clean-up is not complete: ${problems.join("; ")}`);
 }

@@ -6,7 +6,7 @@ import { CommandClient, recommend } from "./commands.js";
 import type { ConnectOptions } from "./connection.js";
 import { type ConsumeOptions, Consumer, type WorkOptions } from "./consumer.js";
 import { Attachment, type FileSource } from "./content.js";
-import { isInFunction, runOutside } from "./context.js";
+import { currentTask, isInFunction, runOutside } from "./context.js";
 import { withEnvironment } from "./environment.js";
 import { brokerTooOld, invalidRequest } from "./errors.js";
 import { variable } from "./files.js";
@@ -14,6 +14,8 @@ import { LeaseKeeper } from "./leases.js";
 import type { Address, Capability, Message, Payload } from "./message.js";
 import { Inboxes, type ReceiveOptions } from "./receive.js";
 import { receiveLoops } from "./receive-loops.js";
+import type { ReplayOptions } from "./replay/machine.js";
+import { checkReplay, type Difference } from "./replay-check.js";
 import type { CallOptions } from "./retry.js";
 import { NAME_DEFAULT, type Schedule, type ScheduleOptions, scheduleFields, scheduleFrom } from "./schedules.js";
 import { DEFAULT_URL } from "./servers.js";
@@ -199,6 +201,11 @@ export class Client extends CommandClient {
     return consumer;
   }
 
+  /** Replay the open tasks of a mailbox with new code, for example in CI. No step runs, and nothing is stored. */
+  async checkReplay(mailAddress: Address, work: WorkFunction, options: ReplayOptions = {}): Promise<Difference[]> {
+    return checkReplay(this, checkMailbox(mailAddress, "checkReplay"), work, options);
+  }
+
   /** Stop the consumer with the client. */
   #onConsumerStarted(consumer: Consumer): void {
     for (const each of this.#consumers) if (each.hasEnded) this.#consumers.delete(each);
@@ -300,6 +307,7 @@ export class Client extends CommandClient {
    */
   async drain({ timeoutMs = DRAIN_TIMEOUT_MS }: { timeoutMs?: number } = {}): Promise<void> {
     if (this.connection.isClosed) return;
+    currentTask()?.keepWorker();
     const draining = runOutside(() => this.#drain(timeoutMs));
     if (!isInFunction()) await draining;
   }

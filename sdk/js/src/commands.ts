@@ -84,7 +84,7 @@ export interface FetchOptions extends StartOptions, CallOptions {
   /** Each message gets a fencing token. */
   fence?: boolean;
   /** @internal */
-  worker?: string;
+  worker?: { worker?: string; journal: number; version: string };
 }
 
 /** What happened to the messages of an ACK, as in docs/reference/protocol.md. */
@@ -168,9 +168,12 @@ export class CommandClient {
   protected readonly sealedCalls = new Set<Promise<unknown>>();
   /** The running calls that send a file. They make more requests, so the client must not close before their end. @internal */
   protected readonly fileCalls = new Set<Promise<unknown>>();
+  /** A function that awaits I/O outside steps gets at least this time before its run suspends. @internal */
+  busyMs = 1000;
   /** A worker waits so long for a task, because that is cheaper than a new run. @internal */
   lingerMs = 1000;
-  protected isClosing = false;
+  /** @internal */
+  isClosing = false;
   readonly #ids = new IdSource();
   readonly #ackIds = new AckIds(this.#ids);
   /** @internal */

@@ -5,14 +5,14 @@
  */
 
 import { AckSender } from "./acks.js";
-import type { AckOptions, CommandClient } from "./commands.js";
+import type { AckOptions, CommandClient, FetchOptions } from "./commands.js";
 import { isInFunction } from "./context.js";
 import { DeliveryLost, Forbidden, invalidRequest, Mq9Error, RequestError } from "./errors.js";
-import { workerName } from "./files.js";
 import { InflightMessages, type Returned, STALLED_S } from "./inflight.js";
 import { Lease, type LeaseKeeper, nowS } from "./leases.js";
 import type { Address, Message, NackOptions } from "./message.js";
 import { isPattern, Pattern } from "./pattern.js";
+import type { ReplayOptions } from "./replay/machine.js";
 import { Backoff, Event } from "./retry.js";
 import { checkSealOptions, refusal } from "./sealing.js";
 import { FETCH_MESSAGES_MAX, Window } from "./window.js";
@@ -47,7 +47,7 @@ export interface ConsumeOptions extends StartOptions {
   untilEmpty?: boolean;
 }
 
-export interface WorkOptions extends ConsumeOptions {
+export interface WorkOptions extends ConsumeOptions, ReplayOptions {
   /** How many calls of the function run at the same time. By default 1, and a parent whose subtasks are blocked does not count. */
   concurrency?: number;
   /**
@@ -71,7 +71,7 @@ export class Consumer implements AsyncIterable<Message> {
   readonly mailAddress: string;
   /** @internal */
   readonly autoAck: boolean;
-  readonly #options: ConsumeOptions & { worker?: string };
+  readonly #options: ConsumeOptions & Pick<FetchOptions, "worker">;
   readonly #groupName: string;
   readonly #inflight: InflightMessages;
   readonly #acks: AckSender;
@@ -112,11 +112,11 @@ export class Consumer implements AsyncIterable<Message> {
     if (options.sealedOnly) client.sealer.requireKeys();
     this.mailAddress = String(mailAddress);
     this.autoAck = options.autoAck ?? true;
-    this.#options = { ...options, worker: work && workerName() };
     this.#groupName = options.groupName || GROUP_DEFAULT;
     this.#inflight = new InflightMessages(Math.min(numMsgs, FETCH_MESSAGES_MAX), concurrency);
     this.#acks = new AckSender(client, this.#inflight, () => this.#hasRoom.set());
     if (work) this.#workers = new Workers(client, this, work, options);
+    this.#options = { ...options, worker: this.#workers?.description };
     if (!isPattern(this.mailAddress)) return;
     this.#pattern = new Pattern(client, this.mailAddress, Boolean(options.untilEmpty), (address) => {
       const member = new Consumer(client, keeper, address, options, work, onStart);
@@ -163,12 +163,13 @@ export class Consumer implements AsyncIterable<Message> {
    *
    * The consumer fetches no more messages and returns the buffered ones to the group. It waits until the function (or the body
    * of the loop) has finished its current messages, and acknowledges them. In the body of the loop, use `break` instead. If the
-   * function itself calls `drain`, it does not wait for itself.
+   * function itself calls `drain`, it does not wait for itself. A task with steps goes to another worker before its next step.
    */
   async drain(): Promise<void> {
     this.#isWatched = true;
     this.#stopFetching();
     this.#unhandled.release.push(...this.#inflight.clearBuffer());
+    this.#workers?.drain();
     if (this.#running && !(this.#workers && isInFunction())) await this.#ended.wait();
   }
 

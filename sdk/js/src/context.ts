@@ -19,36 +19,40 @@ export interface Scope {
   collecting?: Run;
 }
 
-interface Context {
-  run<T>(scope: Scope | undefined, call: () => T): T;
-  getStore(): Scope | undefined;
+interface Context<Store> {
+  run<T>(store: Store | undefined, call: () => T): T;
+  getStore(): Store | undefined;
 }
 
 interface Hooks {
-  AsyncLocalStorage: new () => Context;
+  AsyncLocalStorage: new <Store>() => Context<Store>;
 }
 
-class SynchronousContext implements Context {
-  #scope?: Scope;
+class SynchronousContext<Store> implements Context<Store> {
+  #store?: Store;
 
-  run<T>(scope: Scope | undefined, call: () => T): T {
-    const outer = this.#scope;
-    this.#scope = scope;
+  run<T>(store: Store | undefined, call: () => T): T {
+    const outer = this.#store;
+    this.#store = store;
     try {
       return call();
     } finally {
-      this.#scope = outer;
+      this.#store = outer;
     }
   }
 
-  getStore(): Scope | undefined {
-    return this.#scope;
+  getStore(): Store | undefined {
+    return this.#store;
   }
 }
 
 const { process } = globalThis as { process?: { getBuiltinModule?(name: string): Hooks | undefined } };
 const hooks = process?.getBuiltinModule?.("node:async_hooks");
-const context: Context = hooks ? new hooks.AsyncLocalStorage() : new SynchronousContext();
+const context = newContext<Scope>();
+
+export function newContext<Store>(): Context<Store> {
+  return hooks ? new hooks.AsyncLocalStorage<Store>() : new SynchronousContext<Store>();
+}
 
 /** Call the function of a worker or of a step. */
 export function runFunction<T>(scope: Scope, call: () => T): T {

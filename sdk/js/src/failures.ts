@@ -22,6 +22,22 @@ export function asTaskFailed(failure: unknown): TaskFailed {
   return hasCode<TaskFailed>(failure, "TASK_FAILED") ? failure : new TaskFailed((failure as Error).message);
 }
 
+/** An error with its causes, and the members of each AggregateError. */
+export function errorChain(failure: unknown): Set<unknown> {
+  const chain = new Set([failure]);
+  for (const each of chain) {
+    if (each instanceof Error && each.cause !== undefined) chain.add(each.cause);
+    if (each instanceof AggregateError) for (const member of each.errors) chain.add(member);
+  }
+  return chain;
+}
+
+/** Whether the code is wrong, and not its environment. `fetch` throws a TypeError with a cause. */
+export function isProgrammingError(failure: unknown): boolean {
+  if (!(failure instanceof Error) || failure.cause) return false;
+  return ["TypeError", "ReferenceError", "SyntaxError", "RangeError", "AssertionError", "ZodError"].includes(failure.name);
+}
+
 function leavesOf(failure: unknown): unknown[] {
   const all = [failure];
   for (const each of all) {

@@ -15,7 +15,6 @@ export type { ConsumeOptions, Consumer, WorkOptions } from "./consumer.js";
 export { Attachment, FileResult, type FileSource } from "./content.js";
 export { currentTask } from "./context.js";
 export * from "./errors.js";
-export type { StepKind } from "./history.js";
 export type { Label } from "./labels.js";
 export type { MailboxOptions, MailboxSettings } from "./mailbox-options.js";
 export {
@@ -38,6 +37,9 @@ export {
 export type { AskOptions, Question } from "./questions.js";
 export type { ReceiveOptions } from "./receive.js";
 export type { RelayOptions } from "./relay.js";
+export type { StepKind } from "./replay/journal.js";
+export type { ReplayOptions } from "./replay/machine.js";
+export type { Difference } from "./replay-check.js";
 export type { CallOptions } from "./retry.js";
 export type { Routing, RoutingCandidate } from "./routing.js";
 export type { RunningTask } from "./running-task.js";

@@ -1,11 +1,10 @@
 /**
  * The rows of a running task for the adapters of agent frameworks. docs/decisions/0126 has the reasons.
  *
- * `RunningTask.step` counts equal calls. A framework repeats calls that have failed, so the counts would differ between runs.
- * Here, the caller names each call with a key.
+ * A framework skips and repeats calls, so its steps use the option `key` of `RunningTask.step`.
  */
 
-import { newRow, storedName } from "./history.js";
+import { newRow } from "./replay/journal.js";
 import type { Run } from "./run.js";
 import type { RunningTask } from "./running-task.js";
 import { StepStore } from "./step-store.js";
@@ -46,10 +45,28 @@ export class KeyedSteps {
     return this.task.keyedStep(name, key, work);
   }
 
+  /** Whether an earlier run has stored a result or a final failure, and this run has not used it. */
+  hasStep(name: string, key: string): boolean {
+    const run = this.#run;
+    const records = run.replay.matcher.keyed({ kind: "step", name: run.storedName(name), input: run.digest(key) });
+    return records.some(({ ended }) => ended && (ended.final || !ended.error));
+  }
+
+  /** If the function ends with this error, the next attempt comes no earlier. */
+  retryAfter(failure: Error, delayMs: number): void {
+    const { link } = this.#run;
+    link.retryDelaysMs ??= new Map();
+    link.retryDelaysMs.set(failure, delayMs);
+  }
+
   /** Whether the caller has answered the question with this name, and this run has not used the answer. */
   hasAnswer(name: string): boolean {
-    const { history } = this.#run;
-    return Boolean(history.atPlace("answer", { name: storedName(history.secret, name), key: "", place: 1 }));
+    const { replay, snapshot } = this.#run;
+    const stored = this.#run.storedName(name);
+    const isInJournal = replay.journal.records.some(
+      ({ began, ended, isClaimed }) => began.name === stored && ended && !isClaimed,
+    );
+    return isInJournal || snapshot.answered.some((each) => each.row.name === stored && !each.stored);
   }
 
   /** Store a JSON value for later tasks. */
@@ -58,7 +75,11 @@ export class KeyedSteps {
     const add = async () => {
       await run.beginNewWork();
       await run.record(
-        newRow("checkpoint", run.history.keyedCall("checkpoint", ""), { ref: HISTORY, value: { result: value } }),
+        newRow(
+          "checkpoint",
+          { name: run.storedName("checkpoint"), key: run.digest() },
+          { ref: HISTORY, value: { result: value } },
+        ),
       );
     };
     return run.forFunction(add());

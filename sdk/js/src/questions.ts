@@ -24,6 +24,8 @@ export interface AskOptions {
   /** After this time, the answer is `default`. Without a default, the task fails. */
   timeoutMs?: number;
   default?: unknown;
+  /** Withdraws the question, for example when another branch has won a race. */
+  signal?: AbortSignal;
 }
 
 /** An open question of a task or one of its subtasks. */

@@ -58,7 +58,7 @@ export class Event {
   }
 
   /** Returns when the event is set, or after `timeoutMs`. */
-  wait(timeoutMs?: number): Promise<void> {
+  wait(timeoutMs?: number, options?: { keepsAlive: false }): Promise<void> {
     if (this.isSet) return Promise.resolve();
     return new Promise<void>((resolve) => {
       const wake = () => {
@@ -67,6 +67,7 @@ export class Event {
         resolve();
       };
       const timer = timeoutMs === undefined ? undefined : setTimeout(wake, timeoutMs);
+      if (options) (timer as { unref?(): void } | undefined)?.unref?.();
       this.#waiting.add(wake);
     });
   }

@@ -5,13 +5,22 @@
  * and ends when it only waits. docs/decisions/0094 has the reasons.
  */
 
+import type { Branches } from "./branches.js";
 import { scopeOf } from "./context.js";
+import { differenceText } from "./differences.js";
+import { Dispatcher, type Operation } from "./dispatcher.js";
 import { TaskFailed } from "./errors.js";
-import { type Call, type History, hash, type Row, type StepKind } from "./history.js";
+import { digestOf, hash, storedName } from "./history.js";
+import { JournalWriter } from "./journal-writer.js";
+import { type Identity, Journal, newRow, type Row } from "./replay/journal.js";
+import { Replay, type ReplayOptions, recordOf } from "./replay/machine.js";
+import type { Call, CallFields, Mismatch } from "./replay/matching.js";
 import type { Source } from "./run-output.js";
 import type { Send } from "./sends.js";
+import type { Snapshot } from "./snapshots.js";
 import type { RowExtras, StepStore } from "./step-store.js";
 import type { TaskLink } from "./task-link.js";
+import { Tries } from "./tries.js";
 import type { ModelCall } from "./usage.js";
 import { pause, Suspended, type Waits } from "./waits.js";
 import type { Fields } from "./wire.js";
@@ -48,22 +57,54 @@ export class StepKeys {
   }
 }
 
+export interface RunParts extends ReplayOptions {
+  snapshot: Snapshot;
+  waits: Waits;
+  branches: Branches;
+  /** Ends the wait for the function. */
+  leave(): void;
+}
+
 export class Run {
-  /** The run does nothing new: it only finds the clean-up of a task that has ended. */
-  isCollecting = false;
-  /** An earlier release has begun the task, so nested steps have the key of the outer one. */
-  hasSharedKeys = false;
-  /** What aborts the functions of the running steps. */
-  readonly tries = new Set<AbortController>();
-  #unstored: Row[];
+  /** The run does nothing new: it finds the clean-up of a task that has ended, or checks new code. */
+  isReadOnly = false;
+  /** Why the task must pause. */
+  mismatch?: Mismatch;
+  readonly warnings: Mismatch[] = [];
+  /** The calls before the function has read its snapshot, which each run makes. */
+  readonly prologue: Call[] = [];
+  readonly snapshot: Snapshot;
+  readonly waits: Waits;
+  readonly branches: Branches;
+  readonly replay: Replay;
+  readonly dispatcher: Dispatcher;
+  readonly tries: Tries;
+  readonly #writer: JournalWriter;
+  readonly #warned: Set<string | undefined>;
+  #unstored: Row[] = []; // until the run becomes durable
 
   constructor(
     readonly link: TaskLink,
     readonly store: StepStore,
-    readonly history: History,
-    readonly waits: Waits,
+    parts: RunParts,
   ) {
-    this.#unstored = history.rows.filter((row) => !row.number && !row.isSaved);
+    this.snapshot = parts.snapshot;
+    this.waits = parts.waits;
+    this.branches = parts.branches;
+    this.replay = new Replay(new Journal(store.rows, parts.snapshot.floor, store.retriedAt), parts);
+    this.replay.matcher.hasReadSnapshot = this.snapshot.isRead;
+    this.#writer = new JournalWriter(store);
+    this.#warned = new Set(store.rows.filter((row) => row.kind === "warning").map((row) => row.error));
+    this.tries = new Tries(link, (request) => this.waits.complete(() => this.#writer.inOrder(request)));
+    this.dispatcher = new Dispatcher(this.replay, this.branches, this.waits, {
+      onWarning: (warning) => this.warn(warning),
+      onMismatch: (mismatch) => {
+        this.mismatch = mismatch;
+        void this.waits.finish(0);
+        parts.leave();
+      },
+    });
+    if (store.rows.length) this.becomeDurable();
   }
 
   /** The step in which the caller runs. */
@@ -78,7 +119,7 @@ export class Run {
 
   /** Whether the function passes code that an earlier run has passed, and whose progress is known. */
   get isRepeating(): boolean {
-    return this.isCollecting || (this.isDurable && this.history.isReplaying);
+    return this.isReadOnly || this.replay.isBehind();
   }
 
   becomeDurable(): void {
@@ -108,68 +149,121 @@ export class Run {
   }
 
   /** Names a call for other systems: the same text in each run, and another one for each call. */
-  stableKey(call: Call): string {
-    return hash([this.link.current.task, this.store.round, this.history.floor, call.name, call.key].join("\n")).slice(0, 32);
+  stableKey({ name, key }: Identity): string {
+    return hash([this.link.current.task, this.store.round, this.snapshot.floor, name, key].join("\n")).slice(0, 32);
   }
 
-  /** Tell the running steps that nobody needs their results. */
-  abortTries(reason: Error): void {
-    for (const each of this.tries) each.abort(reason);
+  storedName(name: string): string {
+    return storedName(this.link.first.sealedId, name);
+  }
+
+  digest(input?: string | Uint8Array): string {
+    return digestOf(this.link.first.sealedId, input);
+  }
+
+  // --- Calls ----------------------------------------------------------------------------------------------------
+
+  /** The function makes a call. It must not await anything before this, so that calls have the same order in each run. */
+  perform<T>(fields: CallFields, operation: Operation<T>): Promise<T> {
+    const onCalled = (call: Call) => {
+      if (!this.snapshot.isRead) this.prologue.push(call);
+      operation.onCalled?.(call);
+    };
+    return this.dispatcher.perform(fields, { ...operation, onCalled });
+  }
+
+  /** This does not return if the run may do nothing new. */
+  async beginNewWork(): Promise<void> {
+    if (this.isReadOnly) await this.halt();
+    await this.waits.enter();
+    if (this.isDurable) this.waits.checkOpen();
+  }
+
+  /** Wait for the end of the run. */
+  halt(): Promise<never> {
+    return this.waits.wait({ isHeldBack: true });
+  }
+
+  /** The timeline of the task gets each text once. */
+  warn(warning: Mismatch): void {
+    const error = differenceText(warning);
+    if (this.isReadOnly) this.warnings.push(warning);
+    if (this.isReadOnly || this.#warned.has(error)) return;
+    this.#warned.add(error);
+    this.link.client.logger.warn(`in the task of message ${this.link.current.msgId} of ${this.link.address}, ${error}`);
+    this.record(newRow("warning", { name: warning.code }, { error })).catch(() => {}); // the log has it
   }
 
   // --- Rows -----------------------------------------------------------------------------------------------------
-
-  /** `History.take` for a call that any branch can make. A branch with the same input as the row goes first. */
-  async find(kind: StepKind, call: Call): Promise<Row | undefined> {
-    await this.waits.enter();
-    const row = this.history.takeEqual(kind, call);
-    const isAtPlace = () => this.history.atPlace(kind, call);
-    if (!row && isAtPlace()) await this.waits.letOthersPass(isAtPlace);
-    return row ?? this.history.take(kind, call);
-  }
 
   value(row: Row): Promise<Fields> {
     return this.waits.work(() => this.store.value(row));
   }
 
-  /** The caller has no row. This does not return if the run may do nothing new. */
-  async beginNewWork(): Promise<void> {
-    if (this.isCollecting) await this.halt();
-    await this.waits.enter();
-    if (this.isDurable) this.waits.checkOpen();
-    this.history.isReplaying = false;
+  /** Store a row of a call that continues. */
+  write(call: Call, row: Row, extras?: RowExtras): Promise<void> {
+    this.#assign(call, row);
+    return this.#recordWithEvents(row, extras);
   }
 
-  /** Wait for the end of the run. */
-  halt(): Promise<never> {
-    return this.waits.wait({});
+  /** Store the outcome of a call. Without a row, it travels with the next write. */
+  async end(call: Call, row?: Row, extras?: RowExtras & { final?: boolean }): Promise<void> {
+    if (!this.replay.open.has(call)) return; // the function has canceled it
+    if (row && row.kind !== "calls") this.#assign(call, row);
+    this.replay.end(call, { error: Boolean(row?.error), final: extras?.final });
+    if (row) await this.#recordWithEvents(row, extras);
+    this.replay.stored(call);
+    this.dispatcher.schedule();
+  }
+
+  #assign(call: Call, row: Row): void {
+    this.replay.wrote(call);
+    recordOf(call).rows.push(row);
+  }
+
+  #recordWithEvents(row: Row, extras?: RowExtras): Promise<void> {
+    row.order = this.replay.takeEvents();
+    return this.record(row, extras);
   }
 
   /** Store a row, or keep it until the run becomes durable. */
   async record(row: Row, extras?: RowExtras): Promise<void> {
-    this.history.rows.push(row);
+    if (this.isReadOnly) return;
     if (!this.isDurable) return void this.#unstored.push(row);
-    if (this.link.hasEnded) throw new Suspended();
+    if (this.link.hasEnded || this.waits.isSuspended) throw new Suspended();
+    const writes = [...this.#unstored.splice(0).map((each) => this.#writer.write(each)), this.#writer.write(row, extras)];
     try {
-      await this.waits.complete(() => this.#storeEarlier().then(() => this.store.add(row, extras)));
+      await this.waits.complete(() => Promise.all(writes).then());
     } catch (failure) {
       throw this.link.noted(failure);
     }
   }
 
-  /** A durable run stores the answers and results that only its snapshot or its memory has. */
-  async flush(): Promise<void> {
-    if (this.isDurable && this.#unstored.length) await this.waits.complete(() => this.#storeEarlier());
+  /** A durable run stores the events and rows that only its memory has. Returns the number of their last row. */
+  async flush(): Promise<number> {
+    if (!this.isDurable) return 0;
+    const order = this.replay.takeEvents();
+    const row = order.length ? newRow("calls", {}, { order }) : this.#unstored.pop();
+    if (row) await this.record(row);
+    return row?.number ?? 0;
   }
 
-  async #storeEarlier(): Promise<void> {
-    for (let row = this.#unstored.shift(); row; row = this.#unstored.shift()) await this.store.add(row);
-  }
-
-  /** The snapshot has replaced what the run has used. */
-  onSaved(floor: number): void {
-    this.#unstored = this.#unstored.filter((row) => !row.isUsed);
-    this.history.onSaved(floor);
+  /** Continue like a run that starts from a snapshot. Returns its floor. */
+  async cutJournal(): Promise<number> {
+    // Idempotency keys contain the floor, so it moves only with the journal.
+    const lastNumber = () => this.store.rows.at(-1)?.number ?? 0;
+    if (!this.replay.hasEvents && !this.#unstored.length && lastNumber() <= this.snapshot.floor) {
+      this.replay.matcher.restartCounts();
+      return this.snapshot.floor;
+    }
+    this.replay.mark();
+    const marked = this.flush();
+    this.replay.takeEvents(); // of a run that is not durable
+    this.#unstored = [];
+    this.replay.saved();
+    this.dispatcher.forgetErrors();
+    const [floor] = await Promise.all([marked, this.flush()]);
+    return floor || lastNumber(); // an older broker stores no mark
   }
 
   // --- Time -----------------------------------------------------------------------------------------------------

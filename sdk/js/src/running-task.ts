@@ -4,7 +4,8 @@
  * After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input. Each call
  * then returns what it has returned before. This file has the interface; the others each have one job:
  *
- *     history.ts, step-store.ts       the rows of earlier runs
+ *     replay/, dispatcher.ts          which outcome a call gets, and when
+ *     step-store.ts, journal-writer.ts       the rows
  *     steps.ts, sleeps.ts, task-signals.ts, asking.ts, subtasks.ts, sends.ts, cleanup.ts       one kind of call each
  *     waits.ts                        when a run ends
  *     snapshots.ts, task-link.ts      the snapshot, and the requests
@@ -14,12 +15,14 @@
  */
 
 import { ask } from "./asking.js";
-import { addCleanup, CLEANUP_OF, cleanUp, collect } from "./cleanup.js";
+import { Branches, untraced } from "./branches.js";
+import { addCleanup, CLEANUP_OF, cleanUp, missingCleanups } from "./cleanup.js";
 import type { CommandClient } from "./commands.js";
 import { runFunction, type Scope, scopeOf } from "./context.js";
+import { pauseTask } from "./differences.js";
 import { DeliveryLost, invalidRequest, isError, Mq9Error, TaskEnded, TaskFailed } from "./errors.js";
-import { hasCode } from "./failures.js";
-import { History, type Row } from "./history.js";
+import { errorChain, hasCode } from "./failures.js";
+import { checkName } from "./history.js";
 import { type Label, withLabel } from "./labels.js";
 import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
@@ -27,12 +30,15 @@ import type { Address, Capability, Message, Payload } from "./message.js";
 import type { AskOptions } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
 import { type RelayOptions, relay } from "./relay.js";
+import type { Row } from "./replay/journal.js";
+import type { Mismatch } from "./replay/matching.js";
 import { Closed } from "./retry.js";
 import { Run } from "./run.js";
+import { earlyFailure, onReturned, onThrown } from "./run-end.js";
 import { RunOutput, Source } from "./run-output.js";
-import { newSend, type Send, type SendItems, sendItems, unsent } from "./sends.js";
+import { newSend, type Send, type SendItems, SentRows, sendItems } from "./sends.js";
 import { sleep } from "./sleeps.js";
-import { loadSnapshot, Snapshot } from "./snapshots.js";
+import { isSame, loadSnapshot, readSnapshot, Snapshot } from "./snapshots.js";
 import { StepStore } from "./step-store.js";
 import { planStep, Step, type StepFunction, type StepOptions, type StepPlan, type StepResult } from "./steps.js";
 import { type Place, type SubtaskOptions, Subtasks } from "./subtasks.js";
@@ -40,6 +46,7 @@ import { GENERATION_MAX, type Task, WAIT_MS } from "./task.js";
 import { TaskLink } from "./task-link.js";
 import { storeResult } from "./task-results.js";
 import { Signals, type WaitForOptions } from "./task-signals.js";
+import { freeFields, rowsToFree } from "./trimming.js";
 import { modelCall, type Tokens } from "./usage.js";
 import { encodeJson, jsonCopy } from "./values.js";
 import { Suspended, type Wait, Waits, waitFields } from "./waits.js";
@@ -61,19 +68,22 @@ export class RunningTask {
   isLoaded = false;
   /** When the time limit of the attempt ends, by `nowS`. @internal */
   limitEndS = Number.POSITIVE_INFINITY;
+  /** Whether the worker must return the message, so that another one continues. @internal */
+  isHandedOver = false;
   readonly #link: TaskLink;
   readonly #place: Place;
   readonly #cleanupOf?: string;
   readonly #cleanups: StepPlan[] = [];
   readonly #calls = new Set<Promise<unknown>>(); // that still run, without steps
   #snapshot: unknown;
-  #hasReadSnapshot = false;
+  readonly #branches = new Branches();
   #stored = new Snapshot();
   #sends: Send[] = [];
   #leave?: (result: undefined) => void; // the worker continues without the function
   // Most functions need none of these:
   #output?: RunOutput;
   #run?: Run;
+  #sent?: SentRows;
   #signals?: Signals;
   #subtasks?: Subtasks;
 
@@ -153,7 +163,7 @@ export class RunningTask {
    */
   // biome-ignore lint/suspicious/noExplicitAny: the program knows what it has asked for
   ask(question: unknown, options: AskOptions = {}): Promise<any> {
-    return this.#call("ask", (run) => ask(run, this.#stored, question, options));
+    return this.#call("ask", (run) => ask(run, question, options));
   }
 
   /**
@@ -163,6 +173,19 @@ export class RunningTask {
    */
   onAbort(name: string, work: StepFunction<unknown>, options: StepOptions = {}): Promise<void> {
     return this.#call("onAbort", (run) => addCleanup(run, planStep("onAbort", name, work, options), this.#cleanups));
+  }
+
+  /**
+   * Marks a deliberate change: `if (task.patched("fraud check")) await task.step(...)`
+   *
+   * False for a task that has passed this point without the marker, so it keeps the old path.
+   */
+  patched(name: string): boolean {
+    const run = this.#openRun();
+    return this.#checked("patched", () => {
+      checkName(name, "patched");
+      return !this.id || Boolean(run.step) || run.replay.patched(run.storedName(name));
+    });
   }
 
   // --- For the function: other agents ---------------------------------------------------------------------------
@@ -218,6 +241,7 @@ export class RunningTask {
     const run = this.#callersRun();
     if (run?.isDurable && run.waits.isSuspended) return; // the next run sends it
     const send = this.#checked("send", () => newSend(this.#link, mailAddress, payload, options));
+    send.isInPrologue = !this.#stored.isRead;
     (run?.step?.sends ?? this.#sends).push(send);
   }
 
@@ -226,7 +250,11 @@ export class RunningTask {
   /** What an earlier run has saved. Only a function that reads it can skip the steps and questions before it. */
   // biome-ignore lint/suspicious/noExplicitAny: the program knows what it has saved
   get snapshot(): any {
-    this.#hasReadSnapshot = true;
+    const run = this.#callersRun();
+    const stored = run?.snapshot ?? this.#stored;
+    if (!stored.isRead && !run?.step) run?.branches.forget();
+    stored.isRead = true;
+    if (run) run.replay.matcher.hasReadSnapshot = true;
     return this.#snapshot;
   }
 
@@ -245,21 +273,30 @@ export class RunningTask {
       this.#snapshot = snapshot;
       if (!this.id) return;
       const sends = this.#takeSends();
+      if (!run.step) run.branches.forget();
+      if (run.isReadOnly || (!run.step && run.replay.isBehind())) return run.replay.matcher.restartCounts();
       await run.waits.enter();
-      await run.waits.work(() => this.#save(run, { snapshot, copy, sends }));
+      await untraced(() => run.dispatcher.hold(() => this.#save(run, { snapshot, copy, sends })));
     });
   }
 
   async #save(run: Run, { snapshot, copy, sends }: { snapshot: unknown; copy: unknown; sends?: SendItems }): Promise<void> {
-    const link = this.#link;
-    await run.flush();
-    const floor = run.history.floorForSnapshot();
-    if (!run.isCollecting) {
-      const first = link.first === link.current ? undefined : this.message;
-      await link.update({ snapshot: this.#stored.stored(copy, { first, floor }), sends });
-      this.#stored.onSaved(snapshot, copy, floor);
-    }
-    run.onSaved(floor);
+    const { link, store } = run;
+    const stored = this.#stored;
+    // The code after a `save` in a step is the rest of this step, so the journal must stay.
+    const floor = run.step ? stored.floor : await run.cutJournal();
+    const replaced =
+      stored.isRead && store.hasJournal && !run.step
+        ? store.rows.filter((row) => row.number < floor && !this.#sent?.prologue.has(row))
+        : [];
+    const freed = new Set(rowsToFree(replaced, [...run.prologue, ...run.replay.open], stored.floor));
+    const free = freeFields([...freed], store.rows);
+    const first = link.first === link.current ? undefined : this.message;
+    await link.update({ snapshot: stored.stored(copy, { first, floor }), sends, free });
+    stored.onSaved(snapshot, copy, floor);
+    if (!free) return;
+    store.rows = store.rows.filter((row) => !freed.has(row));
+    this.#signals?.forget(free.signals);
   }
 
   /** Tell everyone who watches the task how far it is. `value` is anything that JSON can represent. */
@@ -268,7 +305,7 @@ export class RunningTask {
       if (!this.id || run.isRepeating) return;
       const event = jsonCopy(value, "event");
       await run.waits.enter();
-      await run.waits.work(() => this.#link.update({ event }));
+      await untraced(() => run.waits.work(() => this.#link.update({ event })));
     });
   }
 
@@ -288,7 +325,8 @@ export class RunningTask {
     const json = withLabel(encodeJson(value, "part"), label);
     const run = this.#callersRun();
     const step = run?.step;
-    if (this.id && !run?.isCollecting && step?.state !== "failed") this.#liveOutput().add(json, step?.source, source);
+    if (this.id && !run?.isReadOnly && step?.state !== "failed")
+      untraced(() => this.#liveOutput().add(json, step?.source, source));
   }
 
   /** Run a call of the function. */
@@ -328,7 +366,8 @@ export class RunningTask {
 
   /** @internal */
   keyedStep(name: string, key: string, work: StepFunction<unknown>): Promise<unknown> {
-    const result = async () => this.#step(this.run, { ...this.#checked("step", () => planStep("step", name, work, {})), key });
+    const result = async () =>
+      this.#step(this.run, { ...this.#checked("step", () => planStep("step", name, work, { key })), role: "framework" });
     return this.run.forFunction(result());
   }
 
@@ -342,6 +381,22 @@ export class RunningTask {
   /** Whether the broker has the task back, because it asks or waits. @internal */
   get isSuspended(): boolean {
     return this.#run?.waits.isSuspended ?? false;
+  }
+
+  /** The pause before the next attempt, if a server has asked for one. @internal */
+  retryDelayMs(failure: unknown): number | undefined {
+    const delaysMs = [...errorChain(failure)].map((each) => this.#link.retryDelaysMs?.get(each) ?? 0);
+    return Math.max(...delaysMs) || undefined;
+  }
+
+  /** The worker shuts down. @internal */
+  drain(): void {
+    this.#link.isDraining ??= true;
+  }
+
+  /** The function itself shuts its worker down, and expects to finish. @internal */
+  keepWorker(): void {
+    this.#link.isDraining ??= false;
   }
 
   /** Whether the function has acknowledged its message itself. @internal */
@@ -365,7 +420,9 @@ export class RunningTask {
     this.isLoaded = true;
     if (!stepCount && !isRecord) return;
     const store = new StepStore(link, link.name);
-    this.#run = this.#newRun(store, stepCount ? await store.load() : []);
+    if (stepCount) await store.load();
+    await this.#stored.reconcile(store);
+    this.#run = this.#newRun(store);
   }
 
   /** Run the function, or the clean-up of its task. Returns early if a durable run ends. @internal */
@@ -375,57 +432,118 @@ export class RunningTask {
     let result: unknown;
     try {
       result = await (this.#cleanupOf ? this.#cleanUp(work, this.#cleanupOf) : this.#untilSuspended(work));
+      if (this.#run) onReturned(this.#run);
     } catch (failure) {
+      const run = this.#run;
+      if (!run?.isDurable) throw failure;
       const needsSteps = this.#cleanups.length || !hasCode(failure, "TASK_FAILED");
-      if (this.#run?.isDurable) await this.#run.waits.finish(needsSteps ? FINISH_MS : 0);
-      throw failure;
+      await run.waits.finish(needsSteps ? FINISH_MS : 0);
+      if (this.#cleanups.length && !this.stoppedBy) await run.tries.waitIdle(FINISH_MS); // also those after their timeout
+      await onThrown(run, failure, this.isFinal(failure));
     }
-    const answers = this.#run?.isDurable && !this.isSuspended ? this.#run.history.unused("answer").length : 0;
-    if (answers)
-      this.#link.client.logger.warn(`a task ends without using ${answers} of its answers: its questions have changed`);
+    if (this.#run?.mismatch) await this.#pause(this.#run, this.#run.mismatch);
     return result;
+  }
+
+  async #pause(run: Run, mismatch: Mismatch): Promise<void> {
+    await run.waits.finish(FINISH_MS);
+    await this.flushOutput();
+    await pauseTask(this.#link, mismatch);
+    run.waits.isSuspended = true;
+    this.#link.abort(new Suspended());
   }
 
   #untilSuspended(work: () => unknown, collecting?: Run): Promise<unknown> {
     const scope: Scope = { task: this, link: this.#link, collecting };
+    const branches = collecting?.branches ?? this.#branches;
     return new Promise((resolve, reject) => {
       this.#leave = resolve;
-      Promise.resolve(runFunction(scope, work)).then(resolve, reject);
+      Promise.resolve(runFunction(scope, () => (this.id ? branches.start(work) : work()))).then(resolve, reject);
     });
   }
 
   async #cleanUp(work: () => unknown, name: string): Promise<unknown> {
-    const link = this.#link;
     const ownRun = this.#openRun();
-    const store = new StepStore(link, name);
-    const history = new History(await store.load(), 0, this.message.sealedId);
-    const waits = new Waits({
-      ...ownRun.waits.owner,
-      isInAHurry: async () => !history.unused("cleanup").length,
-      handOver: async () => {}, // this run only ends
-    });
-    const collecting = new Run(link, store, history, waits);
-    collecting.isCollecting = true;
-    collecting.becomeDurable();
+    const collecting: Run = await this.#readOnlyRun(name, () => missingCleanups(collecting).length > 0);
     this.#run = collecting;
     try {
-      await collect(collecting, this.#untilSuspended(work, collecting));
+      await this.#untilSuspended(work, collecting);
+    } catch (failure) {
+      const mayGetFurther = missingCleanups(collecting).length && !hasCode(failure, "TASK_FAILED"); // in the next attempt
+      if (mayGetFurther || this.stoppedBy) throw failure;
     } finally {
-      this.#subtasks?.end(new Suspended());
+      await this.#endReadOnly(collecting);
       this.#run = ownRun;
-      this.#signals = this.#subtasks = undefined;
+      this.#signals = this.#subtasks = this.#sent = undefined;
       this.#sends = [];
     }
+    ownRun.mismatch = collecting.mismatch;
+    if (ownRun.mismatch) return undefined;
     return this.#untilSuspended(() => cleanUp(collecting, this.#cleanups, (plan) => this.#step(ownRun, plan)));
+  }
+
+  /** Replay the function as far as its journal goes. @internal */
+  async check(program: WorkFunction): Promise<Pick<Run, "warnings" | "mismatch">> {
+    const link = this.#link;
+    const { sealedHead: head, sender } = this.message;
+    link.isCheck = true;
+    link.work = program;
+    link.seal = head && { address: head.to, id: head.id, agent: sender };
+    const input = await this.message.loadValue({});
+    const run = await this.#readOnlyRun(this.#cleanupOf ?? link.name, () => false);
+    this.#run = run;
+    try {
+      await this.#untilSuspended(() => program(input, this), run);
+      onReturned(run);
+    } catch (failure) {
+      run.mismatch ??= earlyFailure(run, failure);
+    }
+    await this.#endReadOnly(run);
+    return run;
+  }
+
+  /** `needsMore` says whether a busy function is worth waiting for. */
+  async #readOnlyRun(name: string, needsMore: () => boolean): Promise<Run> {
+    const link = this.#link;
+    const store = new StepStore(link, name);
+    const snapshot = await readSnapshot(link, name);
+    await store.load();
+    const branches = new Branches();
+    const leave = () => this.#leave?.(undefined);
+    const waits = new Waits({
+      lingerMs: 0,
+      busyMs: link.client.busyMs,
+      isBusy: () => needsMore() && branches.isBusy,
+      isInAHurry: async () => true,
+      handOver: async () => {}, // this run only ends
+      onSuspended: leave,
+    });
+    const run = new Run(link, store, { ...this.#place, snapshot, waits, branches, leave });
+    run.isReadOnly = true;
+    run.becomeDurable();
+    this.#snapshot = snapshot.value;
+    return run;
+  }
+
+  async #endReadOnly(run: Run): Promise<void> {
+    await run.waits.finish(0);
+    run.waits.isSuspended = true;
+    run.branches.hasEnded = true;
+    run.dispatcher.schedule();
+    this.#subtasks?.end(new Suspended());
+    this.#link.abort(new Suspended());
+    this.#link.renewSignal();
   }
 
   /** The function has ended. Waits for its calls, because the broker accepts nothing after the result. @internal */
   async end(): Promise<void> {
     const run = this.#run;
     this.#link.hasEnded = true;
+    this.#branches.hasEnded = true;
     if (!run) return;
     await run.waits.finish(0);
-    if (run.tries.size) run.abortTries(new Suspended());
+    run.tries.abort(() => new Suspended());
+    run.dispatcher.schedule();
     this.#subtasks?.end(run.isDurable ? new Suspended() : invalidRequest("the function has ended before its subtask"));
     if (this.#calls.size) await Promise.allSettled(this.#calls);
   }
@@ -449,8 +567,11 @@ export class RunningTask {
   }
 
   #onStopped(reason: Mq9Error): void {
-    this.#run?.waits.stop(reason);
-    this.#run?.abortTries(reason);
+    const run = this.#run;
+    run?.waits.stop(reason);
+    run?.tries.abort(() => reason);
+    run?.dispatcher.schedule();
+    if (run?.isDurable && (reason instanceof TaskEnded || reason instanceof DeliveryLost)) void run.tries.holdCleanup();
     this.#subtasks?.end(reason);
     this.closeOutput();
   }
@@ -511,30 +632,26 @@ export class RunningTask {
   }
 
   #openRun(): Run {
-    this.#run ??= this.#newRun(new StepStore(this.#link, this.#link.name), []);
+    this.#run ??= this.#newRun(new StepStore(this.#link, this.#link.name));
     return this.#callersRun() as Run;
   }
 
-  /** The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again. */
-  #newRun(store: StepStore, rows: Row[]): Run {
+  #newRun(store: StepStore): Run {
     const link = this.#link;
-    const stored = this.#stored;
-    const known = new Set(rows.filter((row) => row.kind === "answer").map((row) => row.ref));
-    stored.answered = stored.answered.filter(({ row }) => !known.has(row.ref));
-    const all = rows.concat(stored.answered.map(({ row }) => row));
-    const history = new History(all, stored.floor, this.message.sealedId, () => this.#hasReadSnapshot);
+    const branches = this.#branches;
+    const leave = () => this.#leave?.(undefined);
     const waits = new Waits({
       lingerMs: link.client.lingerMs,
-      isInAHurry: () => this.#hasBacklog(),
+      busyMs: link.client.busyMs,
+      isBusy: () => branches.isBusy,
+      isInAHurry: async () => link.isDraining || this.#hasBacklog(),
       handOver: (waits) => this.#handOver(run, waits),
       onSuspended: () => {
-        this.#leave?.(undefined);
+        leave();
         link.abort(new Suspended());
       },
     });
-    const run: Run = new Run(link, store, history, waits);
-    run.hasSharedKeys = this.#stored.hasSharedKeys;
-    if (rows.length) run.becomeDurable();
+    const run: Run = new Run(link, store, { ...this.#place, snapshot: this.#stored, waits, branches, leave });
     if (link.stoppedBy) waits.stop(link.stoppedBy);
     return run;
   }
@@ -554,7 +671,13 @@ export class RunningTask {
   #takeSends(): SendItems | undefined {
     const sends = this.#sends;
     this.#sends = [];
-    return sendItems(this.#run?.isDurable ? unsent(this.#run, sends) : sends);
+    return sendItems(this.#unsent(sends));
+  }
+
+  #unsent(sends: Send[]): Send[] {
+    if (!sends.length || !this.#run?.isDurable) return sends;
+    this.#sent ??= new SentRows(this.#run);
+    return this.#sent.unsent(sends);
   }
 
   async #hasBacklog(): Promise<boolean> {
@@ -568,9 +691,12 @@ export class RunningTask {
   /** Give the task back to the broker, with what it waits for. Of several questions, the next runs ask the others. */
   async #handOver(run: Run, waits: Wait[]): Promise<void> {
     const stored = this.#stored;
-    const asked = waits.find((wait) => wait.question)?.question;
+    const questions = waits.flatMap((wait) => wait.question ?? []);
+    const asked = questions.find(({ row }) => stored.interrupted && isSame(row, stored.interrupted.row)) ?? questions[0];
     await run.flush();
-    const sends = run.isDurable ? unsent(run, this.#sends) : this.#sends;
+    this.isHandedOver = waits.some((wait) => wait.isHeldBack);
+    if (this.isHandedOver) return;
+    const sends = this.#unsent(this.#sends);
     const fields: Fields = { sends: sendItems(sends) };
     if (run.isDurable) {
       fields.wait = waitFields(waits, Boolean(asked));
@@ -580,7 +706,7 @@ export class RunningTask {
     const isAsSaved = run.isDurable && this.#snapshot === stored.value;
     const value = isAsSaved ? stored.copy : jsonCopy(this.#snapshot, "snapshot");
     if (asked) {
-      Object.assign(fields, { state: "input-required", event: asked.question, ask: asked.fields });
+      Object.assign(fields, { state: "input-required", event: asked.question, ask: asked.fields, question_key: asked.key });
       fields.snapshot = stored.stored(value, { first: this.message, asked });
     } else if (stored.isRecord) {
       fields.snapshot = stored.stored(value); // the next run gets the first message, and no answer

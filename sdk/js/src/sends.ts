@@ -8,8 +8,8 @@
  */
 
 import { concatBytes, utf8ToBytes } from "@noble/hashes/utils.js";
-import { type Call, newRow, type Row } from "./history.js";
 import { type Address, Capability, type Payload } from "./message.js";
+import { type Identity, newRow, type Row } from "./replay/journal.js";
 import { capabilityHeaders, recipientName, selectionOf } from "./routing.js";
 import type { Run } from "./run.js";
 import { checkSealOptions, newHead, newId } from "./sealing.js";
@@ -26,6 +26,8 @@ export interface Send {
   to: string;
   /** The input for the key of its row. A hash would let the broker guess a sealed payload. */
   input: Uint8Array | "";
+  /** The function has sent it before it read the snapshot, so each run does. */
+  isInPrologue?: boolean;
   /** From `unsent`. */
   row?: Row;
 }
@@ -65,15 +67,38 @@ export function sendItems(sends: Send[]): SendItems | undefined {
   return sends.length ? sends.map(({ item }) => item) : undefined;
 }
 
-/** The messages that no earlier run has sent, each with its new row. Equal payloads find their rows first. */
-export function unsent({ history }: Run, sends: Send[]): Send[] {
-  const calls = new Map<Send, Call>();
-  for (const send of sends) {
-    if (send.row) continue;
-    const call = history.callWithPlace("send", send.to, send.input);
-    send.row = history.takeEqual("send", call);
-    if (!send.row) calls.set(send, call);
+/** The `send` rows of earlier runs. They are no calls of the journal, because they have no outcome. */
+export class SentRows {
+  /** Those that each run needs. */
+  readonly prologue = new Set<Row>();
+  readonly #byName = new Map<string, Set<Row>>();
+
+  constructor(private readonly run: Run) {
+    for (const row of run.store.rows)
+      if (row.kind === "send") this.#byName.set(row.name, (this.#byName.get(row.name) ?? new Set()).add(row));
   }
-  for (const [send, call] of calls) send.row = history.take("send", call) ?? newRow("send", call);
-  return sends.filter(({ row }) => row?.isOwn);
+
+  /** Of the messages since the last snapshot, those that no run has sent, each with its new row. Equal payloads go first. */
+  unsent(sends: Send[]): Send[] {
+    const { run } = this;
+    const counts = new Map<string, number>();
+    const next = (key: string) => counts.set(key, (counts.get(key) ?? 0) + 1).get(key) as number;
+    const isNewer = (row: Row) => row.number > run.snapshot.floor;
+    const calls = sends.map((send): [Send, Identity] => {
+      const [name, digest] = [run.storedName(send.to), run.digest(send.input)];
+      const key = `${digest}.${next(`${digest} ${name}`)}`;
+      send.row ??= this.#take(name, (row) => row.key === key && (isNewer(row) || Boolean(send.isInPrologue)));
+      return [send, { name, key, place: next(` ${name}`) }];
+    });
+    for (const [send, call] of calls)
+      send.row ??= this.#take(call.name, (row) => row.place === call.place && isNewer(row)) ?? newRow("send", call);
+    for (const { row, isInPrologue } of sends) if (row && isInPrologue) this.prologue.add(row);
+    return sends.filter(({ row }) => row?.isOwn);
+  }
+
+  #take(name: string, fits: (row: Row) => boolean): Row | undefined {
+    const rows = this.#byName.get(name);
+    for (const row of rows ?? []) if (fits(row) && rows?.delete(row)) return row;
+    return undefined;
+  }
 }

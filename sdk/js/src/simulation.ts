@@ -119,7 +119,8 @@ class Simulation {
       const [raw, all] = encodeMessage(delivery.value, { ...headers, ...delivery.headers, "mq9-attempt": String(attempt) });
       await this.#runOnce({ msg_id: attempt, task: `${ADDRESS}/${name}`, headers: all, payload: base64(raw) });
       if (this.#scriptError) throw this.#scriptError;
-      const { state, wait } = broker.lastUpdate;
+      const { state, wait, pause } = broker.lastUpdate;
+      if (pause) throw new Error(`the task is paused: ${pause.reason}; expected ${pause.expected}, and got ${pause.actual}`);
       if (state === "input-required") {
         const answer = await this.#answer(broker.lastUpdate);
         if (!answer) return { state: "failed", reason: "nobody has answered before the deadline" };

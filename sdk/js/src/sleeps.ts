@@ -1,8 +1,10 @@
 /** A sleep of a task: its row fixes the end, so each run waits for the same time. */
 
 import { invalidRequest } from "./errors.js";
-import { checkName, newRow } from "./history.js";
+import { checkName } from "./history.js";
 import { DELAY_MS_MAX } from "./limits.js";
+import { newRow, type Row } from "./replay/journal.js";
+import { recordOf } from "./replay/machine.js";
 import type { Run } from "./run.js";
 import { momentS, wholeMs } from "./times.js";
 
@@ -20,18 +22,34 @@ export async function sleep(run: Run, name: string, when: number | Date, signal?
   }
   run.beginWait("sleep");
   run.becomeDurable();
-  const call = run.history.call("sleep", name);
-  let row = await run.find("sleep", call);
-  if (!row) {
-    await run.beginNewWork();
-    row = newRow("sleep", call, { value: run.link.seal && { end_ms: endMs } });
-    await run.record(row, isTime ? { atMs: endMs } : { delayMs: endMs - nowMs });
-  }
-  let { dueMs } = row;
-  if (run.link.seal) {
-    // The broker must not be able to shorten the sleep.
-    const remainingMs = (await run.value(row)).end_ms - Date.now();
-    dueMs = Math.max(dueMs, run.store.nowMs() + remainingMs - CLOCK_ERROR_MS);
-  }
-  await run.sleepUntil(call.name, dueMs, signal);
+  const hint = isTime ? "" : run.digest(String(when));
+  let dueMs = 0;
+  return run.perform(
+    { kind: "sleep", name: run.storedName(name), input: run.digest(), hint, blind: true },
+    {
+      signal,
+      async look(call) {
+        const { began, rows } = recordOf(call);
+        if (!rows.length) {
+          const row = newRow("sleep", began, { value: run.link.seal && { end_ms: endMs } });
+          await run.write(call, row, isTime ? { atMs: endMs } : { delayMs: endMs - nowMs });
+        }
+        dueMs = await dueMsOf(run, rows[0] as Row);
+        return dueMs;
+      },
+      async execute(call) {
+        if (run.isReadOnly && !recordOf(call).isByName) await run.halt();
+        if (dueMs > run.store.nowMs()) await run.sleepUntil(call.name, dueMs, signal);
+        await run.end(call, newRow("calls"));
+      },
+      async outcome() {},
+    },
+  );
+}
+
+/** The broker must not be able to shorten the sleep of a sealed task. */
+async function dueMsOf(run: Run, row: Row): Promise<number> {
+  if (!run.link.seal) return row.dueMs;
+  const remainingMs = (await run.value(row)).end_ms - Date.now();
+  return Math.max(row.dueMs, run.store.nowMs() + remainingMs - CLOCK_ERROR_MS);
 }

@@ -11,9 +11,11 @@
  */
 
 import { notSealed } from "./errors.js";
-import { type Call, newRow, type Row, unnamedQuestion, valueWith } from "./history.js";
+import { digestOf, inputJson, storedName, valueWith } from "./history.js";
 import type { Message } from "./message.js";
+import { type Identity, newRow, type Row } from "./replay/journal.js";
 import { type Head, isSealedValue } from "./sealing.js";
+import type { StepStore } from "./step-store.js";
 import type { TaskLink } from "./task-link.js";
 import { jsonCopy } from "./values.js";
 import { type Fields, header, messageFrom, messageItem, withoutHeaders } from "./wire.js";
@@ -23,8 +25,8 @@ const BASE64 = "base64"; // marks an answer that is bytes
 const DEFAULT = "default"; // marks an answer that the broker has given at the deadline
 export const CONTINUED = "mq9-continued"; // the header of the first message, if the task has waited
 
-/** What a record knows of a question beside its text. Only a question with a name has the fields of a call. */
-interface Marks extends Partial<Call> {
+/** What a record knows of a question beside its text. Only a question of a durable run has the fields of a call. */
+interface Marks extends Partial<Identity> {
   /** That of its row; by default its position in the record, from 1. */
   ref?: number;
   /** Its deadline. */
@@ -39,6 +41,21 @@ export interface Asked {
   untilMs: number;
   /** `ask` of the TASK.UPDATE, if this run asks it. */
   fields?: Fields;
+  /** With it, the question keeps its id while other branches continue. */
+  key?: string;
+  /** A run has used the answer before it saved the snapshot. */
+  isSaved?: boolean;
+  /** The row in the journal, if this run has used the answer. */
+  stored?: Row;
+}
+
+/** Of a question without a name in a run that is not durable. Equal ones get their answers in order, so it has no count. */
+export function unnamedQuestion(secret: string, question: unknown): Identity {
+  return { name: storedName(secret, "question"), key: `${digestOf(secret, inputJson(question))}.0`, place: 0 };
+}
+
+export function isSame(one: Identity, other: Identity): boolean {
+  return one.name === other.name && one.key === other.key;
 }
 
 /** What the broker has stored for a task. */
@@ -53,11 +70,48 @@ export class Snapshot {
   /** At the start of the run. */
   isRecord = false;
   stepCount = 0;
+  /** An earlier release has begun the task, so nested steps have the key of the outer one. */
   hasSharedKeys = false;
+  /** Only a function that has read the snapshot can skip what it replaces. */
+  isRead = false;
+  #startsFromTop = false;
+
+  /** Before the replay. The previous run can have stored answers as rows, without writing the snapshot again. */
+  async reconcile(store: StepStore): Promise<void> {
+    const known = new Set(store.rows.filter((row) => row.kind === "answer").map((row) => row.ref));
+    this.answered = this.answered.filter(({ row }) => !known.has(row.ref));
+    const saved = this.answered.filter((each) => each.isSaved);
+    const newer = this.answered.filter((each) => !each.isSaved);
+    const isLoop = newer.some(({ row }) => saved.some((each) => isSame(each.row, row)));
+    this.#startsFromTop = !isLoop && (newer.length > 0 || store.rows.some((row) => row.number > this.floor));
+    // Format 1 has not recorded the call, so the replay must find the answer by its key or its place.
+    const { row } = newer.at(-1) ?? {};
+    if (row?.place && !store.rows.some((each) => each.order)) {
+      await store.add([{ row, extras: {} }]);
+      this.answered.pop();
+    }
+  }
+
+  /** An answer that is no row yet. */
+  answerTo(call: Identity): Asked | undefined {
+    const uncounted = { ...call, key: call.key.replace(/\.\d+$/, ".0") };
+    const usesSaved = this.#startsFromTop || !this.isRead;
+    const free = this.answered.filter(({ stored, isSaved }) => !stored && (usesSaved || !isSaved));
+    return free.find(({ row }) => isSame(row, call) || isSame(row, uncounted));
+  }
+
+  takeAnswer(call: Identity): Asked | undefined {
+    const asked = this.answerTo(call);
+    if (asked && !asked.isSaved) this.#startsFromTop = false;
+    return asked;
+  }
 
   /** The next snapshot for the broker. With `floor`, the function saves. With `asked`, it asks. */
   stored(value: unknown, { first, asked, floor }: { first?: Message; asked?: Asked; floor?: number } = {}): unknown {
-    const kept = this.answered.filter(({ row }) => isNeeded(row)).concat(asked ?? []);
+    // The counts restart at a snapshot, so the answer to a canceled question would go to a later one.
+    const isStale = ({ row, stored }: Asked) => floor !== undefined && !stored && !row.key.endsWith(".0");
+    this.answered = this.answered.filter((each) => !isStale(each));
+    const kept = this.answered.filter(isNeeded).concat(asked ?? []);
     const marks = kept.map((each, index) => marksOf(each, index + 1, floor !== undefined));
     const steps = (floor ?? this.floor) || undefined;
     if (!kept.length && !steps && !first) return value;
@@ -71,13 +125,13 @@ export class Snapshot {
     this.value = value;
     this.copy = copy;
     this.floor = floor;
-    for (const { row } of this.answered) row.isSaved ||= row.isUsed;
+    for (const each of this.answered) each.isSaved ||= Boolean(each.stored);
   }
 }
 
 /** Not if the answer has a row in the broker, or the function has skipped its question. */
-function isNeeded(row: Row): boolean {
-  return !row.number && (row.isUsed || !row.isSaved);
+function isNeeded({ stored, isSaved }: Asked): boolean {
+  return stored ? !stored.number : !isSaved;
 }
 
 /** An element of `questions`. */
@@ -87,13 +141,13 @@ function entryOf({ question, row: { value } }: Asked): unknown[] {
   return value.default ? [question, value.result, DEFAULT] : [question, value.result];
 }
 
-function marksOf({ row, untilMs }: Asked, position: number, isSaving: boolean): Marks {
+function marksOf({ row, untilMs, isSaved, stored }: Asked, position: number, isSaving: boolean): Marks {
   const { name, key, place, ref } = row;
   return {
-    ...(place ? { name, key, place } : {}),
+    ...(key.endsWith(".0") ? {} : { name, key, place }),
     ref: ref === position ? undefined : ref,
     until_ms: untilMs || undefined,
-    saved: row.isSaved || (isSaving && row.isUsed) || undefined,
+    saved: isSaved || (isSaving && Boolean(stored)) || undefined,
   };
 }
 
@@ -130,6 +184,19 @@ export async function loadSnapshot(link: TaskLink): Promise<Snapshot> {
   return snapshot;
 }
 
+/** For a run that only reads the task with this name. It has no answers but those in rows. */
+export async function readSnapshot(link: TaskLink, name: string): Promise<Snapshot> {
+  const { seal, client } = link;
+  const reply = await link.read("TASK.STEPS", name, { limit: 1, snapshot: true });
+  let stored = reply.snapshot_object ? await link.downloadJson(reply.snapshot) : reply.snapshot;
+  if (seal && stored)
+    stored = (await client.sealer.openValue(stored, "snapshot", { ...seal, agent: client.sealer.ownName })).value;
+  const snapshot = new Snapshot();
+  snapshot.value = stored?.[RECORD] ? stored[RECORD].snapshot : stored;
+  snapshot.floor = stored?.[RECORD]?.steps ?? 0;
+  return snapshot;
+}
+
 /** The current message answers this question. */
 async function addAnswer({ current, seal, signal }: TaskLink, asked: Asked): Promise<void> {
   const answer = await current.loadValue({ signal });
@@ -142,10 +209,10 @@ function questionsIn(record: Fields, secret: string): Asked[] {
   return record.questions.map(([question, ...answer]: unknown[], index: number) => {
     const { name, key = "", place = 0, ref, until_ms: untilMs = 0, saved }: Marks = record.marks?.[index] ?? {};
     const call = name ? { name, key, place } : unnamedQuestion(secret, question);
-    const row = newRow("answer", call, { ref: ref || index + 1, isUsed: false, isSaved: saved });
+    const row = newRow("answer", call, { ref: ref || index + 1 });
     const [result, remark] = answer;
     if (answer.length) row.value = { result, bytes: remark === BASE64 || undefined, default: remark === DEFAULT || undefined };
-    return { question, row, untilMs };
+    return { question, row, untilMs, isSaved: saved };
   });
 }
 

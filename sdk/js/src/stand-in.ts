@@ -4,6 +4,7 @@ import { addressOf } from "./agent-names.js";
 import { CommandClient, type CommandOptions } from "./commands.js";
 import { Names } from "./names.js";
 import { Objects } from "./objects.js";
+import { FORMAT } from "./replay/journal.js";
 import { CAPABILITY } from "./routing.js";
 import { jsonCopy, parseJson } from "./values.js";
 import { pause, Suspended } from "./waits.js";
@@ -69,7 +70,7 @@ export class StandIn extends CommandClient {
       case "TASK.SUBMIT":
         return this.#submit(fields);
       case "TASK.STEPS":
-        return { steps: task.rows };
+        return { steps: task.rows, journal: FORMAT };
       case "TASK.SIGNALS":
         if (fields.max_wait_ms) await pause(fields.max_wait_ms, signal);
         return { signals: task.signals.slice(fields.after) };
@@ -93,9 +94,9 @@ export class StandIn extends CommandClient {
     }
     this.sends.push(...sends);
     if ("snapshot" in fields) task.snapshot = fields.snapshot;
-    if (state || wait) this.lastUpdate = fields;
+    if (state || wait || fields.pause) this.lastUpdate = fields;
     else if ("event" in fields) this.events.push(fields.event);
-    return { last_step: task.rows.length };
+    return { last_step: task.rows.length, journal: FORMAT };
   }
 
   async #submit({ key, sends: [item] }: Fields): Promise<Fields> {

@@ -1,7 +1,7 @@
 /** Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent. */
 
-import { notSealed, TaskFailed } from "./errors.js";
-import type { Row } from "./history.js";
+import { notSealed, payloadTooLarge, TaskFailed } from "./errors.js";
+import type { Row } from "./replay/journal.js";
 import { newHead, newId } from "./sealing.js";
 import type { SendItems } from "./sends.js";
 import type { TaskLink } from "./task-link.js";
@@ -9,7 +9,7 @@ import { type ModelCall, usageFields } from "./usage.js";
 import { encodeJson, isEqual, Json } from "./values.js";
 import type { Fields } from "./wire.js";
 
-const INLINE_BYTES_MAX = 128 * 1024; // each later run loads all rows, and a larger value only if it needs it
+export const INLINE_BYTES_MAX = 128 * 1024; // each later run loads all rows, and a larger value only if it needs it
 
 /** What the broker gets together with a row. */
 export interface RowExtras {
@@ -20,12 +20,21 @@ export interface RowExtras {
   atMs?: number;
 }
 
+export interface NewRow {
+  row: Row;
+  extras: RowExtras;
+}
+
 /** The rows of the task `name`, which is in the mailbox of `link`. */
 export class StepStore {
   /** How often a retry has dropped rows. */
   round = 0;
   /** The number of the last row before the latest retry. */
   retriedAt = 0;
+  /** Those that the broker has, in their order. */
+  rows: Row[] = [];
+  /** Whether the broker stores the order of calls; undefined before its first reply. */
+  hasJournal?: boolean;
   #offsetMs = Date.now() - performance.now();
 
   /** `isEarlierTask`: its sealed rows belong to another first message of the same caller. */
@@ -55,58 +64,75 @@ export class StepStore {
     } while (reply.next);
     this.round = reply.round ?? 0;
     this.retriedAt = reply.retried_at ?? 0;
+    this.hasJournal = Boolean(reply.journal);
+    this.rows = rows;
     this.onReply(reply);
+    // The broker must not be able to change the order.
+    if (this.link.seal && !this.isEarlierTask) for (const row of rows) if (row.order) row.plain = await this.value(row);
     return rows;
   }
 
   /** The value of a row. Throws NOT_SEALED if this agent has not sealed it for this row. */
   async value(row: Row): Promise<Fields> {
     const { seal, client } = this.link;
+    if (row.plain) return row.plain;
     const stored = row.isObject ? await this.link.downloadJson(row.value) : row.value;
     if (!seal || row.isOwn) return stored ?? {};
     const owner = { ...seal, id: this.isEarlierTask ? "" : seal.id, agent: client.sealer.ownName };
     const { value, head } = await client.sealer.openValue(stored, "step", owner);
     const content = value as Fields;
     const isForRow = head.caller === seal.agent && isEqual(content.row, signedFields(row));
-    if (!isForRow) throw notSealed("the value belongs to another step");
+    const hasOwnOrder = !row.order || isEqual(content.order, row.order);
+    if (!isForRow || !hasOwnOrder) throw notSealed("the value belongs to another step");
     return content;
   }
 
-  /** Store a row, in one commit with `sends`. Sets its `number` and `dueMs`. */
-  async add(row: Row, { sends, durationMs, modelCalls, delayMs, atMs }: RowExtras = {}): Promise<void> {
+  /** Store rows in one commit with their `sends`. Sets their `number` and `dueMs`. */
+  async add(rows: NewRow[]): Promise<void> {
     const { link } = this;
-    const item: Fields = { ...(await this.item(row)), duration_ms: durationMs, delay_ms: delayMs, at_ms: atMs };
-    if (modelCalls?.length) Object.assign(item, usageFields(modelCalls, { isSealed: Boolean(link.seal) }));
-    const json = new TextEncoder().encode(item.value?.text);
+    const steps: Fields[] = [];
     let headers: Record<string, string> | undefined;
-    if (json.length > Math.min(INLINE_BYTES_MAX, link.client.objects.payloadMax() / 2)) {
-      [item.value, headers] = await link.uploadJson(json);
+    for (const { row, extras } of rows) {
+      const { durationMs, modelCalls, delayMs, atMs } = extras;
+      const item: Fields = { ...(await this.item(row)), duration_ms: durationMs, delay_ms: delayMs, at_ms: atMs };
+      if (modelCalls?.length) Object.assign(item, usageFields(modelCalls, { isSealed: Boolean(link.seal) }));
+      const json = new TextEncoder().encode(item.value?.text);
+      if (json.length > Math.min(INLINE_BYTES_MAX, link.client.objects.payloadMax() / 2)) {
+        if (rows.length > 1) throw payloadTooLarge("a row with an object needs its own request");
+        [item.value, headers] = await link.uploadJson(json);
+      }
+      steps.push(item);
     }
-    const reply = await link.sendUpdate({ steps: [item], sends: sends && (await Promise.all(sends)) }, headers);
+    const sends = rows.flatMap(({ extras }) => extras.sends ?? []);
+    const reply = await link.sendUpdate({ steps, sends: sends.length ? await Promise.all(sends) : undefined }, headers);
     if (!reply.last_step) throw new TaskFailed("the broker cannot store steps: upgrade it, and then retry the task");
+    this.hasJournal = Boolean(reply.journal);
     this.onReply(reply);
-    row.number = reply.last_step;
-    row.dueMs = delayMs === undefined ? (atMs ?? 0) : reply.now_ms + delayMs;
+    for (const [index, { row, extras }] of rows.entries()) {
+      row.number = reply.last_step - rows.length + 1 + index;
+      row.dueMs = extras.delayMs === undefined ? (extras.atMs ?? 0) : reply.now_ms + extras.delayMs;
+      this.rows.push(row);
+    }
   }
 
   /** A row as an element of `steps`. */
   async item(row: Row): Promise<Fields> {
     const { seal, client } = this.link;
-    const { kind, name, key, place, ref, error } = row;
+    const { kind, name, key, place, ref, error, order } = row;
     let value: object | undefined = row.value;
     if (seal) {
       const head = { ...newHead("step", seal.address, newId(), seal.id), caller: seal.agent };
-      const content = encodeJson({ ...value, row: signedFields(row) }, "step");
+      const content = encodeJson({ ...value, row: signedFields(row), order }, "step");
       value = await client.sealer.sealValue(client.sealer.ownName, head, content);
     }
     const json = value && new Json(encodeJson(value, "step"));
-    return { kind, name, key, place: place || undefined, ref: ref || undefined, error: error || undefined, value: json };
+    return { kind, name, key, place: place || undefined, ref: ref || undefined, error: error || undefined, order, value: json };
   }
 }
 
 function rowFrom(item: Fields): Row {
   const { kind, name, key = "", place = 0, ref = 0, value, error, number, due_ms: dueMs = 0, object: isObject } = item;
-  return { kind, name, key, place, ref, value, error, number, dueMs, isObject, round: item.round };
+  return { kind, name, key, place, ref, value, error, number, dueMs, isObject, round: item.round, order: item.order };
 }
 
 function signedFields({ kind, name, key, place, ref }: Row): unknown[] {

@@ -6,15 +6,18 @@
  *     throws TaskFailed           failure    the caller gets it, also in later runs
  *     throws RetryLater           -          the caller gets it
  *     throws another error        failure    with `attempts`: a pause and the next try, and after the last one TaskFailed.
- *                                            Without: the caller gets it, and the next run tries again
+ *                                            Without: the caller gets it, also in later runs, unless it ends the attempt
  */
 
 import { runFunction, type Scope } from "./context.js";
 import { invalidRequest, Mq9Error, TaskFailed } from "./errors.js";
 import { deciding, hasCode } from "./failures.js";
-import { type Call, checkName, inputJson, newRow, type Row, resultIn, valueWith } from "./history.js";
+import { checkName, inputJson, resultIn, shapeOf, valueWith } from "./history.js";
 import { DELAY_MS_MAX } from "./limits.js";
 import { className, describe, shortReason } from "./reason.js";
+import { LAST_TRY, newRow } from "./replay/journal.js";
+import { lastRowOf, recordOf } from "./replay/machine.js";
+import type { Call, CallFields } from "./replay/matching.js";
 import { TIMER_MAX_MS } from "./retry.js";
 import { type Run, StepKeys, type StepScope } from "./run.js";
 import { type RunOutput, Source } from "./run-output.js";
@@ -22,19 +25,21 @@ import type { RunningTask } from "./running-task.js";
 import { newId } from "./sealing.js";
 import { sendItems } from "./sends.js";
 import type { RowExtras } from "./step-store.js";
+import { restoredError, storedError } from "./stored-errors.js";
 import { wholeMs } from "./times.js";
 import { encodeJson } from "./values.js";
 import { pause, Suspended } from "./waits.js";
 import type { Fields } from "./wire.js";
 
 const RETRY_DELAYS_MS = [1000, 2000, 5000, 10_000, 30_000, 60_000]; // those of the attempts of an agent
-const LAST_TRY = 1; // `ref` of a failure
-const OPTIONS = ["input", "attempts", "retryDelayMs", "timeoutMs"];
+const OPTIONS = ["input", "key", "attempts", "retryDelayMs", "timeoutMs"];
 
 /** The options of `RunningTask.step`. */
 export interface StepOptions {
-  /** What the step works on. Steps with the same name find their results by it, in whatever order they run. */
+  /** What the step works on. A replay notices if it changes, and tells concurrent steps with the same name apart by it. */
   input?: unknown;
+  /** Identifies the step among those with its name, in place of its input and its order: for example the id of an invoice. */
+  key?: string | number;
   /** The number of tries, also those of earlier runs. After the last one, the step throws TaskFailed. */
   attempts?: number;
   /** The pauses before the second try, the third one and so on. The last one applies to all later tries. */
@@ -79,8 +84,9 @@ export interface StepPlan {
   work: StepFunction<unknown>;
   input: string;
   attempts?: number;
-  /** Replaces the input and the count of equal calls: see keyed-steps.ts. */
   key?: string;
+  /** `framework`: a replay may skip the step, and repeats it after an error. `cleanup`: no later step handles its error. */
+  role?: "framework" | "cleanup";
   delaysMs: number[];
   timeoutMs?: number;
 }
@@ -95,18 +101,29 @@ export function planStep(call: string, name: string, work: StepFunction<unknown>
   if (typeof options !== "object" || Object.keys(options ?? {}).some((each) => !OPTIONS.includes(each))) {
     throw invalidRequest(`\`${call}\` has only the options ${OPTIONS.join(", ")}; pass arguments with () => write(topic)`);
   }
-  const { input, attempts, retryDelayMs, timeoutMs } = options ?? {};
+  const { input, key, attempts, retryDelayMs, timeoutMs } = options ?? {};
+  if (key === "" || !["undefined", "string", "number"].includes(typeof key))
+    throw invalidRequest("`key` must be a text or a number");
   if (attempts !== undefined && !(Number.isInteger(attempts) && attempts >= 1)) {
     throw invalidRequest(`attempts must be a whole number from 1; it is ${attempts}`);
   }
   if (retryDelayMs !== undefined && !attempts) throw invalidRequest("`retryDelayMs` of a step needs `attempts`");
   const delaysMs = [retryDelayMs ?? RETRY_DELAYS_MS].flat().map((each) => Math.min(wholeMs(each) ?? 0, DELAY_MS_MAX));
-  return { name, work, input: input === undefined ? "" : inputJson(input), attempts, delaysMs, timeoutMs: wholeMs(timeoutMs) };
+  return {
+    name,
+    work,
+    input: input === undefined ? "" : inputJson(input),
+    key: key?.toString(),
+    attempts,
+    delaysMs,
+    timeoutMs: wholeMs(timeoutMs),
+  };
 }
 
 /** One call of a step in one run. */
 export class Step {
   #sharesKey = false;
+  #thrown?: unknown; // in this run
 
   constructor(
     private readonly run: Run,
@@ -115,45 +132,70 @@ export class Step {
     private readonly output: () => RunOutput,
   ) {}
 
-  /** Counts the call before its first `await`, so that steps that run at the same time have the order of their calls. */
   async result(): Promise<unknown> {
-    const { run, plan } = this;
+    const { run } = this;
     if (!run.link.current.task || run.step) return resultIn(this.#valueOf(await this.#tryWithoutRows()));
     run.becomeDurable();
-    const call = plan.key ? run.history.keyedCall(plan.name, plan.key) : run.history.call("step", plan.name, plan.input);
-    await run.waits.enter();
-    const row = run.history.take("step", call);
-    const failures = run.history.takeAll("failure", call, row);
-    if (!row) {
-      this.#sharesKey = failures[0] ? !(await run.value(failures[0])).nested_keys : run.hasSharedKeys;
-      const sinceRetry = failures.filter((each) => each.number > run.store.retriedAt);
-      return resultIn(await this.#tryUntilStored(call, sinceRetry));
+    for (;;) {
+      const value = await run.perform(this.#fields(), {
+        execute: (call) => this.#execute(call),
+        outcome: (call) => this.#outcome(call),
+      });
+      if (value) return resultIn(value);
     }
+  }
+
+  #fields(): CallFields {
+    const { run } = this;
+    const { name, input, key, role } = this.plan;
+    const shape = key ? "" : shapeOf(input);
+    return {
+      kind: "step",
+      name: run.storedName(name),
+      input: run.digest(key ?? input),
+      shape: shape && run.digest(shape),
+      blind: !key && !input,
+      keyed: Boolean(key),
+      optional: role === "framework",
+      ...(role === "cleanup" && { follows: undefined, joins: false }),
+    };
+  }
+
+  /** Undefined if the step must run again. */
+  async #outcome(call: Call): Promise<Fields | undefined> {
+    const { run } = this;
+    const row = lastRowOf(call);
     const value = await run.value(row);
-    if (!run.isCollecting) for (const part of value.parts ?? []) this.output().add(encodeJson(part, "part"));
-    return resultIn(value);
+    if (row.kind === "step") {
+      if (!row.isOwn && !run.isReadOnly) for (const part of value.parts ?? []) this.output().add(encodeJson(part, "part"));
+      return value;
+    }
+    if (row.isOwn) throw this.#thrown;
+    if (this.plan.role === "framework" && row.ref !== LAST_TRY) return undefined;
+    const failure = value.exception && restoredError(value.exception);
+    if (row.ref !== LAST_TRY || hasCode(failure, "TASK_FAILED")) throw failure;
+    throw new TaskFailed(value.reason, value.state);
   }
 
-  async #tryUntilStored(call: Call, failures: Row[]): Promise<Fields> {
+  async #execute(call: Call): Promise<void> {
     const { run } = this;
-    let last = failures.at(-1);
-    if (last?.ref === LAST_TRY) {
-      const { reason, state } = await run.value(last);
-      throw new TaskFailed(reason, state);
+    const record = recordOf(call);
+    const [first] = record.rows;
+    this.#sharesKey = first ? !(await run.value(first)).nested_keys : run.snapshot.hasSharedKeys;
+    while (!record.ended) {
+      const failures = record.rows.filter((row) => row.number > run.store.retriedAt);
+      await run.sleepUntil(call.name, failures.at(-1)?.dueMs ?? 0);
+      await (run.link.isDraining ? run.halt() : run.beginNewWork());
+      await run.waits.work(() => this.#try(call, failures.length + 1));
     }
-    for (let number = failures.length + 1; last?.kind !== "step"; number++) {
-      await run.sleepUntil(call.name, last?.dueMs ?? 0);
-      await run.beginNewWork();
-      last = await run.waits.work(() => this.#try(call, number));
-    }
-    return last.value as Fields;
   }
 
-  /** Call the function once, and store its row. Throws the failure unless there is a further try. */
-  async #try(call: Call, number: number): Promise<Row> {
+  /** Call the function once, and store its row. */
+  async #try(call: Call, number: number): Promise<void> {
     const { run } = this;
+    const { began } = recordOf(call);
     const step: StepScope = {
-      key: run.stableKey(call),
+      key: run.stableKey(began),
       sends: [],
       subtasks: new Set(),
       source: new Source(),
@@ -164,38 +206,38 @@ export class Step {
     const measured = () => ({ durationMs: Math.round(performance.now() - startedMs), modelCalls: step.modelCalls });
     let value: Fields;
     try {
-      value = this.#valueOf(await this.#callFunction(new StepKeys(step.key, this.#sharesKey), step));
+      value = this.#valueOf(await this.#callFunction(new StepKeys(step.key, this.#sharesKey), step, call.name));
     } catch (failure) {
       step.state = "failed";
       if (step.source.parts().length) this.output().withdraw(step.source);
       if (hasCode(failure, "RETRY_LATER") || run.link.stoppedBy) throw failure;
-      const row = newRow("failure", call, { value: { nested_keys: !this.#sharesKey } });
-      return this.#onFailure(row, { failure, number, measured: measured() });
+      return this.#onFailure(call, { failure, number, measured: measured() });
     }
     step.state = "returned";
     const parts = step.source.parts();
-    const row = newRow("step", call, { value: parts.length ? { ...value, parts } : value });
-    await run.record(row, { sends: sendItems(step.sends), ...measured() });
-    return row;
+    const row = newRow("step", began, { value: parts.length ? { ...value, parts } : value });
+    await run.end(call, row, { sends: sendItems(step.sends), ...measured() });
   }
 
-  async #onFailure(row: Row, tried: { failure: unknown; number: number; measured: RowExtras }): Promise<Row> {
+  async #onFailure(call: Call, tried: { failure: unknown; number: number; measured: RowExtras }): Promise<void> {
     const { run } = this;
     const { failure, number, measured } = tried;
     if (run.link.hasEnded) throw new Suspended();
-    row.error = run.link.seal ? className(failure) : shortReason(describe(failure));
+    const error = (!run.link.seal && shortReason(describe(failure))) || className(failure);
+    const value: Fields = { nested_keys: !this.#sharesKey };
+    const row = newRow("failure", recordOf(call).began, { error, value });
     const final = this.#finalFailure(failure, number);
     if (!final && this.plan.attempts) {
-      run.link.client.logger.warn(`try ${number} of the step ${row.name} has failed: ${row.error}`);
-      await run.record(row, { ...measured, delayMs: this.#delayMs(number) });
-      return row;
+      run.link.client.logger.warn(`try ${number} of the step ${row.name} has failed: ${error}`);
+      return run.write(call, row, { ...measured, delayMs: this.#delayMs(number) });
     }
     if (final) {
       row.ref = LAST_TRY;
-      row.value = { ...row.value, reason: shortReason(final.reason), state: final.state };
+      Object.assign(value, { reason: shortReason(final.reason), state: final.state });
     }
-    await run.record(row, measured);
-    throw final ?? failure;
+    this.#thrown = final ?? failure;
+    if (this.plan.role !== "framework") value.exception = storedError(this.#thrown);
+    await run.end(call, row, { ...measured, final: Boolean(final) });
   }
 
   /** What the caller gets if the step has no further try. */
@@ -232,7 +274,7 @@ export class Step {
   }
 
   /** JavaScript cannot stop a function that ignores its signal, so after the time limit, it runs alone. */
-  async #callFunction(keys: StepKeys, step?: StepScope): Promise<unknown> {
+  async #callFunction(keys: StepKeys, step?: StepScope, storedName?: string): Promise<unknown> {
     const { name, work, timeoutMs } = this.plan;
     const scope = { ...this.scope, step, keys };
     const stopping = new AbortController();
@@ -243,7 +285,6 @@ export class Step {
       send: (...message) => runFunction(scope, () => scope.task.send(...message)),
     };
     let timer: ReturnType<typeof setTimeout> | undefined;
-    this.run.tries.add(stopping);
     try {
       return await new Promise((resolve, reject) => {
         if (timeoutMs && timeoutMs <= TIMER_MAX_MS) {
@@ -251,13 +292,12 @@ export class Step {
           timer = setTimeout(() => stopping.abort(new DOMException(text, "TimeoutError")), timeoutMs);
           stopping.signal.addEventListener("abort", () => reject(stopping.signal.reason));
         }
-        Promise.resolve(runFunction(scope, () => work(running))).then(resolve, reject);
+        this.run.tries.run({ name: storedName, stopping }, () => runFunction(scope, () => work(running))).then(resolve, reject);
       });
     } catch (failure) {
       throw deciding(failure, (each) => hasCode(each, "TASK_FAILED"));
     } finally {
       clearTimeout(timer);
-      this.run.tries.delete(stopping);
     }
   }
 

@@ -1,10 +1,13 @@
 /** A child as its parent has it: the run can end while it waits for the result, and later runs find the result in a row. */
 
-import { TaskFailed } from "./errors.js";
-import { type Call, newRow } from "./history.js";
+import { type Mq9Error, RequestTimeout, TaskFailed } from "./errors.js";
 import { shortReason } from "./reason.js";
+import { newRow } from "./replay/journal.js";
+import { lastRowOf, recordOf } from "./replay/machine.js";
+import type { Call, CallFields } from "./replay/matching.js";
 import type { CallOptions } from "./retry.js";
 import type { Run } from "./run.js";
+import { restoredError, storedError } from "./stored-errors.js";
 import { type Completed, type Part, type StreamOptions, Task } from "./task.js";
 import { jsonCopy } from "./values.js";
 import { Suspended } from "./waits.js";
@@ -12,37 +15,45 @@ import type { Fields } from "./wire.js";
 
 /** What a run knows of a child. */
 export interface Child {
-  /** Empty: no agent fits. */
+  /** Empty if the broker has refused it. */
   id: string;
   /** For the row of its result; absent inside a step. */
-  call?: Call;
+  call?: CallFields;
   /** Absent if this run has not submitted the child. */
   node?: string;
   /** An earlier run has started the child. */
   isKnown?: boolean;
-  /** The value of the row of its result. */
-  outcome?: Fields;
+  /** Why the broker has refused it in this run. */
+  refusal?: Mq9Error;
 }
 
 /** @internal */
 export class Subtask extends Task {
   readonly #run: Run;
   readonly #child: Child;
-  #needsRow: boolean;
+  #end?: Completed | TaskFailed; // if this run has seen it
 
   constructor(run: Run, child: Child) {
     super(run.link.client, child.id);
     this.#run = run;
     this.#child = child;
-    this.#needsRow = !child.outcome;
   }
 
   protected override async completed(options: CallOptions): Promise<Completed> {
-    const { outcome = {} } = this.#child;
-    if ("result" in outcome) return { result: outcome.result };
-    if ("reason" in outcome) throw new TaskFailed(outcome.reason, outcome.state);
-    if (this.#run.link.hasEnded) return super.completed(options);
-    return this.#run.forFunction(this.#recorded(options));
+    const run = this.#run;
+    const { call } = this.#child;
+    if (run.link.hasEnded) return super.completed(options);
+    if (!call || run.step) return run.waits.work(() => super.completed(options));
+    const completed = run.perform(call, {
+      signal: options.signal,
+      look: () => this.#look(),
+      execute: (call) => this.#execute(call, options),
+      outcome: (call) => this.#outcome(call),
+    });
+    return run.forFunction(completed).catch((failure) => {
+      if (!(failure instanceof Suspended)) throw failure;
+      return super.completed(options); // a function without steps can follow its child beyond its own end
+    });
   }
 
   protected override loaded(completed: Completed, signal?: AbortSignal): Promise<unknown> {
@@ -51,8 +62,8 @@ export class Subtask extends Task {
 
   /** The run does not end meanwhile, because its task would not continue for a part. */
   protected override async *parts(options: StreamOptions): AsyncGenerator<Part, string | undefined, void> {
-    const { waits, isCollecting } = this.#run;
-    if (isCollecting) return undefined;
+    const { waits, isReadOnly } = this.#run;
+    if (isReadOnly) return undefined;
     waits.addWork(1);
     try {
       return yield* super.parts(options);
@@ -61,39 +72,58 @@ export class Subtask extends Task {
     }
   }
 
-  async #recorded(options: CallOptions): Promise<Completed> {
-    let completed: Completed;
+  /** On a slow connection, each run would otherwise end before it has the reply. */
+  async #look(): Promise<number | undefined> {
+    if (!this.#child.isKnown || !this.#run.isDurable) return undefined;
+    const { status, hasFiles } = await this.statusNow();
+    if (!status.hasEnded) return undefined;
+    this.#end =
+      status.state === "completed"
+        ? { ...status, hasFiles }
+        : new TaskFailed(status.reason, status.state as TaskFailed["state"]);
+    return status.updatedMs;
+  }
+
+  async #execute(call: Call, options: CallOptions): Promise<void> {
+    const run = this.#run;
+    const { began } = recordOf(call);
     try {
-      completed = await this.#waitForEnd(options);
+      this.#end ??= await this.#waitForEnd(options);
     } catch (failure) {
-      // A function without steps can follow its child beyond its own end.
-      if (failure instanceof Suspended && !this.#run.isDurable) return super.completed(options);
+      if (failure instanceof RequestTimeout) {
+        return run.end(call, newRow("result", began, { value: { exception: storedError(failure) }, error: failure.code }));
+      }
       if (!(failure instanceof TaskFailed)) throw failure;
-      await this.#record({ reason: shortReason(failure.reason), state: failure.state }, failure.state);
-      throw failure;
+      this.#end = failure;
     }
-    const isPlain = !completed.hasFiles && !completed.resultObject; // others stay with the child
-    await this.#record(isPlain ? { result: jsonCopy(completed.result, "result") } : {});
-    return completed;
+    const error = this.#end instanceof TaskFailed ? this.#end.state : undefined;
+    const value = { id: this.id, node: this.#child.node, ...this.#storedFields(this.#end) };
+    await run.end(call, newRow("result", began, { value, error }), { final: Boolean(error) });
   }
 
   async #waitForEnd(options: CallOptions): Promise<Completed> {
     const run = this.#run;
-    const { node, isKnown, outcome } = this.#child;
-    if (!outcome && run.isCollecting) await run.halt();
-    await run.waits.enter();
-    const keepsWorker = options.timeoutMs !== undefined || run.step || !node;
+    const { node } = this.#child;
+    await run.beginNewWork();
+    const keepsWorker = options.timeoutMs !== undefined || !node;
     if (keepsWorker) return run.waits.work(() => super.completed(options));
-    // On a slow connection, each run would otherwise end before it has the reply.
-    const completed = isKnown && run.isDurable && (await run.waits.work(() => this.completedNow(options)));
-    return completed || run.waits.wait({ child: node }, (signal) => super.completed({ signal }), options.signal);
+    return run.waits.wait({ child: node }, (signal) => super.completed({ signal }), options.signal);
   }
 
-  async #record(outcome: Fields, error?: string): Promise<void> {
-    const { call } = this.#child;
-    if (!this.#needsRow || !call) return;
-    this.#needsRow = false;
-    const isSecret = this.isSealed && !this.#run.link.seal; // the rows of a plain parent are plain
-    await this.#run.record(newRow("result", call, { value: { id: this.id, ...(isSecret ? {} : outcome) }, error }));
+  /** Files and large results stay with the child. So do its secrets, because the rows of a plain parent are plain. */
+  #storedFields(end: Completed | TaskFailed): Fields {
+    if (this.isSealed && !this.#run.link.seal) return {};
+    if (end instanceof TaskFailed) return { reason: shortReason(end.reason), state: end.state };
+    return end.hasFiles || end.resultObject ? {} : { result: jsonCopy(end.result, "result") };
+  }
+
+  async #outcome(call: Call): Promise<Completed> {
+    const row = lastRowOf(call);
+    const value = await this.#run.value(row);
+    if (value.exception) throw restoredError(value.exception);
+    if (!row.isOwn && "result" in value) this.#end = { result: value.result };
+    if (!row.isOwn && "reason" in value) this.#end = new TaskFailed(value.reason, value.state);
+    if (this.#end instanceof TaskFailed) throw this.#end;
+    return this.#end ?? super.completed({});
   }
 }

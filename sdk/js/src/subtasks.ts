@@ -8,17 +8,20 @@
  *     `msgId`         this text
  *     neither         a hash of the payload, with a count of equal calls
  *
- * The description of a Capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
+ * The description of a Capability stands for the address. A refusal is stored like a failure, so a replay takes the same branch.
  */
 
-import { Parcel } from "./attachments.js";
-import { invalidRequest, isError, TaskFailed } from "./errors.js";
-import { type Call, checkName, hash, inputJson, newRow } from "./history.js";
+import { Parcel, type Stored } from "./attachments.js";
+import { invalidRequest, Mq9Error, TaskFailed } from "./errors.js";
+import { checkName, hash, inputJson } from "./history.js";
 import { KEY_BYTES_MAX } from "./limits.js";
 import { type Address, Capability, type Payload, publicAddress } from "./message.js";
+import { type Began, newRow, type Recorded, type Row } from "./replay/journal.js";
+import { lastRowOf, type ReplayOptions, recordOf } from "./replay/machine.js";
+import type { Call, CallFields } from "./replay/matching.js";
 import { candidateFields, capabilityHeaders, recipientName, selectionOf } from "./routing.js";
-import type { Run } from "./run.js";
-import { newHead, newId } from "./sealing.js";
+import type { Run, StepScope } from "./run.js";
+import { checkSealOptions, newHead, newId } from "./sealing.js";
 import { type Child, Subtask } from "./subtask.js";
 import { submitted, type Task } from "./task.js";
 import { TYPE } from "./values.js";
@@ -35,7 +38,7 @@ export interface SubtaskOptions extends SendOptions {
 }
 
 /** The worker of a parent. */
-export interface Place {
+export interface Place extends ReplayOptions {
   /** Provides another worker, for example for a subtask in the same mailbox. */
   giveUp(): void;
   /** Whether the parent keeps its place while its subtasks are blocked. */
@@ -44,13 +47,30 @@ export interface Place {
 
 /** One call of `submit`. */
 interface Submission {
+  to: Address | Capability;
+  parcel: Parcel;
+  options: SubtaskOptions;
+  step?: StepScope;
+  content?: Content;
+}
+
+/** A payload whose files are stored. */
+interface Content {
   message: Encoded;
-  /** What names the payload in the key of the child, and in the row of its result. */
+  /** What names the payload in the key of the child, and in the journal. */
   digest: string;
   rowDigest: string;
-  /** The call for the result of a child with a name. Its key is the number of the child. */
-  named?: Call;
-  options: SubtaskOptions;
+}
+
+function contentOf({ to, options }: Submission, stored: Stored): Content {
+  const [raw, headers] = encodeMessage(stored.value, { ...sendHeaders({ ...options, msgId: undefined }), ...stored.headers });
+  Object.assign(headers, capabilityHeaders(to, options));
+  const content = stored.identity ?? raw;
+  return {
+    message: [raw, headers],
+    digest: hash(content).slice(0, 32),
+    rowDigest: hash(`${headers[TYPE] ?? ""}\n`, content).slice(0, 32),
+  };
 }
 
 export class Subtasks {
@@ -64,7 +84,7 @@ export class Subtasks {
     private readonly run: Run,
     private readonly place: Place,
   ) {
-    this.#lastNumber = run.history.rows.reduce((last, row) => (row.kind === "subtask" ? Math.max(last, row.ref) : last), 0);
+    this.#lastNumber = run.store.rows.reduce((last, row) => (row.kind === "subtask" ? Math.max(last, row.ref) : last), 0);
   }
 
   /** Start a child, or find it. */
@@ -73,6 +93,7 @@ export class Subtasks {
     const { name, msgId, sealFor } = options;
     if (!run.link.current.task) throw new TaskFailed("there can be no subtask, because the message was not sent with `submit`");
     if (name !== undefined) checkName(name, "submit");
+    checkSealOptions(options, "sealFor");
     capabilityHeaders(to, options); // wrong options must not cost a row
     if (name && msgId) throw invalidRequest("a subtask has either a `name` or a `msgId`");
     if (sealFor && !msgId && !name) {
@@ -81,127 +102,154 @@ export class Subtasks {
       );
     }
     const parcel = new Parcel(payload instanceof Blob ? await payload.arrayBuffer() : payload, "payload");
-    const input = sealFor ? null : payload; // a hash would let the broker guess a sealed payload
-    const named = name && !run.step ? await this.#reserve(name, to, input) : undefined;
-    await run.waits.enter();
-    return run.waits.work(() => this.#submit(to, parcel, options, named));
+    options.signal?.throwIfAborted();
+    const submission: Submission = { to, parcel, options, step: run.step };
+    if (run.step) return new Subtask(run, await run.waits.work(() => this.#send(submission)));
+    if (!parcel.hasFiles) submission.content = contentOf(submission, { value: parcel.value, headers: {} });
+    const fields = name
+      ? this.#named(name, to, sealFor ? null : payload)
+      : this.#unnamed(submission, submission.content ?? (await this.#upload(submission)));
+    const child = await this.#perform(fields, submission);
+    return child.id ? new Subtask(run, child) : this.#throwRefusal(child);
   }
 
-  async #reserve(name: string, to: Address | Capability, payload: Payload): Promise<Call> {
+  /** A sealed payload is null, because a hash would let the broker guess it. */
+  #named(name: string, to: Address | Capability, payload: Payload): CallFields {
     const { run } = this;
+    const input = run.digest(`${inputJson(recipientName(to) + selectionOf(to))},${inputJson(payload, "payload")}`);
     run.becomeDurable();
-    const recipient = inputJson(recipientName(to) + selectionOf(to));
-    const call = run.history.callWithPlace("subtask", name, `${recipient},${inputJson(payload, "payload")}`);
-    let row = await run.find("subtask", call);
-    if (row) {
-      await run.value(row); // checks the seal
-    } else {
-      await run.beginNewWork();
-      row = newRow("subtask", call, { ref: ++this.#lastNumber });
-      await run.record(row);
-    }
-    return { name: call.name, key: String(row.ref), place: 0 };
+    return { kind: "subtask", name: run.storedName(name), input, placed: true };
   }
 
-  async #submit(to: Address | Capability, parcel: Parcel, options: SubtaskOptions, named?: Call): Promise<Task> {
-    const { link, isCollecting } = this.run;
-    const { client } = link;
-    const isRouted = to instanceof Capability;
-    const stored = await client.storeFiles(isRouted ? link.address : to, parcel, options, link);
-    const [raw, headers] = encodeMessage(stored.value, { ...sendHeaders({ ...options, msgId: undefined }), ...stored.headers });
-    Object.assign(headers, capabilityHeaders(to, options));
-    const content = stored.identity ?? raw;
-    const digests = { digest: hash(content).slice(0, 32), rowDigest: hash(`${headers[TYPE] ?? ""}\n`, content).slice(0, 32) };
-    const start = (target: string | Capability) =>
-      client.withSession(headers, options, () =>
-        this.#findOrStart(target, { message: [raw, { ...headers }], ...digests, named, options }),
-      );
-    if (isRouted) return start(to);
-    const text = String(to);
-    // No request would tell a collecting run that the text is a name.
-    if (isCollecting && client.names.isUnknown(text)) await link.repeat(() => client.names.lookUp(text, {}));
-    return client.names.use(text, options, start);
+  #unnamed({ to, options }: Submission, { rowDigest }: Content): CallFields {
+    const input = this.run.digest((options.msgId || rowDigest) + selectionOf(to));
+    return { kind: "subtask", name: this.run.storedName(recipientName(to)), input, exact: true };
   }
 
-  async #findOrStart(to: string | Capability, submission: Submission): Promise<Task> {
+  /** Children start before their turn, so that many of them need one round trip. */
+  #perform(fields: CallFields, submission: Submission): Promise<Child> {
     const { run } = this;
-    const { digest, rowDigest, named, options } = submission;
-    const { msgId, name } = options;
-    const address = to instanceof Capability ? recipientName(to) : to;
-    const selection = selectionOf(to);
-    const used = run.step?.subtasks ?? this.#keys;
-    const key = named ? `${named.name}.${named.key}` : msgId || this.#nextKey(address, (name ?? digest) + selection, used);
-    const call =
-      named ?? (run.step ? undefined : run.history.call("result", recipientName(to), (msgId || rowDigest) + selection));
-    used.add(`${address} ${key}`);
+    let child: Promise<Child> | undefined;
+    const open = (call: Call) => {
+      child ??= run.waits.work(() => this.#findOrStart(recordOf(call), submission));
+      child.catch(() => {}); // `outcome` reports it
+      return child;
+    };
+    return run.perform(fields, {
+      onCalled: (call) => call.record?.ended && open(call),
+      execute: async (call) => {
+        if (call.placed) await run.beginNewWork();
+        await run.end(call, call.placed ? this.#reservation(recordOf(call).began) : undefined);
+        void open(call);
+      },
+      outcome: open,
+    });
+  }
+
+  /** With an older broker, ids can repeat. */
+  #reservation(began: Began): Row {
+    this.#lastNumber = Math.max(this.#lastNumber + 1, began.id);
+    return newRow("subtask", began, { ref: this.#lastNumber });
+  }
+
+  async #findOrStart(record: Recorded, submission: Submission): Promise<Child> {
+    const { run } = this;
+    const [row] = record.rows;
+    const { name, key } = record.began;
+    if (row) await run.value(row); // checks the seal
+    const call: CallFields = { kind: "result", name, input: row ? String(row.ref) : key, keyed: true };
+    for (const { ended, dropped, rows } of run.replay.matcher.keyed(call)) {
+      if (!ended || dropped) continue;
+      const { id } = await run.value(rows.at(-1) as Row);
+      if (id !== undefined) return { id, call };
+    }
+    if (run.isReadOnly) return { id: `${run.link.address}/unknown`, call }; // the function may need nothing but the object
     try {
-      const child =
-        (call && (await this.#stored(call))) ??
-        (await this.#start(to, key, submission).catch((failure) => this.#recordRefusal(failure, call)));
-      if (!child.id) {
-        const refusal = errorIn({ ...child.outcome, code: "NO_AGENT", error: child.outcome?.reason });
-        run.link.makeFinal(refusal);
-        throw refusal;
-      }
-      return new Subtask(run, { ...child, call });
+      return { ...(await this.#send(submission, record)), call };
     } catch (failure) {
-      used.delete(`${address} ${key}`); // the same call must have the same key
-      throw failure;
+      if (!(failure instanceof Mq9Error) || run.link.stoppedBy) throw failure;
+      return { id: "", call, refusal: failure };
     }
   }
 
-  /** Throws all errors but NO_AGENT outside a step. */
-  async #recordRefusal(failure: unknown, call?: Call): Promise<Child> {
-    if (!call || !isError(failure, "NO_AGENT")) throw failure;
-    const outcome = { id: "", state: "failed", reason: failure.text, ...candidateFields(failure.candidates) };
-    await this.run.record(newRow("result", call, { value: outcome, error: failure.code }));
-    return { id: "", outcome };
+  /** The refusal is the result of the child. */
+  #throwRefusal({ call: fields, refusal }: Child): Promise<never> {
+    const { run } = this;
+    return run.perform(fields as CallFields, {
+      async execute(call) {
+        const { code, text, candidates } = refusal as Mq9Error;
+        const value = { id: "", state: "failed", reason: text, ...(candidates && candidateFields(candidates)) };
+        await run.end(call, newRow("result", recordOf(call).began, { value, error: code }), { final: code === "NO_AGENT" });
+      },
+      async outcome(call) {
+        const row = lastRowOf(call);
+        const value = await run.value(row);
+        const failure = refusal ?? errorIn({ ...value, code: row.error, error: value.reason });
+        if (row.error === "NO_AGENT") run.link.makeFinal(failure);
+        throw failure;
+      },
+    });
+  }
+
+  async #upload(submission: Submission): Promise<Content> {
+    const { link, waits } = this.run;
+    const { to, parcel, options } = submission;
+    if (link.isCheck) await this.run.halt();
+    const store = () => link.client.storeFiles(to instanceof Capability ? link.address : to, parcel, options, link);
+    submission.content = contentOf(submission, await waits.work(store));
+    return submission.content;
+  }
+
+  /** Inside a step, there is no record. */
+  async #send(submission: Submission, record?: Recorded): Promise<Child> {
+    const { client } = this.run.link;
+    const { to, options, step } = submission;
+    const {
+      message: [raw, headers],
+      digest,
+    } = submission.content ?? (await this.#upload(submission));
+    const [row] = record?.rows ?? [];
+    const used = step?.subtasks ?? this.#keys;
+    const start = async (target: string | Capability) => {
+      const address = recipientName(target);
+      const stem = this.#stem((options.name ?? digest) + selectionOf(to), step);
+      let number = Number(record?.began.key.split(".")[1] ?? 1);
+      while (used.has(`${address} ${stem}.${number}`)) number += 1;
+      const key = row ? `${row.name}.${row.ref}` : options.msgId || `${stem}.${number}`;
+      // After a retry from a step, a child is new unless the task has kept the row of its submission.
+      const round = row?.round ?? this.run.store.round;
+      if (!row) used.add(`${address} ${key}`);
+      try {
+        return await client.withSession(headers, options, () =>
+          this.#start(target, round ? `${key}.r${round}` : key, [raw, { ...headers }], options),
+        );
+      } catch (failure) {
+        used.delete(`${address} ${key}`); // the same call must have the same key
+        throw failure;
+      }
+    };
+    return to instanceof Capability ? start(to) : client.names.use(String(to), { timeoutMs: options.timeoutMs }, start);
   }
 
   /** A step that is skipped must not change the counts of other calls. Neither must a snapshot. */
-  #nextKey(address: string, given: string, used: Set<string>): string {
-    const { step, history } = this.run;
-    let stem = given;
-    if (step) stem = `${step.key}.${given}`;
-    else if (history.floor) stem = `${given}.${history.floor}`;
-    let number = 1;
-    while (used.has(`${address} ${stem}.${number}`)) number += 1;
-    return `${stem}.${number}`;
+  #stem(given: string, step?: StepScope): string {
+    const { floor } = this.run.snapshot;
+    if (step) return `${step.key}.${given}`;
+    return floor ? `${given}.${floor}` : given;
   }
 
-  /** The child, if an earlier run has seen its end. After a retry, one without a result runs again. */
-  async #stored(call: Call): Promise<Child | undefined> {
-    const { history, store } = this.run;
-    for (let row = history.takeEqual("result", call); row; row = history.takeEqual("result", call)) {
-      if (row.error && row.number <= store.retriedAt) continue;
-      const outcome = await this.run.value(row);
-      return { id: outcome.id, outcome };
-    }
-    return undefined;
-  }
-
-  /** After a retry from a step, a child is new unless the task has kept the row of its submission. */
-  #roundOf(key: string): number {
-    const { history, store } = this.run;
-    if (!store.round) return 0;
-    return history.rows.find((row) => row.kind === "subtask" && key === `${row.name}.${row.ref}`)?.round ?? store.round;
-  }
-
-  async #start(to: string | Capability, given: string, { message, options }: Submission): Promise<Child> {
-    const { link, isCollecting } = this.run;
+  async #start(to: string | Capability, given: string, message: Encoded, options: SubtaskOptions): Promise<Child> {
+    const { link } = this.run;
     const { client } = link;
-    const { msgId, sealFor, timeoutMs, signal } = options;
+    const { msgId, sealFor, timeoutMs } = options;
     const address = to instanceof Capability ? "" : to;
-    // The function may need nothing but the object.
-    if (isCollecting) return { id: `${publicAddress(address) || link.address}/unknown` };
-    const round = this.#roundOf(given);
-    let key = round ? `${given}.r${round}` : given;
+    let key = given;
     if (key !== msgId && new TextEncoder().encode(key).length > KEY_BYTES_MAX) key = hash(key);
     const isOwn = link.address === publicAddress(address);
     if (isOwn && !options.priority) message[1]["mq9-priority"] ??= "urgent"; // begun work ends before new work begins
     const head = newHead("message", address, newId(`${link.current.task}/${key}`));
     const sends = [sendItem(address, sealFor ? await client.sealer.sealMessage(sealFor, head, message) : message)];
-    const reply = await link.command("TASK.SUBMIT", { key, sends }, { timeoutMs, signal });
+    const reply = await link.command("TASK.SUBMIT", { key, sends }, { timeoutMs });
     if (isOwn || reply.mail_address === link.address) this.place.giveUp();
     else if (!this.place.isLimited && !this.#isWatching) this.#giveUpPlaceWhenBlocked().catch(() => {}); // then the run ends too
     const { id } = submitted(client, address, { ...reply, sealed_id: head.id }, sealFor);
@@ -234,7 +282,9 @@ export class Subtasks {
       return await this.#untilEnd((ended) => read(signal ? AbortSignal.any([signal, ended]) : ended));
     } catch (failure) {
       if (!(failure instanceof TaskFailed)) throw failure;
-      throw new TaskFailed(`subtask of ${recipientName(to)} is ${failure.state}: ${failure.reason}`);
+      const own = new TaskFailed(`subtask of ${recipientName(to)} is ${failure.state}: ${failure.reason}`);
+      own.cause = failure;
+      throw own;
     }
   }
 

@@ -32,6 +32,14 @@ export class TaskLink {
   stoppedBy?: Mq9Error;
   /** Whether `sends` of a request can contain promises. */
   hasLateSends = false;
+  /** Whether the worker shuts down, and begins no further step. */
+  isDraining?: boolean;
+  /** Whether `checkReplay` runs the function, so there is no attempt. */
+  isCheck = false;
+  /** By error: the least pause before the next attempt. */
+  retryDelaysMs?: Map<unknown, number>;
+  /** Also after its end. */
+  lastLease?: Lease;
   #finalErrors?: WeakSet<Error>;
   #stopping?: AbortController; // from its first use on, because a signal is expensive
 
@@ -203,6 +211,7 @@ export class TaskLink {
       const lease = this.lease();
       if (!lease || this.stoppedBy)
         throw this.stoppedBy ?? new DeliveryLost("DELIVERY_LOST", "the lease of this message has ended");
+      this.lastLease = lease;
       try {
         return await request(lease);
       } catch (failure) {

@@ -1,12 +1,16 @@
 /** Gives the signals of a task to its function, each to one call of `waitFor`. A row says which signal a call has got. */
 
 import { Mq9Error } from "./errors.js";
-import { type Call, checkName, newRow } from "./history.js";
+import { checkName } from "./history.js";
 import { type AskOptions, checkType, fits } from "./questions.js";
+import { newRow } from "./replay/journal.js";
+import { lastRowOf, recordOf } from "./replay/machine.js";
+import type { Call } from "./replay/matching.js";
 import type { Run } from "./run.js";
 import type { TaskSeal } from "./sealing.js";
 import { WAIT_MS } from "./task.js";
 import { wholeMs } from "./times.js";
+import { signalsReadIn } from "./trimming.js";
 import type { Wait } from "./waits.js";
 import type { Fields } from "./wire.js";
 
@@ -30,17 +34,24 @@ interface Signal {
   timeMs: number;
 }
 
+/** Undefined if no run has begun this wait, and 0 if it has no deadline. */
+function deadlineOf(call: Call): number | undefined {
+  return recordOf(call).rows.at(-1)?.dueMs;
+}
+
 /** The signals that one run knows. */
 export class Signals {
   #last = 0; // the number of the newest one
+  #readMs = 0; // all signals up to this time of the broker are known
   #adding: Promise<void> = Promise.resolve(); // sealed ones must be added in their order too
   readonly #byNumber = new Map<number, Signal>();
   readonly #untaken = new Map<string, Set<Signal>>(); // by name
   readonly #takenEarlier: Set<number>;
+  readonly #waiting = new Map<Call, () => void>();
   readonly #envelopes = new Set<string>();
 
   constructor(private readonly run: Run) {
-    this.#takenEarlier = new Set(run.history.rows.filter((row) => row.kind === "signal").map((row) => row.ref));
+    this.#takenEarlier = new Set(signalsReadIn(run.store.rows));
   }
 
   /** See `RunningTask.waitFor`. */
@@ -51,48 +62,74 @@ export class Signals {
     const timeoutMs = options.timeoutMs === Number.POSITIVE_INFINITY ? undefined : wholeMs(options.timeoutMs);
     run.beginWait("waitFor");
     run.becomeDurable();
-    const call = run.history.call("signal", name);
-    let row = await run.find("signal", call);
-    const begun = run.history.takeAll("wait", call, row).at(-1);
-    if (row) {
-      await run.value(row); // checks the seal
-    } else {
-      await run.beginNewWork();
-      row = newRow("signal", call, { ref: await this.#take(call, { ...options, timeoutMs }, begun?.dueMs) });
-      await run.record(row);
-    }
-    if (row.ref === NO_SIGNAL) return options.default;
+    return run.perform(
+      { kind: "signal", name: run.storedName(name), input: run.digest(), blind: true },
+      {
+        signal: options.signal,
+        look: async (call) => {
+          await this.#readAll();
+          return this.#find(call, options.type)?.timeMs ?? (deadlineOf(call) || undefined);
+        },
+        execute: (call) => (run.isReadOnly ? run.halt() : this.#take(call, { ...options, timeoutMs })),
+        outcome: (call) => this.#outcome(call, options.default),
+        onDropped: (call) => this.#giveBack(call),
+      },
+    );
+  }
+
+  async #outcome(call: Call, preset: unknown): Promise<unknown> {
+    const row = lastRowOf(call);
+    await this.run.value(row); // checks the seal
+    if (row.ref === NO_SIGNAL) return preset;
     if (row.ref > this.#last) await this.#readAll();
     return (this.#byNumber.get(row.ref) as Signal).value;
   }
 
-  /** The number of the signal for a call. `dueMs` is undefined if no run has begun this wait, and 0 if it has no deadline. */
-  async #take(call: Call, { timeoutMs, type, signal }: WaitForOptions, dueMs?: number): Promise<number> {
+  /** A snapshot has freed these signals. */
+  forget(numbers: number[]): void {
+    for (const number of numbers) this.#byNumber.delete(number);
+  }
+
+  async #take(call: Call, { timeoutMs, type, signal }: WaitForOptions): Promise<void> {
     const { run } = this;
-    await this.#readAll();
+    const { began } = recordOf(call);
     for (;;) {
       signal?.throwIfAborted();
-      const found = this.#find(call.name, type, dueMs);
-      if (found) {
-        this.#untaken.get(call.name)?.delete(found);
-        return found.number;
+      const found = this.#find(call, type);
+      const dueMs = deadlineOf(call);
+      const isOver = dueMs === undefined ? timeoutMs === 0 : dueMs > 0 && dueMs <= this.#readMs;
+      if (found || isOver) {
+        if (found) this.#untaken.get(call.name)?.delete(found);
+        return run.end(call, newRow("signal", began, { ref: found?.number ?? NO_SIGNAL }));
       }
-      if (dueMs === undefined && timeoutMs !== 0) {
-        const row = newRow("wait", call);
-        await run.record(row, { delayMs: timeoutMs });
-        dueMs = row.dueMs;
-      } else if (dueMs === undefined || (dueMs > 0 && dueMs <= run.store.nowMs())) {
-        return NO_SIGNAL;
+      if (dueMs === undefined) {
+        await run.write(call, newRow("wait", began), { delayMs: timeoutMs });
       } else {
         const wait = { untilMs: dueMs, signalName: call.name, signalsAfter: this.#last };
-        await run.waits.wait(wait, (ended) => this.#waitForName(wait, ended), signal);
+        const givenBack = new Promise<void>((wake) => this.#waiting.set(call, wake));
+        await run.waits
+          .wait(wait, (ended) => Promise.race([this.#waitForName(wait, ended), givenBack]), signal)
+          .finally(() => this.#waiting.delete(call));
       }
     }
   }
 
+  /** The loser of a race has not received its signal, so the next call gets it. */
+  #giveBack(call: Call): void {
+    const row = call.record?.rows.at(-1);
+    if (!row?.ref) return;
+    this.#takenEarlier.delete(row.ref);
+    const signal = this.#byNumber.get(row.ref);
+    if (!signal) return;
+    const untaken = [signal, ...(this.#untaken.get(call.name) ?? [])];
+    this.#untaken.set(call.name, new Set(untaken.sort((one, other) => one.number - other.number)));
+    for (const wake of this.#waiting.values()) wake();
+  }
+
   /** The oldest one that has arrived in time, and has the right type. */
-  #find(name: string, type: AskOptions["type"], dueMs?: number): Signal | undefined {
-    for (const signal of this.#untaken.get(name) ?? []) {
+  #find(call: Call, type: AskOptions["type"]): Signal | undefined {
+    const dueMs = deadlineOf(call);
+    for (const signal of this.#untaken.get(call.name) ?? []) {
       if (dueMs && signal.timeMs > dueMs) break;
       if (fits(signal.value, { type })) return signal;
       this.run.link.client.logger.warn(`signal ${signal.number} of a task does not have the type that \`waitFor\` needs`);
@@ -124,6 +161,7 @@ export class Signals {
     store.onReply(reply);
     this.#adding = this.#adding.then(() => this.#add(reply.signals));
     await this.#adding;
+    if (!reply.more) this.#readMs = Math.max(this.#readMs, reply.now_ms);
     return Boolean(reply.more);
   }
 

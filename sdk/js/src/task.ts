@@ -14,12 +14,13 @@ import {
   TaskFailed,
   UnavailableError,
 } from "./errors.js";
-import { checkName, resultIn, type StepKind, storedName } from "./history.js";
+import { checkName, resultIn, storedName } from "./history.js";
 import { type Label, labelIn } from "./labels.js";
 import { type Payload, publicAddress } from "./message.js";
 import { fileIn, type Reference, referenceIn } from "./objects.js";
 import { type Question, questionFrom } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
+import type { StepKind } from "./replay/journal.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { type Routing, routingFrom } from "./routing.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
@@ -32,7 +33,7 @@ export const WAIT_MS = 30_000; // one TASK.GET waits this long
 export const GENERATION_MAX = 2 ** 53; // no task has so many events: a TASK.GET for later ones waits for the end of the task
 const EVENTS_MAX = 1000;
 const WHY_MS = 1000; // after its deadline, `result` waits this long for the reason
-const VALUE_FIELDS = ["result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"]; // of a row
+const VALUE_FIELDS = "result bytes parts types default id node reason state exception nested_keys $sealed".split(" "); // of a row
 const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 const OWN_QUESTION = /^\.(\d+)$/; // with its generation
 const SEALED_ID = /^([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})$/; // the task, the key of its agent, its first message
@@ -276,7 +277,7 @@ export class Task {
     const steps: StoredStep[] = [];
     do {
       const reply = await this.client.command("TASK.STEPS", [this.#address, this.#task], { after, values: true }, options);
-      steps.push(...(reply.steps ?? []).map(storedStep));
+      steps.push(...(reply.steps ?? []).filter(({ kind }: Fields) => kind !== "calls").map(storedStep));
       after = reply.next;
     } while (after);
     return steps;
@@ -365,10 +366,9 @@ export class Task {
     return reference;
   }
 
-  /** Throws TaskFailed if the task has ended without a result. Undefined if it is open. @internal */
-  protected async completedNow(options: CallOptions): Promise<Completed | undefined> {
-    const reply = await this.#follow(Number.POSITIVE_INFINITY, () => this.#get({ limit: 0 }, options));
-    return completedIn(await this.#status(reply));
+  /** Waits for a broker, and not for the task. @internal */
+  protected async statusNow(): Promise<{ status: TaskStatus; hasFiles?: boolean }> {
+    return this.#status(await this.#follow(Number.POSITIVE_INFINITY, () => this.#get({ limit: 0 }, {})));
   }
 
   /** @internal */

@@ -1,16 +1,16 @@
 /**
  * Ends a run when only waits remain, so that the task continues in the broker and needs no worker.
  *
- * A function can have branches that run at the same time. Each one either *works*, for example in a step, or *waits*. What a
- * branch does between these calls is invisible. So the run ends only after a pause in which no work or wait has begun or ended.
+ * A function can have branches that run at the same time. Each one *works*, for example in a step, or *waits*, or is *busy* with
+ * something else. I/O and a semaphore look alike, so a busy branch delays the end only for a while.
  */
 
 import { Event, TIMER_MAX_MS } from "./retry.js";
 import type { Asked } from "./snapshots.js";
 import type { Fields } from "./wire.js";
 
-const SETTLE_MS = 20; // enough for a branch to get from one step to the next
-const PAUSES_MAX = 3000; // a minute for other branches. Their steps could wait for the branch that lets them pass
+export const SETTLE_MS = 20; // enough for a branch to get from one step to the next
+const BUSY_FACTOR = 5; // for a task that only a signal or a sleep would continue
 
 /** The run has ended. A function gets this error only if its run is not durable; see `Run.forFunction`. */
 export class Suspended extends Error {
@@ -32,12 +32,17 @@ export interface Wait {
   /** No signal up to this number is the right one. */
   signalsAfter?: number;
   question?: Asked;
+  /** A step for the next worker. */
+  isHeldBack?: boolean;
 }
 
 /** What the waits need of their run. */
 export interface WaitsOwner {
   /** A worker waits so long for a task, because that is cheaper than a new run. */
   lingerMs: number;
+  busyMs: number;
+  /** See `Branches.isBusy`. */
+  isBusy(): boolean | undefined;
   /** Whether the run cannot wait for `lingerMs`. */
   isInAHurry(): Promise<boolean>;
   /** Gives the waits to the broker. */
@@ -53,8 +58,6 @@ export class Waits {
   #isClosed = false;
   #stoppedBy?: Error;
   #workCount = 0;
-  #patientCount = 0; // the part of this work that is in `letOthersPass`
-  #quietCount = 0; // how often only such work was left
   readonly #hasNoWork = new Event();
   readonly #waits = new Map<Wait, (failure: unknown) => void>(); // with what ends them
   readonly #kept = new Set<Promise<unknown>>();
@@ -66,6 +69,24 @@ export class Waits {
   /** Whether the run ends unless something happens soon. */
   get canEnd(): boolean {
     return this.isDurable && this.#waits.size > 0 && !this.#workCount;
+  }
+
+  get workCount(): number {
+    return this.#workCount;
+  }
+
+  /** Present while the broker is getting the waits. */
+  get ending(): Promise<void> | undefined {
+    return this.#ending;
+  }
+
+  /** Whether the function gets no more outcomes. */
+  get isOver(): boolean {
+    return this.isSuspended || Boolean(this.#stoppedBy) || (this.#isClosed && this.isDurable);
+  }
+
+  endReason(): Error {
+    return (!this.isSuspended && this.#stoppedBy) || new Suspended();
   }
 
   // --- For the branches -----------------------------------------------------------------------------------------
@@ -97,22 +118,6 @@ export class Waits {
     const work: Promise<void> = this.work(call).finally(() => this.#kept.delete(work));
     this.#kept.add(work);
     return work;
-  }
-
-  /** Wait until the other branches have had no work for a pause. All branches that do this continue together. */
-  async letOthersPass(isNeeded: () => unknown): Promise<void> {
-    const quietCount = this.#quietCount;
-    let wasQuiet = false;
-    this.#patientCount++;
-    this.addWork(1);
-    for (let pauses = 0; pauses < PAUSES_MAX && quietCount === this.#quietCount && isNeeded(); pauses++) {
-      const isQuiet = this.#workCount === this.#patientCount;
-      if (isQuiet && wasQuiet) this.#quietCount++;
-      else await pause(SETTLE_MS);
-      wasQuiet = isQuiet;
-    }
-    this.#patientCount--;
-    this.addWork(-1);
   }
 
   addWork(count: number): void {
@@ -158,11 +163,19 @@ export class Waits {
 
   async #onSettled(): Promise<void> {
     const timer = this.#timer;
-    const hasQuestion = [...this.#waits.keys()].some((wait) => wait.question);
-    const isInAHurry = hasQuestion || (await this.owner.isInAHurry());
-    if (this.#timer !== timer) return; // there was news meanwhile
-    if (isInAHurry) this.#beginEnd();
-    else this.#timer = setTimeout(() => this.#beginEnd(), this.owner.lingerMs - SETTLE_MS);
+    const waits = [...this.#waits.keys()];
+    const isUrgent = waits.some((wait) => wait.question || wait.isHeldBack);
+    const mayLastLong = !isUrgent && !waits.some((wait) => wait.child);
+    const startMs = performance.now() - SETTLE_MS;
+    const lingerMs = isUrgent || (await this.owner.isInAHurry()) ? 0 : this.owner.lingerMs;
+    const check = () => {
+      const isBusy = this.owner.isBusy();
+      const busyMs = isBusy === false ? 0 : this.owner.busyMs * (isBusy && mayLastLong ? BUSY_FACTOR : 1);
+      const remainingMs = startMs + Math.max(lingerMs, busyMs) - performance.now();
+      if (remainingMs <= 0) this.#beginEnd();
+      else this.#timer = setTimeout(check, isBusy ? SETTLE_MS : remainingMs);
+    };
+    if (this.#timer === timer) check(); // unless there was news meanwhile
   }
 
   #beginEnd(): void {
@@ -196,7 +209,7 @@ export class Waits {
     this.#isClosed = true;
     this.#onNews();
     await this.#ending;
-    this.#endAll(new Suspended());
+    if (this.#waits.size) this.#endAll(new Suspended());
     if (timeoutMs && this.#workCount && !this.#stoppedBy) await this.#hasNoWork.wait(timeoutMs);
     await Promise.allSettled(this.#kept);
   }

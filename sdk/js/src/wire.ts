@@ -132,7 +132,7 @@ export function fetchBody(options: FetchOptions, window?: number): Uint8Array {
       stream: false,
       hold: options.hold,
       window,
-      worker: options.worker,
+      ...options.worker,
     },
   });
 }

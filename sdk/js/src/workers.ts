@@ -9,24 +9,29 @@
  *     throws RetryLater                tried again later; no attempt         tried again later; no attempt
  *     throws another error             tried again later                     tried again later
  *     asks a question, or only waits   waits, without a worker               -
+ *     differs from its journal         paused until another version works    -
  *     runs until its time limit        the broker counts a failed attempt    the broker counts a failed attempt
  *
  * An AggregateError counts as the error in it that decides most.
  * The text of an error can contain a part of the message. So for a sealed message, the broker and the log get only its class.
  */
 
-import type { CommandClient } from "./commands.js";
+import type { CommandClient, FetchOptions } from "./commands.js";
 import type { Consumer, WorkOptions } from "./consumer.js";
 import { discard, isLocalFile } from "./content.js";
-import { runOutside } from "./context.js";
+import { currentTask, runOutside } from "./context.js";
 import { DeliveryLost, type Mq9Error, type RetryLater, type TaskFailed, unavailable } from "./errors.js";
 import { asTaskFailed, deciding, hasCode } from "./failures.js";
+import { variable, workerName } from "./files.js";
 import { nowS } from "./leases.js";
 import type { Message } from "./message.js";
 import { className, describe, stackFrames, traceback } from "./reason.js";
+import { FORMAT } from "./replay/journal.js";
+import type { ReplayOptions } from "./replay/machine.js";
 import { Event, TIMER_MAX_MS } from "./retry.js";
 import { RunningTask } from "./running-task.js";
 import { timeLimitS } from "./time-limits.js";
+import { randomHex } from "./wire.js";
 
 const WATCH_AFTER_MS = 500; // a cancellation would not stop a shorter run earlier
 const CLEAN_UP_MS = 1000; // after its time limit, a function has this time to end; then the worker continues without it
@@ -41,6 +46,9 @@ export type WorkFunction<Input = any> = (input: Input, task: RunningTask) => unk
 
 /** The workers of one consumer. */
 export class Workers {
+  /** For the broker. Without a configured version, each new worker tries a paused task once. */
+  readonly description: FetchOptions["worker"];
+  readonly #replay: ReplayOptions;
   readonly #running = new Map<RunningTask, number>(); // with the id of the message, which two attempts can share
   readonly #loops = new Set<Promise<unknown>>();
   readonly #concurrency?: number; // only a number of the program is a limit
@@ -51,8 +59,10 @@ export class Workers {
     private readonly client: CommandClient,
     private readonly consumer: Consumer,
     private readonly work: WorkFunction,
-    { concurrency, loadInput }: WorkOptions,
+    { concurrency, loadInput, strict, version = variable("MQ9_WORKER_VERSION") }: WorkOptions,
   ) {
+    this.#replay = { strict, version: String(version ?? "") };
+    this.description = { worker: workerName(), journal: FORMAT, version: this.#replay.version || randomHex(8) };
     this.#concurrency = concurrency;
     this.#loadsInput = loadInput ?? true;
   }
@@ -66,6 +76,12 @@ export class Workers {
   #addLoop(): void {
     const loop: Promise<unknown> = this.#processMessages().then(() => this.#loops.delete(loop));
     this.#loops.add(loop);
+  }
+
+  /** Hand the tasks over before their next step. */
+  drain(): void {
+    currentTask()?.keepWorker();
+    for (const task of this.#running.keys()) task.drain();
   }
 
   /** Abort all running functions. */
@@ -95,7 +111,7 @@ export class Workers {
       this.consumer.addParents(1);
       runOutside(() => this.#addLoop());
     };
-    const place = { giveUp, isLimited: this.#concurrency !== undefined };
+    const place = { ...this.#replay, giveUp, isLimited: this.#concurrency !== undefined };
     for (let message = await this.consumer.nextMessage(); message; message = await this.consumer.nextMessage()) {
       const task = new RunningTask(this.client, message, this.consumer.leaseOf.bind(this.consumer, message), place);
       let result: unknown;
@@ -180,6 +196,7 @@ export class Workers {
 
   /** The function has returned a result or asked a question, or it has acknowledged the message itself. */
   async #report(task: RunningTask, message: Message, result: unknown): Promise<void> {
+    if (task.isHandedOver) return this.consumer.return(message, { outcome: "release" });
     const isOpen = !task.isSuspended && (task.isAcknowledged || !this.consumer.autoAck || !(await task.complete(result)));
     if (isOpen) this.consumer.onHandled(message);
     else this.consumer.onReported(message);
@@ -208,7 +225,13 @@ export class Workers {
       } else {
         if (logged) logger.error(`the function failed for ${where}: ${logged}`);
         else logger.error(`the function failed for ${where}`, failure);
-        await this.consumer.return(message, { outcome: "retry", reason: hidden ?? describe(failure), traceback: trace });
+        const delayMs = task.retryDelayMs(failure);
+        await this.consumer.return(message, {
+          outcome: "retry",
+          delayMs,
+          reason: hidden ?? describe(failure),
+          traceback: trace,
+        });
       }
     } catch (problem) {
       logger.warn(`${where} is delivered again when its lease expires: ${problem}`);

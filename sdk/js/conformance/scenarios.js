@@ -1,0 +1,74 @@
+/** Runs a scenario of sdk/conformance/vectors/replay.json on the state machine, as replay_scenarios.py does there. */
+
+import { Journal, newRow } from "../dist/esm/replay/journal.js";
+import { Replay } from "../dist/esm/replay/machine.js";
+import { Call, Mismatch } from "../dist/esm/replay/matching.js";
+
+/** For each run and each of its operations, what has followed. */
+export function replayScenario({ rows = [], runs }) {
+  const task = { rows: rows.map((row) => newRow(row.kind, row, row)), floor: 0, retriedAt: 0 };
+  return runs.map((run) => {
+    if (run.retried) task.retriedAt = task.rows.length;
+    const replay = new Replay(new Journal(structuredClone(task.rows), task.floor, task.retriedAt), run);
+    const actions = operations(task, replay);
+    return run.script.map((operation) => {
+      try {
+        const seen = actions[operation.do](operation) ?? [];
+        return [...seen, ...replay.warnings.splice(0).map(({ code }) => `warn ${code}`)];
+      } catch (failure) {
+        if (failure instanceof Mismatch) return [`pause ${failure.code}`];
+        throw failure;
+      }
+    });
+  });
+}
+
+function operations(task, replay) {
+  const calls = {};
+  const label = (call) => Object.keys(calls).find((name) => calls[name] === call);
+  const write = (kind = "calls", value = null) => {
+    task.rows.push(newRow(kind, {}, { value, order: replay.takeEvents(), number: task.rows.length + 1 }));
+    return task.rows.at(-1);
+  };
+  return {
+    call({ call, with: { late_ms: lateMs = 0, ...fields }, follows }) {
+      const origin = follows && { follows: calls[follows], cause: calls[follows].record.began.id };
+      calls[call] = new Call({ ...fields, lateMs, ...origin });
+      replay.call(calls[call]);
+    },
+    next() {
+      const call = replay.toDeliver();
+      if (call) return [`deliver ${label(call)}=${call.record.rows.at(-1).value}`];
+      const executed = replay.toExecute().map((each) => `execute ${label(each)}`);
+      return executed.length || replay.patienceMs() === undefined ? executed : [`wait ${replay.patienceMs()}`];
+    },
+    end(operation) {
+      const call = calls[operation.call];
+      replay.wrote(call);
+      replay.end(call, operation);
+      call.record.rows.push(write(call.kind, operation.value));
+      if (!operation.unstored) replay.stored(call);
+    },
+    stored: ({ call }) => replay.stored(calls[call]),
+    drop: ({ call, late_ms: lateMs }) => replay.drop(calls[call], lateMs),
+    stall: ({ hidden }) => replay.stall(hidden ?? undefined),
+    key: ({ call }) => [`key ${calls[call].record.began.key} ${calls[call].record.began.place}`],
+    patched: ({ name }) => [replay.patched(name) ? "new" : "old"],
+    flush: () => void write(),
+    save() {
+      replay.mark();
+      task.floor = write().number;
+      replay.saved();
+    },
+    read_snapshot() {
+      replay.matcher.hasReadSnapshot = true;
+    },
+    ignore_order: () => replay.ignoreOrder(),
+    complete: () => replay.complete(),
+    fail({ causes }) {
+      const again = replay.fail(causes.map((each) => calls[each]));
+      write();
+      return again.map((each) => `again ${label(each)}`);
+    },
+  };
+}

@@ -1,0 +1,197 @@
+/**
+ * Follows the branches of a function through its promises: which outcome each one has received last, and whether one is busy.
+ *
+ * AsyncLocalStorage cannot do this, because `await` restores the context of its caller. So Node.js uses the promise hooks of V8.
+ * Without them, each call follows the latest outcome of the run.
+ */
+
+/** The start of a function, or the outcome of a call. */
+export interface Origin {
+  readonly branches: Branches;
+  /** Of the call. */
+  readonly id: number;
+  /** The origin of the call. */
+  readonly parent?: Origin;
+  /** Ascends in the order of delivery. */
+  readonly number: number;
+  readonly timeMs: number;
+  /** How many leaves with this origin are awaited. */
+  leafCount: number;
+}
+
+/** What is known of a promise. A *leaf* waits for no other promise, so it stands for I/O, a timer or a semaphore. */
+interface Trace {
+  /** Of the code that has created the promise, and then of the code that has settled it. */
+  origin: Origin;
+  awaits?: Traced;
+  /** The value of `awaitCount` at its creation. An async function or a combinator awaits something before it is awaited. */
+  awaitsBefore: number;
+  isLeaf: boolean;
+}
+
+const TRACE = Symbol("mq9");
+type Traced = Promise<unknown> & { [TRACE]?: Trace };
+
+interface Runtime {
+  setImmediate?(call: () => void): void;
+  process?: {
+    versions?: Record<string, string>;
+    nextTick(call: () => void): void;
+    getBuiltinModule?(name: string): { promiseHooks?: { createHook(hooks: object): unknown } } | undefined;
+  };
+}
+
+const { process, setImmediate } = globalThis as Runtime;
+const NO_LEAF = -1;
+let current: Origin | undefined; // of the running code
+let awaitCount = 0;
+let hasHooks: boolean | undefined;
+
+const hooks = {
+  init(promise: Traced, awaits?: Traced): void {
+    if (!current) return;
+    promise[TRACE] = { origin: current, awaits, awaitsBefore: awaits ? NO_LEAF : awaitCount, isLeaf: false };
+    if (!awaits) return;
+    const awaited = awaits[TRACE];
+    if (awaited?.awaitsBefore === awaitCount) setLeaf(awaited, true);
+    awaitCount++;
+  },
+  before(promise: Traced): void {
+    const trace = promise[TRACE];
+    current = undefined;
+    if (!trace || trace.origin.branches.hasEnded) return;
+    setLeaf(trace, false); // it was resolved with another promise
+    current = trace.origin = trace.origin.branches.joined(trace.origin, trace.awaits?.[TRACE]?.origin);
+    trace.awaits = undefined;
+  },
+  after(): void {
+    current = undefined;
+  },
+  settled(promise: Traced): void {
+    const trace = promise[TRACE];
+    if (!trace) return;
+    // Timing can decide which holder of a semaphore wakes which of several waiters.
+    const hasRivals = trace.isLeaf && trace.origin.leafCount > 1;
+    setLeaf(trace, false);
+    if (!hasRivals) trace.origin = trace.origin.branches.joined(trace.origin, current);
+  },
+};
+
+function setLeaf(trace: Trace, isLeaf: boolean): void {
+  const change = Number(isLeaf) - Number(trace.isLeaf);
+  trace.origin.leafCount += change;
+  trace.origin.branches.leafCount += change;
+  trace.isLeaf = isLeaf;
+  trace.awaitsBefore = NO_LEAF;
+}
+
+function installHooks(): boolean {
+  try {
+    const isNode = !process?.versions?.bun && !process?.versions?.deno;
+    return Boolean(isNode && process?.getBuiltinModule?.("node:v8")?.promiseHooks?.createHook(hooks));
+  } catch {
+    return false; // an edge runtime has only the name
+  }
+}
+
+function within<T>(origin: Origin | undefined, call: () => T): T {
+  const outer = current;
+  current = origin;
+  try {
+    return call();
+  } finally {
+    current = outer;
+  }
+}
+
+/** Call code of the client, whose promises belong to no branch. */
+export function untraced<T>(call: () => T): T {
+  return within(undefined, call);
+}
+
+/** Call this when all promises have reacted. A timer would take a millisecond or more. */
+export function afterReactions(call: () => void): void {
+  if (setImmediate) {
+    setImmediate(call);
+    return;
+  }
+  const { port1, port2 } = new MessageChannel();
+  port1.onmessage = () => {
+    port1.close();
+    call();
+  };
+  port2.postMessage(null);
+}
+
+/** The branches of one run. A *turn* lasts until all promises have reacted to an event, so its order is deterministic. */
+export class Branches {
+  hasEnded = false;
+  leafCount = 0;
+  readonly #start: Origin = { branches: this, id: 0, number: 0, timeMs: performance.now(), leafCount: 0 };
+  #latest = this.#start;
+  #forgotten = 0; // the number of an origin
+  #isInTurn = false;
+
+  /** Whether a branch awaits something other than a call. Undefined if the runtime does not show this. */
+  get isBusy(): boolean | undefined {
+    return hasHooks ? this.leafCount > 0 : undefined;
+  }
+
+  /** That of the running code. */
+  get origin(): Origin {
+    return current?.branches === this ? current : this.#latest;
+  }
+
+  /** For a call of the running code. */
+  get cause(): number {
+    return this.origin.number > this.#forgotten ? this.origin.id : 0;
+  }
+
+  /** Call the function. */
+  start<T>(call: () => T): T {
+    hasHooks ??= installHooks();
+    this.#beginTurn();
+    return within(this.#start, call);
+  }
+
+  /** 0 in a turn. Otherwise I/O has woken the running code: this begins a turn, and returns the time since an origin. */
+  measureLateMs(since = this.#start): number {
+    if (this.#isInTurn) return 0;
+    this.#beginTurn();
+    return Math.ceil(performance.now() - since.timeMs) || 1;
+  }
+
+  /** The promise of a call is about to settle. Returns the origin of the code that awaits it. */
+  onOutcome(promise: Traced, id: number, cause: Origin): Origin {
+    const parent = cause.number > this.#forgotten ? cause : this.#start;
+    const origin = { branches: this, id, parent, number: this.#latest.number + 1, timeMs: performance.now(), leafCount: 0 };
+    promise[TRACE] = { origin, awaitsBefore: NO_LEAF, isLeaf: false };
+    this.#latest = origin;
+    this.#beginTurn();
+    return origin;
+  }
+
+  /** A run that starts from a snapshot has not received the outcomes so far. */
+  forget(): void {
+    this.#forgotten = this.#latest.number;
+  }
+
+  /** The origin of code that `waker` has woken: that one if it follows from its own, as after an `await` of a function. */
+  joined(own: Origin, waker?: Origin): Origin {
+    if (waker?.branches !== this || waker.number < own.number) return own;
+    if (own.number <= this.#forgotten) return waker;
+    let ancestor = waker;
+    while (ancestor.number > own.number) ancestor = ancestor.parent as Origin;
+    return ancestor === own ? waker : own;
+  }
+
+  #beginTurn(): void {
+    const end = () => {
+      this.#isInTurn = false;
+    };
+    this.#isInTurn = true;
+    // A tick that a microtask requests runs directly after the last microtask.
+    if (hasHooks) queueMicrotask(() => process?.nextTick(end));
+    else afterReactions(end);
+  }
+}

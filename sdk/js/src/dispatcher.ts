@@ -1,0 +1,230 @@
+/** Connects the calls of a function to the state machine in replay/: starts their work, and settles their promises in order. */
+
+import { afterReactions, type Branches, type Origin, untraced } from "./branches.js";
+import { errorChain } from "./failures.js";
+import { type Replay, recordOf } from "./replay/machine.js";
+import { Call, type CallFields, Mismatch } from "./replay/matching.js";
+import { TIMER_MAX_MS } from "./retry.js";
+import { SETTLE_MS, type Waits } from "./waits.js";
+
+/** What one kind of call does. */
+export interface Operation<T> {
+  /** The function has made the call. */
+  onCalled?(call: Call): void;
+  /** Before `execute`: the broker's time at which a wait has ended, if it has. `execute` then ends the call without an `await`. */
+  look?(call: Call): Promise<number | undefined>;
+  /** Does the work, and stores the outcome. An error goes to the function at once, and is no outcome. */
+  execute(call: Call): Promise<void>;
+  /** Returns or throws the stored outcome. */
+  outcome(call: Call): Promise<T>;
+  /** The function cancels the call with it. */
+  signal?: AbortSignal;
+  /** Not if an earlier run has canceled it too. */
+  onDropped?(call: Call): void;
+}
+
+/** What the dispatcher reports to its run. */
+export interface DispatcherOwner {
+  onWarning(mismatch: Mismatch): void;
+  onMismatch(mismatch: Mismatch): void;
+}
+
+interface Pending {
+  operation: Operation<unknown>;
+  origin: Origin;
+  promise: Promise<unknown>;
+  resolve(value: unknown): void;
+  reject(failure: unknown): void;
+  onAbort(): void;
+  isExecuting?: boolean;
+}
+
+export class Dispatcher {
+  readonly #pending = new Map<Call, Pending>();
+  readonly #failed = new Map<Origin, { call: Call; failure: unknown }>();
+  #isScheduled = false;
+  #holds = 0;
+  #isStuck = false;
+  #stallTimer?: ReturnType<typeof setTimeout>;
+
+  constructor(
+    private readonly replay: Replay,
+    private readonly branches: Branches,
+    private readonly waits: Waits,
+    private readonly owner: DispatcherOwner,
+  ) {}
+
+  /** The function makes a call. */
+  perform<T>(fields: CallFields, operation: Operation<T>): Promise<T> {
+    const { branches, replay } = this;
+    const { origin, cause } = branches;
+    operation.signal?.throwIfAborted();
+    const follows = this.#failed.get(origin)?.call;
+    const call = new Call({ cause, follows, joins: !replay.open.size, lateMs: branches.measureLateMs(origin), ...fields });
+    const pending = { operation, origin, onAbort: () => this.#drop(call) } as Pending;
+    return untraced(() => {
+      pending.promise = new Promise((resolve, reject) => Object.assign(pending, { resolve, reject }));
+      this.#pending.set(call, pending);
+      operation.signal?.addEventListener("abort", pending.onAbort);
+      this.#tell(() => {
+        replay.call(call);
+        operation.onCalled?.(call);
+      });
+      this.schedule();
+      return pending.promise as Promise<T>;
+    });
+  }
+
+  /** The calls whose errors are this one, or its causes. */
+  causesOf(failure: unknown): Call[] {
+    const chain = errorChain(failure);
+    return [...this.#failed.values()].filter((each) => chain.has(each.failure)).map(({ call }) => call);
+  }
+
+  /** A snapshot has replaced the calls so far. */
+  forgetErrors(): void {
+    this.#failed.clear();
+  }
+
+  /** Nothing begins or is delivered during this work. */
+  async hold<T>(work: () => Promise<T>): Promise<T> {
+    this.#holds++;
+    try {
+      return await this.waits.work(work);
+    } finally {
+      this.#holds--;
+      this.schedule();
+    }
+  }
+
+  /** Something has changed. */
+  schedule(): void {
+    if (this.#isScheduled) return;
+    this.#isScheduled = true;
+    this.waits.addWork(1);
+    this.#setStuck(undefined);
+    afterReactions(() => {
+      this.#isScheduled = false;
+      if (!this.#holds) this.#advance();
+      this.waits.addWork(-1);
+    });
+  }
+
+  #advance(): void {
+    const { waits, replay } = this;
+    if (waits.ending) {
+      void waits.ending.then(() => this.schedule());
+    } else if (waits.isOver) {
+      for (const [call, { isExecuting }] of this.#pending) if (!isExecuting) this.#take(call)?.reject(waits.endReason());
+    } else {
+      this.#tell(() => {
+        this.#start(replay.toExecute());
+        const call = replay.toDeliver();
+        if (call) void this.hold(() => this.#deliver(call));
+        else this.#setStuck(replay.patienceMs());
+      });
+    }
+  }
+
+  /** Give the machine an event, unless the run is over. */
+  #tell(event: () => void): void {
+    if (this.waits.isOver) return;
+    try {
+      event();
+      for (const warning of this.replay.warnings.splice(0)) this.owner.onWarning(warning);
+    } catch (failure) {
+      if (!(failure instanceof Mismatch)) throw failure;
+      this.owner.onMismatch(failure);
+    }
+  }
+
+  // --- Work and outcomes ----------------------------------------------------------------------------------------
+
+  #start(calls: Call[]): void {
+    const looking: Call[] = [];
+    for (const call of calls) {
+      if (this.#pending.get(call)?.operation.look) looking.push(call);
+      else void this.#execute(call);
+    }
+    if (looking.length) void this.waits.work(() => this.#startInOrder(looking));
+  }
+
+  /** Of waits that have ended while no run was active, the first one wins a race. */
+  async #startInOrder(calls: Call[]): Promise<void> {
+    const look = async (call: Call) => {
+      const endMs = await this.#pending
+        .get(call)
+        ?.operation.look?.(call)
+        .catch((failure) => void this.#abandon(call, failure));
+      return { call, endMs: endMs ?? Number.MAX_SAFE_INTEGER };
+    };
+    const looked = await Promise.all(calls.map(look));
+    for (const { call } of looked.sort((one, other) => one.endMs - other.endMs)) void this.#execute(call);
+  }
+
+  async #execute(call: Call): Promise<void> {
+    const pending = this.#pending.get(call);
+    if (!pending) return;
+    pending.isExecuting = true;
+    try {
+      await pending.operation.execute(call);
+    } catch (failure) {
+      this.#abandon(call, failure);
+    }
+    pending.isExecuting = false;
+    this.schedule();
+  }
+
+  /** The journal gets no outcome, so a later run executes the call. */
+  #abandon(call: Call, failure: unknown): void {
+    this.replay.open.delete(call);
+    this.#take(call)?.reject(failure);
+  }
+
+  async #deliver(call: Call): Promise<void> {
+    const { operation, origin, promise, resolve, reject } = this.#take(call) as Pending;
+    const [outcome] = await Promise.allSettled([operation.outcome(call)]);
+    const next = this.branches.onOutcome(promise, recordOf(call).began.id, origin);
+    if (outcome.status === "fulfilled") return resolve(outcome.value);
+    if (recordOf(call).ended?.error) this.#failed.set(next, { call, failure: outcome.reason });
+    reject(outcome.reason);
+  }
+
+  #drop(call: Call): void {
+    const { operation, reject } = this.#take(call) as Pending;
+    this.#tell(() => {
+      const isNew = !call.record?.dropped;
+      this.replay.drop(call, this.branches.measureLateMs());
+      if (isNew) operation.onDropped?.(call);
+    });
+    reject(operation.signal?.reason);
+    this.schedule();
+  }
+
+  #take(call: Call): Pending | undefined {
+    const pending = this.#pending.get(call);
+    this.#pending.delete(call);
+    pending?.operation.signal?.removeEventListener("abort", pending.onAbort);
+    return pending;
+  }
+
+  // --- Stalls ---------------------------------------------------------------------------------------------------
+
+  /** A run that waits for a call of its function must not suspend, so this counts as work. */
+  #setStuck(patienceMs: number | undefined): void {
+    const isStuck = patienceMs !== undefined;
+    if (isStuck !== this.#isStuck) this.waits.addWork(isStuck ? 1 : -1);
+    this.#isStuck = isStuck;
+    clearTimeout(this.#stallTimer);
+    if (!isStuck) return;
+    const isCertain = this.branches.isBusy === false && !this.replay.lateMs();
+    this.#stallTimer = setTimeout(() => this.#onStalled(), isCertain ? SETTLE_MS : Math.min(patienceMs, TIMER_MAX_MS));
+  }
+
+  /** Other work, such as a running step, can still lead to the expected call. */
+  #onStalled(): void {
+    const hidden = this.branches.isBusy === false ? false : undefined;
+    if (this.waits.workCount === 1) this.#tell(() => this.replay.stall(hidden));
+    this.schedule();
+  }
+}

@@ -1,0 +1,229 @@
+/** The journal of a task: its rows, the events in their field `order`, and the calls that these describe. No IO. */
+
+import type { Fields } from "../wire.js";
+
+export const FORMAT = 2;
+export const LAST_TRY = 1; // `ref` of a failure
+
+export type CallKind = "step" | "sleep" | "signal" | "answer" | "subtask" | "result" | "cleanup";
+export type StepKind = CallKind | "failure" | "wait" | "send" | "checkpoint" | "calls" | "warning";
+
+const CALL_OF_ROW: Partial<Record<StepKind, CallKind>> = {
+  step: "step",
+  failure: "step",
+  sleep: "sleep",
+  signal: "signal",
+  wait: "signal",
+  answer: "answer",
+  subtask: "subtask",
+  result: "result",
+  cleanup: "cleanup",
+};
+const DEFAULTS: Partial<Record<JournalEvent["is"], Fields>> = {
+  call: { place: 0, after: 0, cause: 0, shape: "", hint: "", late_ms: 0, main: false, optional: false },
+  end: { error: false, final: false },
+  drop: { after: 0, late_ms: 0 },
+  void: { final: false },
+  patch: { after: 0 },
+  mark: { version: "" },
+};
+
+/** Names one call of a function in all its runs. */
+export interface Identity {
+  name: string;
+  key: string;
+  /** 0: only a row with the same key belongs to the call. */
+  place: number;
+}
+
+/** The function has made a call. `Call` explains the other fields. */
+export interface Began extends Identity {
+  is: "call";
+  id: number;
+  kind: CallKind;
+  /** The highest position that the function had received. */
+  after: number;
+  cause: number;
+  shape: string;
+  hint: string;
+  late_ms: number;
+  main: boolean;
+  optional: boolean;
+}
+
+/** The call has an outcome, which its last row describes. With `final`, only a retry of the task repeats the call. */
+export type Ended = { is: "end"; id: number; at: number; error: boolean; final: boolean };
+/** The function has canceled the call, and has not received its outcome. */
+export type Dropped = { is: "drop"; id: number; after: number; late_ms: number };
+type Patched = { is: "patch"; name: string; after: number };
+
+/** An element of `order`. One counter gives calls their `id`, and outcomes their position. */
+export type JournalEvent =
+  | Began
+  | Ended
+  | Dropped
+  | Patched
+  | { is: "row"; id: number }
+  | { is: "void"; id: number; final: boolean }
+  | { is: "mark"; last: number; version: string };
+
+/** One row of a task. */
+export interface Row extends Identity {
+  kind: StepKind;
+  ref: number;
+  value?: Fields;
+  error?: string;
+  /** Events, without the fields that have their default. */
+  order?: Fields[];
+  /** 0 while the broker does not have the row. */
+  number: number;
+  dueMs: number;
+  /** The round in which a subtask was submitted. */
+  round?: number;
+  /** `value` is a reference. */
+  isObject?: boolean;
+  /** This run has made the row, so its value is plain. */
+  isOwn?: boolean;
+  /** The content of a sealed value. */
+  plain?: Fields;
+}
+
+export function newRow(
+  kind: StepKind,
+  { name = kind, key = "", place = 0 }: Partial<Identity> = {},
+  fields: Partial<Row> = {},
+): Row {
+  return { kind, name, key, place, ref: 0, number: 0, dueMs: 0, isOwn: true, ...fields };
+}
+
+export function withoutDefaults(event: JournalEvent): Fields {
+  return Object.fromEntries(Object.entries(event).filter(([name, value]) => value !== DEFAULTS[event.is]?.[name]));
+}
+
+function withDefaults(event: Fields): JournalEvent {
+  return { ...DEFAULTS[event.is as JournalEvent["is"]], ...event } as JournalEvent;
+}
+
+/** What the journal knows of one call. */
+export class Recorded {
+  readonly rows: Row[] = [];
+  readonly input: string;
+  ended?: Ended;
+  dropped?: Dropped;
+  /** Later outcomes wait for this call. */
+  isRequired = false;
+  /** It is found by key and place alone. */
+  isByName = false;
+  /** The snapshot replaces it. */
+  isSaved = false;
+  /** By a call of this run. */
+  isClaimed = false;
+
+  constructor(public began: Began) {
+    this.input = began.kind === "result" ? began.key : (began.key.split(".")[0] as string);
+  }
+}
+
+export class Journal {
+  readonly records: Recorded[] = [];
+  readonly patches = new Map<string, Patched>();
+  /** The value of the counter, and the same at the snapshot. */
+  last = 0;
+  lastSaved = 0;
+  version = "";
+  /** More than the outcomes has decided the order of calls. */
+  isTimed = false;
+  /** For the next row. */
+  unwritten: JournalEvent[] = [];
+  readonly #byId = new Map<number, Recorded>();
+  readonly #openByKey = new Map<string, Recorded>();
+
+  /** The snapshot replaces the rows up to the number `floor`. `retriedAt` is the last row before the latest retry. */
+  constructor(
+    rows: Row[],
+    floor = 0,
+    private readonly retriedAt = 0,
+  ) {
+    for (const row of rows) {
+      const isSaved = row.number <= floor;
+      if (!row.order?.length) this.#addUnordered(row, isSaved);
+      for (const event of row.order ?? []) this.#add(withDefaults(event), row, isSaved);
+      if (isSaved) this.lastSaved = this.last;
+    }
+    if (rows.at(-1)?.number !== retriedAt) this.unwritten = []; // a run after the retry has written them
+  }
+
+  #add(event: JournalEvent, row: Row, isSaved: boolean): void {
+    if (event.is === "call") {
+      const record = this.#byId.get(event.id) ?? this.#newRecord(event);
+      record.began = event;
+      record.isSaved = isSaved;
+      record.isRequired = !(event.optional || isSaved);
+      this.last = Math.max(this.last, event.id);
+      this.isTimed ||= event.late_ms > 0 && !event.main;
+    } else if (event.is === "patch") {
+      this.patches.set(event.name, event);
+    } else if (event.is === "mark") {
+      this.last = Math.max(this.last, event.last);
+      this.version = event.version;
+    } else {
+      const record = this.#byId.get(event.id); // unless a snapshot has freed it
+      if (record) this.#addToRecord(record, event, row);
+    }
+  }
+
+  #newRecord(began: Began): Recorded {
+    const record = new Recorded(began);
+    this.records.push(record);
+    this.#byId.set(began.id, record);
+    return record;
+  }
+
+  #addToRecord(record: Recorded, event: JournalEvent, row: Row): void {
+    if (event.is === "row") {
+      record.rows.push(row);
+    } else if (event.is === "end") {
+      record.ended = event;
+      this.last = Math.max(this.last, event.at);
+    } else if (event.is === "drop") {
+      record.dropped = event;
+    } else if (event.is === "void" && (!event.final || row.number === this.retriedAt)) {
+      this.#void(record);
+      if (event.final) this.unwritten.push({ ...event, final: false });
+    }
+  }
+
+  /** Later calls may have depended on the error, for example for a semaphore. So no outcome waits for them. */
+  #void(record: Recorded): void {
+    const position = record.dropped?.after ?? record.ended?.at ?? this.last + 1;
+    for (const later of this.records.slice(this.records.lastIndexOf(record) + 1)) {
+      if (later.began.after < position) continue;
+      later.isRequired = false;
+      this.isTimed = true;
+    }
+    record.dropped = undefined;
+    if (record.ended?.error) record.ended = undefined;
+  }
+
+  /** A row of format 1. Its number serves as id and as position. */
+  #addUnordered(row: Row, isSaved: boolean): void {
+    const kind = CALL_OF_ROW[row.kind];
+    if (!kind) return;
+    const { name, key, place, number } = row;
+    const identity = `${kind} ${key} ${isSaved} ${name}`;
+    let record = this.#openByKey.get(identity);
+    if (!record) {
+      record = this.#newRecord(withDefaults({ is: "call", id: number, kind, name, key, place, after: number - 1 }) as Began);
+      record.isByName = true;
+      record.isSaved = isSaved;
+      this.#openByKey.set(identity, record);
+    }
+    record.rows.push(row);
+    this.last = Math.max(this.last, number);
+    const isError = row.kind === "failure" ? row.ref === LAST_TRY : Boolean(row.error);
+    const isOutcome = isError ? number > this.retriedAt : !["failure", "wait", "sleep"].includes(row.kind);
+    if (!isOutcome) return;
+    record.ended = { is: "end", id: record.began.id, at: number, error: isError, final: isError };
+    this.#openByKey.delete(identity);
+  }
+}

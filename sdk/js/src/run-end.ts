@@ -1,0 +1,45 @@
+/** What the end of a function means for its journal: whether the task pauses, and which failed calls run again. */
+
+import { TaskFailed } from "./errors.js";
+import { hasCode, isProgrammingError } from "./failures.js";
+import { className, describe } from "./reason.js";
+import { Mismatch } from "./replay/matching.js";
+import type { Run } from "./run.js";
+
+/** Can set `run.mismatch`. */
+export function onReturned(run: Run): void {
+  if (run.waits.isOver || run.mismatch) return;
+  try {
+    run.replay.complete();
+    for (const warning of run.replay.warnings.splice(0)) run.warn(warning);
+  } catch (failure) {
+    if (!(failure instanceof Mismatch)) throw failure;
+    run.mismatch = failure;
+  }
+}
+
+/** Undefined unless an earlier run has come further than this error. */
+export function earlyFailure({ replay, link }: Run, failure: unknown): Mismatch | undefined {
+  const missing = replay.missing();
+  return missing && new Mismatch("raised", missing, undefined, link.seal ? className(failure) : describe(failure));
+}
+
+/** Throws the error for the worker, or sets `run.mismatch`. */
+export async function onThrown(run: Run, failure: unknown, isFinal: boolean): Promise<void> {
+  const { replay, link } = run;
+  if (run.waits.isSuspended || link.stoppedBy) throw failure;
+  const causes = run.dispatcher.causesOf(failure);
+  const isOtherVersion = replay.version !== replay.journal.version;
+  // With `causes`, an earlier run has handled the same error.
+  if (isProgrammingError(failure) || causes.length || (isFinal && isOtherVersion)) run.mismatch ??= earlyFailure(run, failure);
+  if (run.mismatch) return;
+  const again = replay.fail(causes);
+  await run.flush().catch(() => {}); // then the next run replays the error, and gets here again
+  const handled = causes.find((call) => call.kind === "step" && !call.optional);
+  const mayDiffer = causes.some((call) => again.includes(call));
+  if (!handled || mayDiffer || isFinal || hasCode(failure, "RETRY_LATER")) throw failure;
+  const hint = `the function has reacted to this error with further calls, so the step ${handled.name} does not run again`;
+  const final = new TaskFailed(`${describe(failure)}; ${hint}: give it \`attempts\``);
+  final.cause = failure;
+  throw final;
+}
