@@ -4,3 +4,5 @@ export type { Budget } from "./budget.js";
 export { type AgentOptions, type AgentResult, agentWorker, runAgent } from "./runner.js";
 export type { Tracer } from "./spans.js";
 export { agentTool } from "./tools.js";
+export { type ChatHandlerOptions, chatHandler } from "./chat/handler.js";
+export { hasAnswers, Mq9ChatTransport, type Mq9ChatTransportOptions } from "./chat/transport.js";
