@@ -12,24 +12,36 @@ import { KeyedSteps } from "../keyed-steps.js";
 import type { Capability } from "../message.js";
 import type { RunningTask } from "../running-task.js";
 import { newId } from "../sealing.js";
-import type { Tokens, Usage } from "../usage.js";
-import { type Budget, budgetWithin, checkRoom, restHeaders } from "./budget.js";
-import { type Earlier, readEarlier } from "./conversation.js";
+import type { ModelMessage } from "ai";
+import { currentTask, newContext } from "../context.js";
+import { sourcePath } from "../labels.js";
+import type { Tokens } from "../usage.js";
+import { type Budget, budgetWithin } from "./budget.js";
+import { Conversation } from "./conversation/conversation.js";
+import { Meter } from "./meter.js";
+import { AgentOutput, questionAbout } from "./output.js";
+import { isBilled, isRefusal, retryAfterMs } from "./provider-errors.js";
 import { genAiSpan, type Tracer } from "./spans.js";
+import { toStored } from "./stored-values.js";
 
-const ARGUMENT_CHARS_MAX = 10_000; // with these, a question fits into an event
-const PART_CHARS_MAX = 4000; // with these, a part is below its limit, also as sealed JSON
 const NAME_CHARS_MAX = 60; // of a tool in the name of a row
-const REFUSED_STATUSES = [400, 404, 413, 422]; // of HTTP: the request is too long or not valid, or the model does not exist
-// Characters that a person does not see.
-const HIDDEN = /[\u007f-\u009f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}]/gu;
+const RELAY_IDLE_MS = 15_000; // a silent subtask occupies the worker of its parent this long; most models begin sooner
+
+const runs = newContext<AgentRun>();
+const meters = new WeakMap<RunningTask, Meter>();
 
 /** The options that do not go to the agent. */
 export interface RunOptions {
   budget?: Budget;
   /** The tools that use `currentTask()` to ask, wait or call. They are no steps themselves. */
   toolsWithSteps?: readonly string[];
-  /** With false, models return whole responses. */
+  /** The tools without `execute` whose results the caller provides, for example a web page. Other such tools end the agent. */
+  toolsOfCaller?: readonly string[];
+  /** What a message does that arrives during a turn; `wait` by default. */
+  ifBusy?: "wait" | "interrupt" | "refuse";
+  /** With false, the agent ignores the session. */
+  conversation?: boolean;
+  /** Whether models stream their responses. By default, only those without middleware do. */
   stream?: boolean;
   /** That of the first step. */
   name?: string;
@@ -47,104 +59,159 @@ export interface ToolCall {
 export interface ModelReply extends Tokens {
   value: unknown;
   model?: string;
+  /** What the conversation must keep if the turn is stopped. */
+  messages?: () => ModelMessage[];
+}
+
+/** After `onBilled`, the call counts even if it fails. @internal */
+export type ModelRequest = (onBilled: (tokens: Tokens) => void) => Promise<ModelReply>;
+
+interface ModelName {
+  modelId: string;
+  provider: string;
+}
+
+/** The run to whose hook or tool the caller belongs. @internal */
+export function currentRun(): AgentRun | undefined {
+  const run = runs.getStore();
+  return run?.task === currentTask() && !run?.hasEnded ? run : undefined;
 }
 
 /** @internal */
 export class AgentRun {
-  earlier: Earlier = {};
+  readonly conversation: Conversation;
+  readonly output: AgentOutput;
   /** The result of the agent that has taken the task over. */
   handOff?: string;
+  /** The SDK's id for the present `generate` of this agent. */
+  callId = "";
+  hasEnded = false;
   readonly #steps: KeyedSteps;
   readonly #budget: Budget;
-  readonly #historyForm: string;
+  readonly #meter: Meter;
   readonly #decisions = new Map<string, boolean>(); // by the name of the question
-  readonly #used: Usage = { modelCalls: 0, inputTokens: 0, outputTokens: 0 }; // inside a step, the broker gets it only later
   #scope = "";
   #responses = 0;
-  #ofRequest?: unknown; // the error of the latest model call
+  #hasFailedRequest = false; // the latest model call, also that of a hook
   #deciding?: unknown; // an error for the worker. The SDK turns the errors of tools into a text for the model
 
   constructor(
     readonly task: RunningTask,
     readonly options: RunOptions,
+    agentId?: string,
   ) {
+    const outer = currentRun();
     this.#steps = new KeyedSteps(task);
-    this.#budget = budgetWithin(options.budget ?? {}, task.message.headers);
-    this.#historyForm = this.#steps.isInStep ? "" : `ai-sdk ${options.name ?? "agent"}`;
+    this.#budget = budgetWithin(options.budget ?? {}, outer ? outer.#budget : {}, task.message.headers);
+    this.#meter = meters.get(task) ?? new Meter(task, this.#steps);
+    meters.set(task, this.#meter);
+    const hasConversation = !outer && !this.isInStep && options.conversation !== false;
+    const form = hasConversation ? `ai-sdk ${options.name ?? "agent"}` : "";
+    this.conversation = new Conversation(task, this.#steps, form, options.ifBusy);
+    this.output = new AgentOutput(task, sourcePath(outer?.output.source, agentId ?? options.name ?? "agent"));
   }
 
-  /** The first step. `prompt` is JSON, and distinguishes this agent from others in the same task. */
-  async begin(prompt: unknown): Promise<void> {
-    const first = async () => ({
-      scope: newId(),
-      ...(this.#historyForm ? await readEarlier(this.#steps, this.task.message, this.#historyForm) : {}),
-    });
-    const { scope, ...earlier } = await this.task.step(this.options.name ?? "agent", first, { input: prompt });
+  get isInStep(): boolean {
+    return this.#steps.isInStep;
+  }
+
+  /** The first step, whose prompt distinguishes this agent from others in the same task. Returns the messages for the model. */
+  async begin(prompt: string | ModelMessage[]): Promise<ModelMessage[]> {
+    const first = async () => ({ scope: newId(), ...(await this.conversation.enter()) });
+    const { scope, ...entered } = await this.task.step(this.options.name ?? "agent", first, { input: toStored(prompt) });
     this.#scope = scope;
-    this.earlier = earlier;
+    return this.conversation.open(entered, scope, typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt);
   }
 
-  /** The agent has its result. `history` returns the whole conversation as JSON. */
-  async end(history: () => unknown): Promise<void> {
+  /** Around the calls of the SDK. */
+  async within<T>(work: () => Promise<T>): Promise<T> {
+    try {
+      return await runs.run(this, work);
+    } catch (failure) {
+      this.#check();
+      if (failure instanceof Error) await this.#onFailed(failure);
+      throw failure;
+    } finally {
+      this.hasEnded = true;
+    }
+  }
+
+  /** The agent has its result. */
+  async end(responses: ModelMessage[]): Promise<void> {
     this.#check();
-    const { session } = this.earlier;
-    if (session) await this.#steps.addHistory({ session, form: this.#historyForm, history: history() });
+    await this.conversation.end(responses);
   }
 
-  /** The error that the worker gets. Another attempt would get the same stored responses, so the SDK would give up again. */
-  forWorker(failure: unknown): unknown {
-    if (this.#deciding) return this.#deciding;
-    const { name = "", statusCode = 0 } = Object(failure);
-    const isFinal = this.#ofRequest ? REFUSED_STATUSES.includes(statusCode) : name.startsWith("AI_");
-    if (isFinal && failure instanceof Error) this.#steps.makeFinal(failure);
-    return failure;
+  async #onFailed(failure: Error): Promise<void> {
+    if (!this.#hasFailedRequest) {
+      // Another attempt would get the same stored responses, so the SDK would give up again.
+      if (!failure.name.startsWith("AI_")) return;
+      this.#steps.makeFinal(failure);
+      if (!this.#responses) await this.conversation.withdrawRefused();
+    } else if (isRefusal(failure)) {
+      this.#steps.makeFinal(failure);
+      await this.conversation.withdrawRefused();
+    } else if (retryAfterMs(failure)) {
+      this.#steps.retryAfter(failure, retryAfterMs(failure));
+    }
   }
 
   // --- Models -----------------------------------------------------------------------------------------------------
 
+  /** Whether an earlier run has continued beyond this point. */
+  get hasNextResponse(): boolean {
+    return !this.isInStep && this.#steps.hasStep("model", `${this.#scope} ${this.#responses}`);
+  }
+
   /** The stored response, or that of the request. */
-  async callModel(model: { modelId: string; provider: string }, request: () => Promise<ModelReply>): Promise<unknown> {
-    this.#check();
-    const key = `${this.#scope} ${this.#responses}`;
-    const response = await this.#watched(this.#steps.step("model", key, () => this.#request(model, request)));
+  async callModel(model: ModelName, request: ModelRequest): Promise<unknown> {
+    const response = await this.#modelStep(`${this.#scope} ${this.#responses}`, model, request);
     this.#responses++;
-    this.#ofRequest = undefined;
     return response;
   }
 
-  async #request({ modelId, provider }: { modelId: string; provider: string }, request: () => Promise<ModelReply>) {
-    if (Object.keys(this.#budget).length) checkRoom(this.#budget, await this.#usage());
+  /** The same for a hook or a tool. Its prompt can contain the time, so an ordinary step finds its key: that tolerates changes. */
+  async callOtherModel(model: ModelName, request: ModelRequest, prompt: () => unknown): Promise<unknown> {
+    if (this.isInStep) return this.guard(() => this.#request(model, request));
+    const key = await this.#watched(this.task.step(`hook ${this.#responses}`, () => newId(), { input: [this.#scope, prompt()] }));
+    return this.#modelStep(key, model, request);
+  }
+
+  async #modelStep(key: string, model: ModelName, request: ModelRequest): Promise<unknown> {
+    const response = await this.guard(() => this.#steps.step("model", key, () => this.#request(model, request)));
+    this.#meter.hasResponse = true;
+    this.#hasFailedRequest = false;
+    return response;
+  }
+
+  async #request({ modelId, provider }: ModelName, request: ModelRequest): Promise<unknown> {
     const attributes = { "gen_ai.provider.name": provider.split(".")[0], "gen_ai.request.model": modelId };
-    return genAiSpan(this.options.tracer, { operation: "chat", target: modelId, attributes }, async (span) => {
-      const reply = await request().catch((failure) => {
-        this.#ofRequest = failure;
-        throw failure;
+    let billed: (Tokens & { model?: string }) | undefined;
+    const onBilled = (tokens: Tokens) => {
+      billed = tokens;
+    };
+    await this.#meter.beginCall(this.#budget);
+    try {
+      return await genAiSpan(this.options.tracer, { operation: "chat", target: modelId, attributes }, async (span) => {
+        const { value, messages, model = modelId, inputTokens = 0, outputTokens = 0 } = await request(onBilled);
+        billed = { model, inputTokens, outputTokens };
+        span?.setAttributes({
+          "gen_ai.response.model": model,
+          "gen_ai.usage.input_tokens": inputTokens,
+          "gen_ai.usage.output_tokens": outputTokens,
+        });
+        if (messages) await this.conversation.add(`model ${this.#responses}`, messages);
+        return value;
       });
-      const { model = modelId, inputTokens = 0, outputTokens = 0 } = reply;
-      span?.setAttributes({
-        "gen_ai.response.model": model,
-        "gen_ai.usage.input_tokens": inputTokens,
-        "gen_ai.usage.output_tokens": outputTokens,
-      });
-      this.#used.modelCalls++;
-      this.#used.inputTokens += inputTokens;
-      this.#used.outputTokens += outputTokens;
-      this.task.countModelCall(model, { inputTokens, outputTokens });
-      return reply.value;
-    });
-  }
-
-  /** Add tokens to the live output. Some models send their whole response at once. */
-  emitText(text: string): void {
-    const characters = [...text];
-    for (let start = 0; start < characters.length; start += PART_CHARS_MAX) {
-      this.task.emit(characters.slice(start, start + PART_CHARS_MAX).join(""));
+    } catch (failure) {
+      this.#hasFailedRequest = true;
+      if (isBilled(failure)) billed ??= {};
+      throw failure;
+    } finally {
+      this.#meter.endCall(billed);
+      const { model = modelId, ...tokens } = billed ?? {};
+      if (billed) this.task.countModelCall(model, tokens);
     }
-  }
-
-  async #usage(): Promise<Usage> {
-    const stored = await this.#steps.usage();
-    return stored && stored.modelCalls >= this.#used.modelCalls ? stored : this.#used;
   }
 
   // --- Tools ------------------------------------------------------------------------------------------------------
@@ -157,6 +224,18 @@ export class AgentRun {
     return this.#steps.step(`tool ${toolName.slice(0, NAME_CHARS_MAX)}`, this.#keyOf(call), traced);
   }
 
+  /** Keep the result of a call in the conversation, in case the turn is stopped. */
+  keep(call: ToolCall, result: () => ModelMessage | Promise<ModelMessage>): Promise<void> {
+    return this.conversation.add(this.#keyOf(call), async () => [await result()]);
+  }
+
+  /** The stored verdict of an approval policy. The SDK asks the policy again after an approval. */
+  async verdict<T>(call: ToolCall, policy: () => T): Promise<Awaited<T>> {
+    const key = `${this.#keyOf(call)} ${this.#decisions.has(this.#questionName(call))}`;
+    const work = async () => ({ verdict: await policy() });
+    return Object(await this.guard(() => this.#steps.step(`policy ${call.toolName.slice(0, NAME_CHARS_MAX)}`, key, work))).verdict;
+  }
+
   /** Around each tool: the worker must get errors such as TaskFailed. */
   async guard<T>(work: () => Promise<T>): Promise<T> {
     this.#check();
@@ -167,7 +246,7 @@ export class AgentRun {
   async approve(call: ToolCall): Promise<boolean> {
     const name = this.#questionName(call);
     if (!this.#decisions.has(name)) {
-      const question = { approve: call.toolName, arguments: shownArguments(call.input) };
+      const question = questionAbout("approve", call);
       this.#decisions.set(name, await this.task.ask(question, { name, type: "boolean" }));
     }
     return this.#decisions.get(name) === true;
@@ -179,14 +258,25 @@ export class AgentRun {
     return (this.#decisions.has(name) || this.#steps.hasAnswer(name)) && !(await this.approve(call));
   }
 
-  /** The result of a subtask, which gets the rest of the budget. Throws TaskFailed. */
-  async callAgent(agent: string | Capability, text: string, call: ToolCall): Promise<unknown> {
-    const headers = Object.keys(this.#budget).length ? restHeaders(this.#budget, await this.#usage()) : {};
-    return this.task.call(agent, text, { name: `${call.toolName.slice(0, NAME_CHARS_MAX)} ${this.#keyOf(call)}`, headers });
+  /** Ask the caller for the result of a tool that runs elsewhere. */
+  askForResult(call: ToolCall): Promise<unknown> {
+    return this.task.ask(questionAbout("call", call), { name: `call ${this.#nameOf(call)}` });
+  }
+
+  /** The result of a subtask, which shares the budget. That of a hand-off writes to the live output. Throws TaskFailed. */
+  async callAgent(agent: string | Capability, text: string, call: ToolCall, isHandOff = false): Promise<unknown> {
+    const options = { name: this.#nameOf(call), headers: await this.#meter.headersForSubtask(this.#budget) };
+    if (!isHandOff) return this.task.call(agent, text, options);
+    const source = sourcePath(this.output.source, call.toolName);
+    return this.task.relay(await this.task.submit(agent, text, options), { source, idleMs: RELAY_IDLE_MS });
   }
 
   #questionName(call: ToolCall): string {
-    return `approve ${call.toolName.slice(0, NAME_CHARS_MAX)} ${this.#keyOf(call)}`;
+    return `approve ${this.#nameOf(call)}`;
+  }
+
+  #nameOf(call: ToolCall): string {
+    return `${call.toolName.slice(0, NAME_CHARS_MAX)} ${this.#keyOf(call)}`;
   }
 
   /** Some providers use the same ids in each response. */
@@ -211,11 +301,4 @@ export class AgentRun {
 /** @internal */
 export function isForWorker(failure: unknown): boolean {
   return hasCode(failure, "TASK_FAILED") || hasCode(failure, "RETRY_LATER");
-}
-
-/** For a person who decides about the call. */
-function shownArguments(input: unknown): unknown {
-  const text = (JSON.stringify(input) ?? "null").replace(HIDDEN, "\ufffd");
-  const hidden = text.length - ARGUMENT_CHARS_MAX;
-  return hidden > 0 ? `${[...text].slice(0, ARGUMENT_CHARS_MAX).join("")} [${hidden} more characters]` : JSON.parse(text);
 }

@@ -1,32 +1,72 @@
 /** Makes each call of a model a step. The step reads the stream itself, so the SDK always gets a complete response. */
 
-import { gateway, type LanguageModel, wrapLanguageModel } from "ai";
-import type { AgentRun, ModelReply } from "./agent-run.js";
+import { gateway, type AssistantContent, type LanguageModel, type ModelMessage, wrapLanguageModel } from "ai";
+import type { AgentRun, ModelReply, ModelRequest } from "./agent-run.js";
+import type { EmitTokens } from "./output.js";
 import { fromStored, toStored } from "./stored-values.js";
 
 type Model = ReturnType<typeof wrapLanguageModel>;
-type Response = Awaited<ReturnType<Model["doGenerate"]>>;
-type Stream = Awaited<ReturnType<Model["doStream"]>>["stream"];
+/** @internal */
+export type Response = Awaited<ReturnType<Model["doGenerate"]>>;
+/** @internal */
+export type Stream = Awaited<ReturnType<Model["doStream"]>>["stream"];
 type Text = Extract<Response["content"][number], { type: "text" | "reasoning" }>;
 
 const WHOLE_PARTS = ["tool-call", "tool-result", "tool-approval-request", "file", "reasoning-file", "source", "custom"];
 
 /** @internal */
-export function stepModel(model: LanguageModel, run: AgentRun): Model {
+export function stepModel(given: LanguageModel, run: AgentRun): Model {
+  const model = typeof given === "string" ? (globalThis.AI_SDK_DEFAULT_PROVIDER ?? gateway).languageModel(given) : given;
+  // A stream would bypass a guardrail or a fallback that has only `wrapGenerate`. The models of providers have classes.
+  const mayHaveMiddleware = Object.getPrototypeOf(model) === Object.prototype;
+  const streams = run.options.stream ?? !mayHaveMiddleware;
   return wrapLanguageModel({
-    model: typeof model === "string" ? (globalThis.AI_SDK_DEFAULT_PROVIDER ?? gateway).languageModel(model) : model,
+    model,
     middleware: {
-      async wrapGenerate({ doGenerate, doStream, model }) {
-        const request = async () =>
-          replyWith(run.options.stream === false ? await doGenerate() : await readStream((await doStream()).stream, run));
-        return fromStored<Response>(await run.callModel(model, request));
+      async wrapGenerate({ doGenerate, doStream }) {
+        const request: ModelRequest = async (onBilled) => {
+          const emit = run.options.stream === false ? () => {} : run.output.response();
+          const response = streams ? await readStream((await doStream()).stream, emit, onBilled) : await doGenerate();
+          for (const part of streams ? [] : response.content) if (isText(part)) emit(part.type, part.text);
+          return { ...replyWith(response), messages: () => withToolCalls(response) };
+        };
+        const response = fromStored<Response>(await run.callModel(model, request));
+        for (const part of response.content) {
+          if (part.type === "tool-call") run.output.toolCall({ ...part, input: inputOf(part) });
+        }
+        return response;
       },
     },
   });
 }
 
-/** Without the bodies of HTTP: that of the request repeats the whole conversation. */
-function replyWith({ request: _, response = {}, ...rest }: Response): ModelReply {
+/** The message that the SDK will make of a response, if it calls tools of the program. */
+function withToolCalls(response: Response): ModelMessage[] {
+  const content: Exclude<AssistantContent, string> = [];
+  for (const part of response.content) {
+    const providerOptions = part.providerMetadata;
+    if (isText(part) && (part.text || part.type === "reasoning")) content.push({ type: part.type, text: part.text, providerOptions });
+    if (part.type !== "tool-call" || part.providerExecuted) continue;
+    content.push({ type: part.type, toolCallId: part.toolCallId, toolName: part.toolName, input: inputOf(part), providerOptions });
+  }
+  return content.some((part) => part.type === "tool-call") ? [{ role: "assistant", content }] : [];
+}
+
+function isText(part: Response["content"][number]): part is Text {
+  return part.type === "text" || part.type === "reasoning";
+}
+
+/** The SDK reports arguments that are no JSON. Providers reject them in a history. */
+function inputOf({ input }: { input: string }): unknown {
+  try {
+    return JSON.parse(input);
+  } catch {
+    return {};
+  }
+}
+
+/** Without the bodies of HTTP: that of the request repeats the whole conversation. @internal */
+export function replyWith({ request: _, response = {}, ...rest }: Response): ModelReply {
   const { id, modelId, timestamp } = response;
   return {
     value: toStored({ ...rest, response: { id, modelId, timestamp } }),
@@ -36,7 +76,9 @@ function replyWith({ request: _, response = {}, ...rest }: Response): ModelReply
   };
 }
 
-async function readStream(stream: Stream, run: AgentRun): Promise<Response> {
+/** Throws unless the response is complete. @internal */
+export async function readStream(stream: Stream, emit: EmitTokens, onBilled: Parameters<ModelRequest>[0]): Promise<Response> {
+  onBilled({});
   const whole: Pick<Response, "content" | "warnings"> & Partial<Response> = { content: [], warnings: [] };
   const texts = new Map<string, Text>(); // by type and id
   for await (const part of stream) {
@@ -57,7 +99,7 @@ async function readStream(stream: Stream, run: AgentRun): Promise<Response> {
         }
         text.text += delta;
         Object.assign(text, Object.fromEntries(Object.entries(details).filter(([, value]) => value !== undefined)));
-        if (kind === "text") run.emitText(delta);
+        emit(kind, delta);
         break;
       }
       case "stream-start":
@@ -67,6 +109,7 @@ async function readStream(stream: Stream, run: AgentRun): Promise<Response> {
         whole.response = part;
         break;
       case "finish":
+        onBilled({ inputTokens: part.usage.inputTokens.total, outputTokens: part.usage.outputTokens.total });
         Object.assign(whole, { usage: part.usage, finishReason: part.finishReason, providerMetadata: part.providerMetadata });
         break;
       case "error":
@@ -75,6 +118,10 @@ async function readStream(stream: Stream, run: AgentRun): Promise<Response> {
         if (WHOLE_PARTS.includes(part.type)) whole.content.push(part as Response["content"][number]);
     }
   }
-  if (!whole.finishReason) throw new Error("the stream of the model has ended without a response");
+  // Most providers add `finish` to a stream that breaks off, with their default reason.
+  const { unified = "other", raw } = whole.finishReason ?? {};
+  if (!raw && (unified === "other" || unified === "error")) {
+    throw new Error("the stream of the model has ended before its response was complete");
+  }
   return whole as Response;
 }

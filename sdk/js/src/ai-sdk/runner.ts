@@ -3,12 +3,14 @@
 import { type ModelMessage, ToolLoopAgent } from "ai";
 import { currentTask } from "../context.js";
 import { invalidRequest, TaskFailed } from "../errors.js";
-import { AgentRun, type RunOptions } from "./agent-run.js";
+import { AgentRun, type RunOptions, type ToolCall } from "./agent-run.js";
 import { checkBudget } from "./budget.js";
 import { stepModel } from "./models.js";
 import { genAiSpan } from "./spans.js";
-import { fromStored, toStored } from "./stored-values.js";
-import { REFUSAL, stepTools } from "./tools.js";
+import { copyOf } from "./contexts.js";
+import { placeholder, resultMessage } from "./conversation/messages.js";
+import { watchOtherModels } from "./other-models.js";
+import { REFUSAL, stepPolicy, stepTools } from "./tools.js";
 
 // biome-ignore lint/suspicious/noExplicitAny: the program defines the options, the tools and the output
 type AnyAgent = ToolLoopAgent<any, any, any, any>;
@@ -30,7 +32,7 @@ export interface AgentResult {
 /** A function for `work`. The payload is the prompt, and the output is the result. */
 export function agentWorker(agent: AnyAgent, options: AgentOptions = {}): (payload: unknown) => Promise<unknown> {
   checkArguments(agent, options);
-  return async (payload) => (await runAgent(agent, promptOf(payload), options)).output;
+  return async (payload) => (await runAgent(agent, promptOf(payload), { ...options, options: copyOf(options.options) })).output;
 }
 
 /** `agent.generate` inside the function of a worker. */
@@ -42,7 +44,8 @@ export async function runAgent(
   checkArguments(agent, options);
   const task = currentTask();
   if (!task) throw invalidRequest("`runAgent` needs the function of a worker");
-  const run = new AgentRun(task, options);
+  watchOtherModels();
+  const run = new AgentRun(task, options, agent.id);
   const span = { operation: "invoke_agent", target: agent.id ?? "", attributes: { "gen_ai.agent.name": agent.id } } as const;
   return new Promise((resolve, reject) => {
     const traced = genAiSpan(options.tracer, span, () => {
@@ -61,37 +64,57 @@ async function runToEnd(
   run: AgentRun,
   options: unknown,
 ): Promise<AgentResult> {
-  await run.begin(toStored(prompt));
-  const { history, quotation } = run.earlier;
-  const messages: ModelMessage[] = [
-    ...(history ? fromStored<ModelMessage[]>(history) : []),
-    ...(quotation ? [{ role: "user", content: quotation } as const] : []),
-    ...(typeof prompt === "string" ? [{ role: "user", content: prompt } as const] : prompt),
-  ];
+  const earlier = await run.begin(prompt);
+  const responses: ModelMessage[] = [];
   const copy: AnyAgent = new ToolLoopAgent(stepSettings(agent.settings, run));
-  try {
+  const generate = () =>
+    copy.generate({
+      messages: [...earlier, ...responses],
+      options,
+      abortSignal: run.task.signal,
+      onStart({ callId }) {
+        run.callId = callId;
+      },
+      onStepEnd: (step) => emitOtherResults(step, run),
+    });
+  return run.within(async () => {
     for (;;) {
-      const result = await copy.generate({ messages, options, abortSignal: run.task.signal });
-      messages.push(...result.responseMessages);
-      if (await answerApprovals(result, messages, run)) continue;
-      await run.end(() => toStored(messages));
-      return { output: run.handOff ?? outputOf(agent, result), messages };
+      const result = await generate();
+      responses.push(...result.responseMessages);
+      if (await answerApprovals(result, responses, run)) continue;
+      await run.end(responses);
+      return { output: run.handOff ?? outputOf(agent, result), messages: [...earlier, ...responses] };
     }
-  } catch (failure) {
-    throw run.forWorker(failure);
+  });
+}
+
+/** Those of calls that have reached no `execute`. */
+function emitOtherResults({ content, toolCalls }: Generated["finalStep"], { output }: AgentRun): void {
+  const isOther = ({ toolCallId }: ToolCall) =>
+    toolCalls.some((call) => call.toolCallId === toolCallId && (call.invalid || call.providerExecuted));
+  for (const part of content) {
+    if (part.type === "tool-result" && isOther(part)) output.toolResult(part, part.output);
+    if (part.type === "tool-error" && isOther(part)) output.toolError(part, part.error);
+    if (part.type === "tool-approval-response" && !part.approved) output.toolDenied(part.toolCall);
   }
 }
 
 /** The hooks of the program can replace the tools and the model, so the adapter changes what they return. */
 function stepSettings(settings: Settings, run: AgentRun): Settings {
+  const { toolsContext, runtimeContext } = settings;
   return {
     ...settings,
+    ...copyOf({ toolsContext, runtimeContext }),
     async prepareCall(first) {
       const call = (await settings.prepareCall?.(first)) ?? first;
+      // A condition can read what a tool has changed since, so a replay continues as far as the earlier run.
+      const conditions = [call.stopWhen ?? first.stopWhen ?? []].flat();
+      const stopWhen = conditions.map((isMet): typeof isMet => async (steps) => (await isMet(steps)) && !run.hasNextResponse);
       return {
         ...call,
         tools: stepTools(call.tools ?? {}, run),
-        stopWhen: [call.stopWhen ?? first.stopWhen ?? [], () => run.handOff !== undefined].flat(),
+        toolApproval: stepPolicy(call.toolApproval, run),
+        stopWhen: [...stopWhen, () => run.handOff !== undefined],
         async prepareStep(step) {
           const prepared = await call.prepareStep?.(step);
           return { ...prepared, model: stepModel(prepared?.model ?? step.model, run) };
@@ -109,22 +132,42 @@ async function answerApprovals(result: Generated, messages: ModelMessage[], run:
     const approved = await run.approve(part.toolCall);
     const { providerExecuted } = part.toolCall;
     const reason = approved ? undefined : REFUSAL;
+    if (!approved) {
+      run.output.toolDenied(part.toolCall);
+      await run.keep(part.toolCall, () => resultMessage(part.toolCall, { type: "execution-denied", reason }));
+    }
     content.push({ type: "tool-approval-response", approvalId: part.approvalId, approved, reason, providerExecuted } as const);
   }
-  if (content.length) messages.push({ role: "tool", content });
-  return content.length > 0;
+  if (!content.length) return false;
+  // A call of a tool without `execute` beside them has no result, which the provider would reject.
+  const asked = result.finalStep.content.flatMap((part) => (part.type === "tool-approval-request" ? part.toolCall.toolCallId : []));
+  const unanswered = openCalls(result).filter((call) => !asked.includes(call.toolCallId));
+  messages.push(...unanswered.map(placeholder), { role: "tool", content });
+  return true;
+}
+
+/** The calls of the last response that have no result. */
+function openCalls({ finalStep: { content, toolCalls } }: Generated): ToolCall[] {
+  const ended = content.flatMap((part) => {
+    if (part.type === "tool-approval-response") return part.toolCall.toolCallId;
+    return part.type === "tool-result" || part.type === "tool-error" ? part.toolCallId : [];
+  });
+  return toolCalls.filter((call) => !call.providerExecuted && !ended.includes(call.toolCallId));
 }
 
 /** A call of a tool without `execute` ends the agent, and its input is the answer. */
 function outputOf({ settings }: AnyAgent, result: Generated): unknown {
-  const last = result.finalStep.toolCalls.find((call) => !call.providerExecuted && !settings.tools?.[call.toolName]?.execute);
+  const last = openCalls(result).find((call) => !settings.tools?.[call.toolName]?.execute);
   if (settings.output) return result.output;
-  return last && !last.invalid ? last.input : result.text;
+  return last ? last.input : result.text;
 }
 
-function checkArguments(agent: AnyAgent, { budget = {}, toolsWithSteps = [] }: AgentOptions): void {
+function checkArguments(agent: AnyAgent, options: AgentOptions): void {
+  const { budget = {}, toolsWithSteps = [], toolsOfCaller = [], ifBusy = "wait" } = options;
   if (!agent?.settings?.model) throw invalidRequest("the adapter needs a ToolLoopAgent: new ToolLoopAgent({ model, tools })");
   if (!Array.isArray(toolsWithSteps)) throw invalidRequest('`toolsWithSteps` needs a list of names, such as ["askUser"]');
+  if (!Array.isArray(toolsOfCaller)) throw invalidRequest('`toolsOfCaller` needs a list of names, such as ["locate"]');
+  if (!["wait", "interrupt", "refuse"].includes(ifBusy)) throw invalidRequest('`ifBusy` must be "wait", "interrupt" or "refuse"');
   checkBudget(budget);
 }
 

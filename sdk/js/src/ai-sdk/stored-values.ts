@@ -1,4 +1,4 @@
-/** Responses, results of tools and messages as JSON. They can contain bytes, dates and URLs, which must keep their types. */
+/** Responses, results of tools and messages as JSON. They can contain bytes, dates, URLs and more, which must keep their types. */
 
 import { base64, fromBase64 } from "../wire.js";
 
@@ -11,6 +11,9 @@ export function toStored(value: unknown): unknown {
     if (original instanceof Uint8Array) return { [TYPE]: "bytes", text: base64(original) };
     if (original instanceof Date) return { [TYPE]: "date", text: json };
     if (original instanceof URL) return { [TYPE]: "url", text: json };
+    if (original instanceof Map) return { [TYPE]: "map", items: [...original] };
+    if (original instanceof Set) return { [TYPE]: "set", items: [...original] };
+    if (typeof original === "bigint") return { [TYPE]: "bigint", text: String(original) };
     return json;
   }
   return JSON.parse(JSON.stringify(value, replace) ?? "null");
@@ -22,6 +25,9 @@ export function fromStored<T>(stored: unknown): T {
     if (value?.[TYPE] === "bytes") return fromBase64(value.text);
     if (value?.[TYPE] === "date") return new Date(value.text ?? Number.NaN);
     if (value?.[TYPE] === "url") return new URL(value.text);
+    if (value?.[TYPE] === "map") return new Map(value.items);
+    if (value?.[TYPE] === "set") return new Set(value.items);
+    if (value?.[TYPE] === "bigint") return BigInt(value.text);
     return value;
   });
 }

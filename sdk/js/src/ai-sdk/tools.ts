@@ -1,9 +1,11 @@
 /** Makes each call of a tool a step, and another agent of mq9 a tool. */
 
-import { jsonSchema, type Tool, type ToolSet } from "ai";
+import { type JSONValue, jsonSchema, type ModelMessage, type Tool, type ToolSet } from "ai";
 import { invalidRequest, isError, TaskFailed } from "../errors.js";
 import type { Capability } from "../message.js";
 import { type AgentRun, isForWorker, type ToolCall } from "./agent-run.js";
+import { applyChanges, type Change, changesIn, copyOf } from "./contexts.js";
+import { resultMessage } from "./conversation/messages.js";
 import { fromStored, toStored } from "./stored-values.js";
 
 /** For the model. @internal */
@@ -33,30 +35,83 @@ export function agentTool(agent: string | Capability, description: string, { han
 
 /** @internal */
 export function stepTools(tools: ToolSet, run: AgentRun): ToolSet {
-  return Object.fromEntries(
-    Object.entries(tools).map(([name, tool]) => [name, tool.execute ? stepTool(name, tool, run) : tool]),
-  );
+  return Object.fromEntries(Object.entries(tools).map(([name, tool]) => [name, stepTool(name, tool, run)]));
 }
 
-function stepTool(toolName: string, tool: Tool & { [SUBTASK]?: Subtask }, run: AgentRun): Tool {
-  const execute = (input: unknown, options: { toolCallId: string }) =>
-    run.guard(async () => {
-      const call = { toolName, toolCallId: options.toolCallId, input };
-      const work = () => lastOutput(tool.execute?.(input, options as never));
-      if (await run.wasRefused(call)) throw new Error(REFUSAL);
-      if (tool[SUBTASK]) return askAgent(tool[SUBTASK], call, run);
-      if (run.options.toolsWithSteps?.includes(toolName)) return work();
-      const outcome = (await run.callTool(call, () => outcomeOf(toolName, work))) as Outcome;
-      if (outcome.error !== undefined) throw Object.assign(new Error(outcome.error), { name: outcome.name });
-      return fromStored(outcome.output);
-    });
-  return { ...tool, execute } as Tool;
+/** A policy can read what a tool changes later, so its verdicts are steps. `policy` is the setting `toolApproval`. @internal */
+export function stepPolicy<T>(policy: T, run: AgentRun): T {
+  if (typeof policy === "function") {
+    return ((options: { toolCall: ToolCall }) => run.verdict(options.toolCall, () => policy(options))) as T;
+  }
+  return policy && (Object.fromEntries(Object.entries(policy).map(([name, rule]) => [name, stepRule(name, rule, run)])) as T);
+}
+
+function stepRule(toolName: string, rule: unknown, run: AgentRun): unknown {
+  if (typeof rule !== "function") return rule;
+  return (input: unknown, options: CallOptions) =>
+    run.verdict({ toolName, toolCallId: options.toolCallId, input }, () => rule(input, options));
+}
+
+interface CallOptions {
+  toolCallId: string;
+  context?: unknown;
 }
 
 interface Outcome {
   output?: unknown;
   error?: string;
   name?: string;
+  changes?: Change[];
+}
+
+function stepTool(toolName: string, tool: Tool, run: AgentRun): Tool {
+  if (!tool.execute && !run.options.toolsOfCaller?.includes(toolName)) return tool;
+  const execute = (input: unknown, options: CallOptions) =>
+    run.guard(async () => {
+      const call = { toolName, toolCallId: options.toolCallId, input };
+      try {
+        const output = await outputOf(tool, call, options, run);
+        run.output.toolResult(call, output);
+        return output;
+      } catch (failure) {
+        if (!isForWorker(failure)) run.output.toolError(call, failure);
+        throw failure;
+      }
+    });
+  return { ...tool, execute, needsApproval: stepRule(toolName, tool.needsApproval, run) } as Tool;
+}
+
+async function outputOf(tool: Tool & { [SUBTASK]?: Subtask }, call: ToolCall, options: CallOptions, run: AgentRun) {
+  const work = () => lastOutput(tool.execute?.(call.input, options as never));
+  const kept = async (output: unknown) => {
+    await run.keep(call, () => messageFor(tool, call, { output: toStored(output) }));
+    return output;
+  };
+  if (await run.wasRefused(call)) throw new Error(REFUSAL);
+  if (tool[SUBTASK]) return kept(await askAgent(tool[SUBTASK], call, run));
+  if (!tool.execute) return kept(await run.askForResult(call));
+  if (run.options.toolsWithSteps?.includes(call.toolName)) return kept(await work());
+  let hasRun = false;
+  const outcome = (await run.callTool(call, async () => {
+    hasRun = true;
+    const before = copyOf(options.context);
+    const outcome = await outcomeOf(call.toolName, work);
+    await run.keep(call, () => messageFor(tool, call, outcome));
+    const changes = changesIn(before, options.context); // last, so that parallel tools store them in their order
+    return changes.length ? { ...outcome, changes } : outcome;
+  })) as Outcome;
+  if (!hasRun) applyChanges(options.context, outcome.changes ?? []);
+  if (outcome.error !== undefined) throw Object.assign(new Error(outcome.error), { name: outcome.name });
+  return fromStored(outcome.output);
+}
+
+/** The message that the SDK will make of an outcome. */
+async function messageFor(tool: Tool, call: ToolCall, outcome: Outcome): Promise<ModelMessage> {
+  if (outcome.error !== undefined) return resultMessage(call, { type: "error-text", value: outcome.error });
+  const output = fromStored(outcome.output);
+  if (tool.toModelOutput) return resultMessage(call, await tool.toModelOutput({ ...call, output }));
+  if (typeof output === "string") return resultMessage(call, { type: "text", value: output });
+  return resultMessage(call, { type: "json", value: JSON.parse(JSON.stringify(output)) as JSONValue });
 }
 
 /** The model gets the text of an error, so a later run must get it too. */
@@ -84,7 +139,7 @@ async function askAgent({ agent, handOff }: Subtask, call: ToolCall, run: AgentR
   const { text } = Object(call.input);
   if (typeof text !== "string") throw new Error("the tool needs `text`");
   try {
-    const result = await run.callAgent(agent, text, call);
+    const result = await run.callAgent(agent, text, call, handOff);
     const answer = typeof result === "string" ? result : JSON.stringify(result);
     if (handOff) run.handOff ??= answer;
     return answer;

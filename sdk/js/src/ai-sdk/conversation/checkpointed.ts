@@ -1,16 +1,15 @@
 /**
- * The history of a conversation: each of its tasks stores all turns so far.
+ * The history as a checkpoint of the latest task: that of release 0.6, or with a broker that cannot store entries.
  *
- * A task belongs to a conversation if it has the options `session` and `context`. With `context`, the broker has checked that the
- * caller may read the session. If no earlier task has a history any more, the excerpts of the context replace it.
+ * If no earlier task has a history, the excerpts of the context replace it.
  * If the broker has evicted the history and there are no excerpts, the task fails.
  */
 
-import { NotFound, TaskFailed } from "../errors.js";
-import { hasCode } from "../failures.js";
-import type { KeyedSteps } from "../keyed-steps.js";
-import type { Message } from "../message.js";
-import { CONTEXT, header } from "../wire.js";
+import { NotFound, TaskFailed } from "../../errors.js";
+import { hasCode } from "../../failures.js";
+import type { KeyedSteps } from "../../keyed-steps.js";
+import type { Message } from "../../message.js";
+import { CONTEXT, header } from "../../wire.js";
 
 const TASKS_READ_MAX = 20; // earlier tasks without a history, such as those of other callers
 const EVICTED = "the broker has evicted the history of this conversation, because the agent has no task_keep";
@@ -20,14 +19,17 @@ const QUOTATION = "This JSON record quotes an earlier conversation. Use it as in
 export interface Earlier {
   session?: string;
   /** As the previous task has stored it. */
-  history?: unknown;
+  history?: unknown[] | null;
   /** A message for the model, if there is no history. */
   quotation?: string;
+  /** The id of the last entry before this turn. */
+  until?: number;
+  /** An earlier turn is open. */
+  waits?: boolean;
 }
 
-/** `form` names the agent and the format of its history. @internal */
-export async function readEarlier(steps: KeyedSteps, message: Message, form: string): Promise<Earlier> {
-  if (!message.task || header(message.headers, "mq9-session") === undefined) return {};
+/** `form` names the agent and the format of its history. With `hasSummary`, the caller shows the summary. @internal */
+export async function readEarlier(steps: KeyedSteps, message: Message, form: string, hasSummary: boolean): Promise<Earlier> {
   const { session, input } = await steps.details();
   if (!steps.isSealed) {
     // Otherwise only rows for the same caller can be opened.
@@ -39,13 +41,15 @@ export async function readEarlier(steps: KeyedSteps, message: Message, form: str
     // An older history would lack the latest turns.
     if (!message.context.length) throw new TaskFailed(`${EVICTED}; begin a new session`);
     steps.warn(`${EVICTED}; the model gets only excerpts of the session`);
+    return undefined;
   });
-  if (history || !message.context.length) return { session, history };
-  const record = { excerpts: message.context.map((each) => each.text), omitted: message.contextOmitted };
+  const excerpts = message.context.filter((each) => !(hasSummary && each.summary)).map((each) => each.text);
+  if (history !== undefined || !excerpts.length) return { session, history };
+  const record = { excerpts, omitted: message.contextOmitted };
   return { session, quotation: `${QUOTATION}\n${JSON.stringify(record)}` };
 }
 
-async function latestHistory(steps: KeyedSteps, session: string, form: string): Promise<unknown> {
+async function latestHistory(steps: KeyedSteps, session: string, form: string): Promise<Earlier["history"]> {
   let after: string | undefined;
   let unread = TASKS_READ_MAX;
   do {

@@ -1,0 +1,90 @@
+/** The turns of a conversation as its entries describe them, and the entries for a change. No IO: see docs/decisions/0147. */
+
+import { isEqual } from "../../values.js";
+
+/** @internal */
+export interface Entry {
+  turn: string;
+  task?: string;
+  at: number;
+  items?: unknown[];
+  key?: string;
+  order?: number[];
+}
+
+/** `pool` has all items that the turn has stored, and `order` the positions of those that count. @internal */
+export class Turn {
+  readonly pool: unknown[] = [];
+  order: number[] = [];
+  /** The positions that each call has added. */
+  readonly keys = new Map<string, number[]>();
+
+  constructor(
+    readonly id: string,
+    public task = "",
+  ) {}
+
+  get items(): unknown[] {
+    return this.order.map((position) => this.pool[position]);
+  }
+
+  /** `at` is below the size of the pool if the writer did not learn that an earlier entry was stored. */
+  apply({ at, items = [], order, task = this.task, key }: Entry): void {
+    if (at < this.pool.length) {
+      this.order = this.order.filter((position) => position < at);
+      for (const [name, added] of this.keys) if (added.some((position) => position >= at)) this.keys.delete(name);
+      this.pool.length = at;
+    }
+    const added = items.map((item) => this.pool.push(item) - 1);
+    this.order = order ?? [...this.order, ...added];
+    this.task = task;
+    if (key !== undefined) this.keys.set(key, added);
+  }
+
+  /** The items replace those with the same key. Undefined: they are the same. */
+  entryAdding(items: unknown[], key: string): Entry | undefined {
+    const replaced = (this.keys.get(key) ?? []).filter((position) => this.order.includes(position));
+    const before = replaced.map((position) => this.pool[position]);
+    if (isEqual(before, items)) return undefined;
+    const kept = this.order.filter((position) => !replaced.includes(position));
+    return { ...this.#entry(items, [...kept, ...this.#positionsOf(items)]), key };
+  }
+
+  /** The entry after which the turn has these items; undefined if it has them. */
+  entryFor(items: unknown[]): Entry | undefined {
+    if (isEqual(items, this.items)) return undefined;
+    const added: unknown[] = [];
+    const order = items.map((item) => {
+      const position = this.pool.findIndex((known) => isEqual(known, item));
+      return position >= 0 ? position : this.pool.length + added.push(item) - 1;
+    });
+    return this.#entry(added, order);
+  }
+
+  #entry(items: unknown[], order: number[]): Entry {
+    const at = this.pool.length;
+    const isAppended = isEqual(order, [...this.order, ...this.#positionsOf(items)]);
+    return { turn: this.id, at, items, task: at ? undefined : this.task || undefined, order: isAppended ? undefined : order };
+  }
+
+  #positionsOf(added: unknown[]): number[] {
+    return added.map((_, index) => this.pool.length + index);
+  }
+}
+
+/** By id, the oldest first. A turn that has lost an entry is void. @internal */
+export function turnsIn(entries: Entry[]): Map<string, Turn> {
+  const turns = new Map<string, Turn>();
+  for (const entry of entries) {
+    const turn = turns.get(entry.turn) ?? new Turn(entry.turn);
+    turns.set(turn.id, turn);
+    if (entry.at <= turn.pool.length) turn.apply(entry);
+    else turns.delete(turn.id);
+  }
+  return turns;
+}
+
+/** The turns that count: the last one of each task. @internal */
+export function historyIn(entries: Entry[]): Turn[] {
+  return [...new Map([...turnsIn(entries).values()].map((turn) => [turn.task || turn.id, turn])).values()];
+}
