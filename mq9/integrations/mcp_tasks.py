@@ -1,6 +1,7 @@
 """The MCP extension for tasks: for a host that declares it, `ask_agent` returns the task of mq9 as a task of MCP.
 
-The server keeps no state, because the id of the MCP task is that of mq9.
+The id of the MCP task is that of mq9. An MCP task ends only once, but a task of mq9 continues after a retry, or after a question that
+a host without forms has got as its result. So the first such event decides.
 
     mq9                                        MCP
     submitted, working                         working
@@ -12,11 +13,13 @@ The server keeps no state, because the id of the MCP task is that of mq9.
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
+import msgspec
 from mcp import MCPError, types
 from mcp.server.lowlevel import Server
 from mcp.server.mcpserver import require_client_extension
@@ -26,10 +29,13 @@ from mq9.client.tasks.task import Task, TaskStatus
 from mq9.client.tasks.task_records import Question
 from mq9.errors import NotFound, RequestError, TaskEnded
 from mq9.integrations.answers import answer_in
-from mq9.integrations.tools import SUMMARY_CHARS_MAX, AgentTools, ToolFailed, shown
+from mq9.integrations.tools import QUESTION_CHARS_MAX, SUMMARY_CHARS_MAX, AgentTools, ToolFailed, shown
+from mq9.limits import TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
+from mq9.protocol.task_states import ASKING, ENDED
 
 EXTENSION: Final = "io.modelcontextprotocol/tasks"
 POLL_MS: Final = 1000
+_REMEMBERED_MAX: Final = 1000  # ends that no event records, of up to 128 KiB each
 _FIELD: Final = "answer"  # of the form
 _FORM_TYPES: Final = ("boolean", "integer", "number", "string")  # a form has no objects and no lists of any values
 
@@ -47,6 +53,7 @@ class McpTasks:
 
     def __init__(self, tools: AgentTools) -> None:
         self._tools = tools
+        self._ends: dict[str, dict[str, Any]] = {}  # by task: the question of a subtask was its result
 
     def attach(self, server: Server[Any]) -> None:
         server.extensions[EXTENSION] = {}
@@ -64,25 +71,42 @@ class McpTasks:
         if task is None:
             return None
         async with self._tools.connected():
-            status = await task.status()
+            _, fields = await _read(task)
         # With `content`, the result is also valid for programs that know only the schema without extensions.
-        return {"resultType": "task", "content": [], **_fields_of(status), "status": "working"}
+        return {"resultType": "task", "content": [], **fields, "status": "working"}
 
     async def _get(self, context: Any, params: _TaskParams) -> dict[str, Any]:
         async with self._task(context, params) as task:
-            status = await task.status()
-            fields = {"resultType": "complete", **_fields_of(status)}
-            if status.state == "canceled":
-                return fields | {"status": "cancelled"}
-            questions = [] if status.has_ended else await _questions_of(task)
-            if not status.has_ended and not questions:
-                return fields | {"status": "working"}
-            if questions and context.session.client_capabilities.elicitation is not None:
-                return fields | {"status": "input_required", "inputRequests": {each.id: _elicitation(each) for each in questions}}
-            # A host without forms gets the question as the result, and its model answers with `ask_agent`.
-            content = [{"type": "text", "text": await self._tools.call("check_task", {"task": task.id})}]
-            is_error = status.has_ended and status.state != "completed"
-            return fields | {"status": "completed", "result": {"resultType": "complete", "content": content, "isError": is_error}}
+            has_forms = context.session.client_capabilities.elicitation is not None
+            status, fields = await _read(task)
+            state = self._ends.get(task.id) or await self._state(task, status, has_forms=has_forms)
+            return {"resultType": "complete", **fields, **state}
+
+    async def _state(self, task: Task, status: TaskStatus, *, has_forms: bool) -> dict[str, Any]:
+        questions = [] if status.has_ended else await _questions_of(task)
+        if event := await _first_event(task, {*ENDED} if has_forms else {*ENDED, *ASKING}):
+            return await self._end(task, status, event) | _update_of(event["time_ms"], event.get("reason", ""))
+        update = _update_of(status.updated_ms, status.waiting or status.reason)
+        if not questions:
+            return update | {"status": "working"}
+        if has_forms:
+            return update | {"status": "input_required", "inputRequests": {each.id: _elicitation(each) for each in questions}}
+        if len(self._ends) >= _REMEMBERED_MAX:
+            del self._ends[next(iter(self._ends))]
+        return self._ends.setdefault(task.id, update | _completed(self._tools.asked(task, questions[0], status.state)))
+
+    async def _end(self, task: Task, status: TaskStatus, event: dict[str, Any]) -> dict[str, Any]:
+        state = event["state"]
+        if state == "canceled":
+            return {"status": "cancelled"}
+        if state == "completed":
+            return _completed(await self._tools.check_task(task.id))
+        if state in ASKING:  # the model of the host answers with `ask_agent`
+            fields = {**(event.get("ask") or {}), "id": f".{event['generation']}", "value": event.get("event")}
+            return _completed(self._tools.asked(task, msgspec.convert(fields, Question), state))
+        details = {"routing": status.routing, "reason": event.get("reason")}
+        texts = {name: shown(str(each)) for name, each in details.items() if each}
+        return _completed({"task": task.id, "state": state, **texts}, is_error=True)
 
     async def _update(self, context: Any, params: _UpdateParams) -> dict[str, Any]:
         async with self._task(context, params) as task:
@@ -112,12 +136,33 @@ class McpTasks:
             raise MCPError(types.INVALID_PARAMS if is_wrong_request else types.INTERNAL_ERROR, str(failure)) from None
 
 
-def _fields_of(status: TaskStatus) -> dict[str, Any]:
-    """A task expires only after its end, and the mailbox of its agent says when. So it has no lifetime from its creation."""
+async def _read(task: Task) -> tuple[TaskStatus, dict[str, Any]]:
+    """The status, and the fields that each state has. `ttlMs` counts from the creation, so it grows until the task ends."""
+    reply = await task.reader.get(limit=0, why=True, expiry=True)
+    status = task.reader.status(reply)
+    expires_ms = reply.get("expires_ms") or status.updated_ms + TASK_KEEP_S_DEFAULT * 1000  # an older broker does not say it
     times = {"createdAt": _iso_time(status.created_ms), "lastUpdatedAt": _iso_time(status.updated_ms)}
-    text = status.waiting or status.reason
-    message = {"statusMessage": shown(text, SUMMARY_CHARS_MAX)} if text else {}
-    return {"taskId": status.id, **times, "ttlMs": None, "pollIntervalMs": POLL_MS, **message}
+    return status, {"taskId": status.id, **times, "ttlMs": expires_ms - status.created_ms, "pollIntervalMs": POLL_MS}
+
+
+async def _first_event(task: Task, states: set[str]) -> dict[str, Any] | None:
+    after = 1  # the first event would bring the whole input
+    while True:
+        reply = await task.reader.get(after=after, limit=TASK_EVENTS_MAX)
+        events = reply["events"] or [reply | {"time_ms": reply["updated_ms"]}]
+        if found := next((each for each in events if each["state"] in states), None):
+            return dict(found)
+        if (after := events[-1]["generation"]) >= reply["generation"]:
+            return None
+
+
+def _update_of(time_ms: int, text: str) -> dict[str, Any]:
+    return {"lastUpdatedAt": _iso_time(time_ms)} | ({"statusMessage": shown(text, SUMMARY_CHARS_MAX)} if text else {})
+
+
+def _completed(result: dict[str, Any], *, is_error: bool = False) -> dict[str, Any]:
+    content = [{"type": "text", "text": json.dumps(result, ensure_ascii=False)}]
+    return {"status": "completed", "result": {"resultType": "complete", "content": content, "isError": is_error}}
 
 
 def _iso_time(time_ms: int) -> str:
@@ -134,7 +179,7 @@ def _elicitation(question: Question) -> dict[str, Any]:
         field = {"type": "string", "enum": [shown(each) for each in question.choices]}
     elif field["type"] not in _FORM_TYPES:
         field = {"type": "string", "description": f"JSON of the type {question.type}"}
-    message = f"{question.agent or 'The agent'} asks: {shown(question.value)}"
+    message = f"{question.agent or 'The agent'} asks: {shown(question.value, QUESTION_CHARS_MAX)}"
     schema = {"type": "object", "properties": {_FIELD: field}, "required": [_FIELD]}
     return {"method": "elicitation/create", "params": {"mode": "form", "message": message, "requestedSchema": schema}}
 

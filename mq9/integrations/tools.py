@@ -33,6 +33,7 @@ from mq9.client.tasks.task_records import Question
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableError
 from mq9.integrations.answers import answer_in
 from mq9.integrations.inbox import Inbox, UnreadCount
+from mq9.limits import TASK_EVENT_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
 
@@ -40,6 +41,7 @@ log = logging.getLogger("mq9.integrations")
 
 AGENTS_MAX: Final = 10
 TEXT_CHARS_MAX: Final = 20_000  # about 5,000 tokens: ten such messages fit into the context of every model
+QUESTION_CHARS_MAX: Final = 2 * TASK_EVENT_BYTES_MAX  # all of it, with spaces: a cut could hide what a person approves
 SUMMARY_CHARS_MAX: Final = 300
 EARLIER_MAX: Final = 20  # texts of the earlier conversation about a task
 EARLIER_CHARS_MAX: Final = 2000  # of a text that the model should know already
@@ -167,6 +169,11 @@ class AgentTools:
             return None
         async with self.connected():
             return await self._submit(values["to"], values["text"], values["route"])
+
+    def asked(self, task: Task, question: Question, state: str) -> dict[str, str]:
+        """What `check_task` returns while this question is open. The model's answer does not go to a later one."""
+        self._shown.setdefault(task.id, question)
+        return {"task": task.id, **_asked(question, state)}
 
     def unknown_tool(self, name: str) -> str:
         """The text of this error."""
@@ -348,9 +355,7 @@ class AgentTools:
         self._shown.pop(task.id, None)
         if event.state not in ENDED and (question := await _open_question(task, answered)) is not None:
             self._shown[task.id] = question
-            state |= {"state": event.state if event.state in ASKING else ASKING[0], "question": shown(question.value)}
-            if question.choices or question.type not in ("", "string"):
-                state["answer"] = f"one of {shown(question.choices)}" if question.choices else f"JSON of the type {question.type}"
+            state |= _asked(question, event.state)
         else:
             state |= await _outcome(task, event)
         if event.reason:
@@ -425,6 +430,13 @@ async def _open_question(task: Task, answered: str = "") -> Question | None:
     with suppress(RequestError):  # an older broker, or another cluster
         return next((node.question for node in await task.tree() if node.question and node.question.id != answered), None)
     return None
+
+
+def _asked(question: Question, state: str) -> dict[str, str]:
+    fields = {"state": state if state in ASKING else ASKING[0], "question": shown(question.value, QUESTION_CHARS_MAX)}
+    if question.choices or question.type not in ("", "string"):
+        fields["answer"] = f"one of {shown(question.choices)}" if question.choices else f"JSON of the type {question.type}"
+    return fields
 
 
 async def _outcome(task: Task, event: TaskEvent) -> dict[str, str]:

@@ -148,6 +148,27 @@ async def test_host_without_forms_gets_the_question_as_text(host: Host) -> None:
     assert json.loads(answered["content"][0]["text"])["state"] == "completed"
 
 
+@pytest.mark.parametrize("text", ["approve", "both", "fail"])
+async def test_completed_task_keeps_its_result(host: Host, text: str) -> None:
+    host.capabilities = {"extensions": {EXTENSION: {}}}
+    first = await host.until(await host.ask(text), "completed")
+    task = host.client.task(first["taskId"])
+    await (task.retry() if text == "fail" else task.cancel())
+    async with serving(host.client, f"next.{secrets.token_hex(4)}") as url:
+        if text != "both":  # only the same server knows the question of a subtask
+            host.url = url
+        assert await host.on_task("get", first) == first
+
+
+async def test_ttl_ends_with_the_task_or_its_mailbox(host: Host) -> None:
+    assert 0 < (await host.ask("hello"))["ttlMs"] <= 600_000
+    host.agent = await host.client.mailbox_create(ttl_s=3600, task_keep_s=900)
+    task = await host.ask("hello")
+    await host.on_task("cancel", task)
+    status = await host.client.task(task["taskId"]).status()
+    assert (await host.on_task("get", task))["ttlMs"] == status.updated_ms - status.created_ms + 900_000
+
+
 async def test_other_hosts_keep_the_tools(host: Host) -> None:
     host.capabilities = {}
     reply = await host.ask("hello")

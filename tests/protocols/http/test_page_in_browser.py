@@ -67,8 +67,8 @@ async def test_page_continues_after_its_broker_has_crashed(tmp_path: Path) -> No
                 question = {"fence": message["fence"], "state": "input-required", "event": "Which?"}
                 while http.post(f"{task}/update", question, {"Idempotency-Key": "ask"}).status == 503:
                     pass
-                tab.wait_for("question.textContent === 'Which?'")
-                tab.run("answer.value = 'tea'; form.requestSubmit()")
+                tab.wait_for("questions.querySelector('p').textContent === 'Which?'")
+                tab.run("document.forms[0][0].value = 'tea'; document.forms[0].requestSubmit()")
                 (message,) = http.fetch("jobs", max_wait_ms=20_000)
                 answer = json.loads(message["payload"])
                 http.post(f"{task}/update", {"fence": message["fence"], "state": "completed", "result": answer})

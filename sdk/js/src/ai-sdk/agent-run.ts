@@ -5,16 +5,16 @@
  * model response, and for a tool the call as the model has written it.
  */
 
+import type { ModelMessage } from "ai";
+import { currentTask, newContext } from "../context.js";
 import { Mq9Error } from "../errors.js";
 import { hasCode } from "../failures.js";
 import { hash } from "../history.js";
 import { KeyedSteps } from "../keyed-steps.js";
+import { sourcePath } from "../labels.js";
 import type { Capability } from "../message.js";
 import type { RunningTask } from "../running-task.js";
 import { newId } from "../sealing.js";
-import type { ModelMessage } from "ai";
-import { currentTask, newContext } from "../context.js";
-import { sourcePath } from "../labels.js";
 import type { Tokens } from "../usage.js";
 import { type Budget, budgetWithin } from "./budget.js";
 import { Conversation } from "./conversation/conversation.js";
@@ -173,7 +173,9 @@ export class AgentRun {
   /** The same for a hook or a tool. Its prompt can contain the time, so an ordinary step finds its key: that tolerates changes. */
   async callOtherModel(model: ModelName, request: ModelRequest, prompt: () => unknown): Promise<unknown> {
     if (this.isInStep) return this.guard(() => this.#request(model, request));
-    const key = await this.#watched(this.task.step(`hook ${this.#responses}`, () => newId(), { input: [this.#scope, prompt()] }));
+    const key = await this.#watched(
+      this.task.step(`hook ${this.#responses}`, () => newId(), { input: [this.#scope, prompt()] }),
+    );
     return this.#modelStep(key, model, request);
   }
 
@@ -233,7 +235,8 @@ export class AgentRun {
   async verdict<T>(call: ToolCall, policy: () => T): Promise<Awaited<T>> {
     const key = `${this.#keyOf(call)} ${this.#decisions.has(this.#questionName(call))}`;
     const work = async () => ({ verdict: await policy() });
-    return Object(await this.guard(() => this.#steps.step(`policy ${call.toolName.slice(0, NAME_CHARS_MAX)}`, key, work))).verdict;
+    return Object(await this.guard(() => this.#steps.step(`policy ${call.toolName.slice(0, NAME_CHARS_MAX)}`, key, work)))
+      .verdict;
   }
 
   /** Around each tool: the worker must get errors such as TaskFailed. */

@@ -40,7 +40,8 @@ export function changesIn(before: unknown, after: unknown, path: string[] = [], 
     const keys = new Set([...Object.keys(before), ...Object.getOwnPropertyNames(after)]); // with the length of an array
     return [...keys].flatMap((key) => changesIn(fieldOf(before, key), fieldOf(after, key), [...path, key], [...outer, after]));
   }
-  if (isCollection(before) && isCollection(after) && !changesIn([...before], [...after], [], [...outer, after]).length) return [];
+  if (isCollection(before) && isCollection(after) && !changesIn([...before], [...after], [], [...outer, after]).length)
+    return [];
   return isData(after) ? [{ path, value: after === undefined ? undefined : toStored(after) }] : [];
 }
 

@@ -78,7 +78,8 @@ export class Meter {
       const ancestors: Usage[] = reply.usage.map((usage: Fields) => usageIn({ usage }).usage ?? NO_USAGE);
       const tree = ancestors.pop() ?? NO_USAGE;
       this.#learn({ ...tree, modelCalls: reply.stored_calls });
-      if (this.#earlier.modelCalls === knownCalls) return { ancestors, own: { ...this.#used(more), modelCalls: tree.modelCalls } };
+      if (this.#earlier.modelCalls === knownCalls)
+        return { ancestors, own: { ...this.#used(more), modelCalls: tree.modelCalls } };
     }
   }
 

@@ -1,6 +1,6 @@
 /** Makes each call of a model a step. The step reads the stream itself, so the SDK always gets a complete response. */
 
-import { gateway, type AssistantContent, type LanguageModel, type ModelMessage, wrapLanguageModel } from "ai";
+import { type AssistantContent, gateway, type LanguageModel, type ModelMessage, wrapLanguageModel } from "ai";
 import type { AgentRun, ModelReply, ModelRequest } from "./agent-run.js";
 import type { EmitTokens } from "./output.js";
 import { fromStored, toStored } from "./stored-values.js";
@@ -45,9 +45,16 @@ function withToolCalls(response: Response): ModelMessage[] {
   const content: Exclude<AssistantContent, string> = [];
   for (const part of response.content) {
     const providerOptions = part.providerMetadata;
-    if (isText(part) && (part.text || part.type === "reasoning")) content.push({ type: part.type, text: part.text, providerOptions });
+    if (isText(part) && (part.text || part.type === "reasoning"))
+      content.push({ type: part.type, text: part.text, providerOptions });
     if (part.type !== "tool-call" || part.providerExecuted) continue;
-    content.push({ type: part.type, toolCallId: part.toolCallId, toolName: part.toolName, input: inputOf(part), providerOptions });
+    content.push({
+      type: part.type,
+      toolCallId: part.toolCallId,
+      toolName: part.toolName,
+      input: inputOf(part),
+      providerOptions,
+    });
   }
   return content.some((part) => part.type === "tool-call") ? [{ role: "assistant", content }] : [];
 }

@@ -5,11 +5,11 @@ import { currentTask } from "../context.js";
 import { invalidRequest, TaskFailed } from "../errors.js";
 import { AgentRun, type RunOptions, type ToolCall } from "./agent-run.js";
 import { checkBudget } from "./budget.js";
-import { stepModel } from "./models.js";
-import { genAiSpan } from "./spans.js";
 import { copyOf } from "./contexts.js";
 import { placeholder, resultMessage } from "./conversation/messages.js";
+import { stepModel } from "./models.js";
 import { watchOtherModels } from "./other-models.js";
+import { genAiSpan } from "./spans.js";
 import { REFUSAL, stepPolicy, stepTools } from "./tools.js";
 
 // biome-ignore lint/suspicious/noExplicitAny: the program defines the options, the tools and the output
@@ -109,7 +109,11 @@ function stepSettings(settings: Settings, run: AgentRun): Settings {
       const call = (await settings.prepareCall?.(first)) ?? first;
       // A condition can read what a tool has changed since, so a replay continues as far as the earlier run.
       const conditions = [call.stopWhen ?? first.stopWhen ?? []].flat();
-      const stopWhen = conditions.map((isMet): typeof isMet => async (steps) => (await isMet(steps)) && !run.hasNextResponse);
+      const stopWhen = conditions.map(
+        (isMet): typeof isMet =>
+          async (steps) =>
+            (await isMet(steps)) && !run.hasNextResponse,
+      );
       return {
         ...call,
         tools: stepTools(call.tools ?? {}, run),
@@ -140,7 +144,9 @@ async function answerApprovals(result: Generated, messages: ModelMessage[], run:
   }
   if (!content.length) return false;
   // A call of a tool without `execute` beside them has no result, which the provider would reject.
-  const asked = result.finalStep.content.flatMap((part) => (part.type === "tool-approval-request" ? part.toolCall.toolCallId : []));
+  const asked = result.finalStep.content.flatMap((part) =>
+    part.type === "tool-approval-request" ? part.toolCall.toolCallId : [],
+  );
   const unanswered = openCalls(result).filter((call) => !asked.includes(call.toolCallId));
   messages.push(...unanswered.map(placeholder), { role: "tool", content });
   return true;
@@ -167,7 +173,8 @@ function checkArguments(agent: AnyAgent, options: AgentOptions): void {
   if (!agent?.settings?.model) throw invalidRequest("the adapter needs a ToolLoopAgent: new ToolLoopAgent({ model, tools })");
   if (!Array.isArray(toolsWithSteps)) throw invalidRequest('`toolsWithSteps` needs a list of names, such as ["askUser"]');
   if (!Array.isArray(toolsOfCaller)) throw invalidRequest('`toolsOfCaller` needs a list of names, such as ["locate"]');
-  if (!["wait", "interrupt", "refuse"].includes(ifBusy)) throw invalidRequest('`ifBusy` must be "wait", "interrupt" or "refuse"');
+  if (!["wait", "interrupt", "refuse"].includes(ifBusy))
+    throw invalidRequest('`ifBusy` must be "wait", "interrupt" or "refuse"');
   checkBudget(budget);
 }
 

@@ -10,7 +10,11 @@ import type { ChatRequest } from "./protocol.js";
 
 const TURN_ID = /^[!-~]{1,64}$/;
 const HEARTBEAT_MS = 15_000; // proxies close a silent connection
-const STREAM_HEADERS = { "Content-Type": "text/event-stream", "Cache-Control": "no-store, no-transform", "X-Accel-Buffering": "no" };
+const STREAM_HEADERS = {
+  "Content-Type": "text/event-stream",
+  "Cache-Control": "no-store, no-transform",
+  "X-Accel-Buffering": "no",
+};
 
 export interface ChatHandlerOptions {
   client: Client;
@@ -111,7 +115,10 @@ function eventStream(open: (signal: AbortSignal) => AsyncIterator<UIMessageChunk
   const stream = new ReadableStream<Uint8Array>({
     async pull(controller) {
       heartbeat = setInterval(() => controller.enqueue(encoder.encode(":\n\n")), HEARTBEAT_MS);
-      const { done, value } = await chunks.next().finally(() => clearInterval(heartbeat)).catch(onFailure);
+      const { done, value } = await chunks
+        .next()
+        .finally(() => clearInterval(heartbeat))
+        .catch(onFailure);
       if (closing.signal.aborted) return;
       if (done) controller.close();
       else controller.enqueue(encoder.encode(`data: ${encodeJson(value, "chunk")}\n\n`));

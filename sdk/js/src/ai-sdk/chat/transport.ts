@@ -14,6 +14,8 @@ export interface Mq9ChatTransportOptions {
   headers?: HeadersInit | (() => HeadersInit | Promise<HeadersInit>);
   credentials?: RequestCredentials;
   fetch?: typeof fetch;
+  /** With false, only `transport.stop` cancels a task, and not the `stop` of `useChat`, which an unmount also calls. */
+  stopOnAbort?: boolean;
 }
 
 type Call = Pick<ChatRequestOptions, "headers"> & { chatId: string; abortSignal?: AbortSignal };
@@ -71,7 +73,7 @@ export class Mq9ChatTransport<Message extends UIMessage = UIMessage> implements 
     const stop = () => {
       const before = reconnects.get(call.chatId);
       queueMicrotask(() => {
-        if (reconnects.get(call.chatId) !== before) return;
+        if (this.options.stopOnAbort === false || reconnects.get(call.chatId) !== before) return;
         this.#json(call, { action: "stop", turn }).catch((failure) => console.error("the agent was not stopped:", failure));
       });
     };
