@@ -1,7 +1,7 @@
 """The MCP extension for tasks: for a host that declares it, `ask_agent` returns the task of mq9 as a task of MCP.
 
-The id of the MCP task is that of mq9. An MCP task ends only once, but a task of mq9 continues after a retry, or after a question that
-a host without forms has got as its result. So the first such event decides.
+The id of the MCP task is that of mq9. An MCP task ends only once, but a task of mq9 continues after a retry, or after a
+question that a host without forms has got as its result. So the first such event decides.
 
     mq9                                        MCP
     submitted, working                         working

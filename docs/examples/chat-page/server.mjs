@@ -14,7 +14,7 @@ const client = await connect();
 // A real application checks the login here, and keeps the session of each chat in its database.
 const sessions = new Map();
 async function session(_request, chatId) {
-  if (!sessions.has(chatId)) sessions.set(chatId, await client.mailboxCreate({ ttlMs: 86_400_000 }));
+  if (!sessions.has(chatId)) sessions.set(chatId, await client.mailboxCreate(undefined, { ttlMs: 86_400_000 }));
   return sessions.get(chatId);
 }
 const chat = chatHandler({ client, agent, session });

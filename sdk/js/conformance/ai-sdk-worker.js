@@ -30,6 +30,7 @@ const agent = new ToolLoopAgent({
         search: tool({ inputSchema, execute: ({ text }) => effect("search", text) }),
         send: tool({ inputSchema, execute: ({ text }) => effect("send", text) }),
         confirm: tool({ inputSchema, execute: ({ text }) => currentTask().ask(text, { name: "confirm" }) }),
+        locate: tool({ inputSchema }),
         ask_helper: agentTool(order.helper, "Helps"),
         transfer_to_helper: agentTool(order.helper, "Takes over", { handOff: true }),
       },
@@ -45,6 +46,8 @@ const spans = {
 const work = agentWorker(agent, {
   budget: { modelCalls: order.model_calls },
   toolsWithSteps: order.tools_with_steps,
+  toolsOfCaller: order.tools_of_caller,
+  ifBusy: order.if_busy,
   stream: order.stream,
   tracer: order.has_spans ? spans : undefined,
 });
