@@ -1,4 +1,4 @@
-"""The example with `useChat` in a real browser: agents of each framework, approvals, stop, reload, and a worker that is killed."""
+"""The example with `useChat` in a real browser: agents of each framework, approvals, stop, reload, and a killed worker."""
 
 from __future__ import annotations
 
@@ -118,7 +118,10 @@ async def test_page_on_a_cluster_outlives_its_worker(models: ModelServer, templa
     async with Cluster(tmp_path, metas=1) as cluster:
         await cluster.settled()
         first, second, *_ = (each.url for each in cluster.running)
-        async with open_stage(first, models, templates("ai_sdk")) as stage, open_page(tab, tmp_path, second, stage.address) as page:
+        async with (
+            open_stage(first, models, templates("ai_sdk")) as stage,
+            open_page(tab, tmp_path, second, stage.address) as page,
+        ):
             stage.start()
             await check_approvals(page, stage)
             stage.start(tools_of_caller=["locate"])

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import random
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from mq9 import limits
 from mq9.testing.broker import InProcessBroker, InProcessClient
-from tests.fuzz.seeds import seeds
+from tests.access.test_ways import Site
 from tests.mailbox.tasks.test_live_output import LARGE, begin, broker  # noqa: F401  # a fixture
 from tests.mailbox.tasks.test_tasks import update
+from tests.policy.samples import CARD
 
 # ruff: noqa: F811  # the fixture
 
@@ -43,7 +46,7 @@ def singly(items: list[dict[str, Any]]) -> list[Sent]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("seed", range(2))
 def test_readers_get_each_part_of_their_types_once(broker: InProcessBroker, seed: int) -> None:
     chance, client = random.Random(seed), broker.client()
     message, sent, lost = begin(client), [], 0
@@ -84,3 +87,15 @@ def test_wrong_label_is_rejected(broker: InProcessBroker, labels: list[Any]) -> 
     message = begin(client)
     body = {"fence": message["fence"], "number": 1, "parts": [""], "labels": labels}
     assert client.command(f"TASK.EMIT.box.{message['task']}", body)["code"] == "INVALID_REQUEST"
+
+
+@pytest.mark.parametrize("kind", ["text", "reasoning"])
+def test_policy_joins_the_tokens_of_each_label(tmp_path: Path, kind: str) -> None:
+    with closing(InProcessBroker(access_file=str(tmp_path / "access"), embedding="none")) as broker:
+        site = Site(broker)
+        site.boss.command("MAILBOX.CREATE", {"name": "box"})
+        site.grant("eve may send, receive box", "check box card=reject")
+        message = begin(site.eve)
+        assert not emit(site.eve, message, 1, [(kind, "a", CARD[:6]), (kind, "b", " and ")])["error"]
+        for part in ((kind, "a", CARD[6:]), ("tool_result", "a", {"output": CARD}), ("text", CARD, "x")):
+            assert emit(site.eve, message, 3, [part])["code"] == "POLICY_VIOLATION"

@@ -131,3 +131,16 @@ async def test_page_has_the_present_rights_of_its_user(start_server: MakeServer,
         await client.command("ACCESS.SET", fields={"previous": text, "document": text.replace(lines[-2], "")})
     refusal = browser.get(page)
     assert (refusal.status in (401, 403), "anna" in refusal["error"]) == (True, False)
+
+
+def test_only_a_typed_token_shows_the_results_of_tools(http: Http) -> None:
+    http.create("typed")
+    task = http.submit("typed")
+    (message,) = http.fetch("typed")
+    labels = [{"type": "tool_result", "value": "balance"}, {"source": "billing"}]
+    http.post(f"{task}/output", {"fence": message["fence"], "number": 1, "parts": ["", "Done."], "labels": labels})
+    http.post(f"{task}/update", {"fence": message["fence"], "state": "completed", "result": 1})
+    for typed in (False, True):
+        with http.follow(f"/v1/pages/{http.post(f'{task}/token', {'typed': typed})['token']}") as events:
+            shown = str(list(events))
+        assert ("billing" in shown, "balance" in shown) == (True, typed)
