@@ -1,4 +1,4 @@
-"""What only the AI SDK has: tools without `execute`, and the labels of the JavaScript client."""
+"""The adapter for the AI SDK, which shares no code with those for Python."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import mq9
+from mq9.integrations.durable.transcript import Transcript
 from tests.integrations.frameworks.conftest import Stage, open_stage
 from tests.integrations.frameworks.model_server import ModelServer, plan
 from tests.integrations.frameworks.test_adapters import make_keys, next_question
@@ -48,3 +49,51 @@ async def test_labels_of_a_sealed_task_are_sealed(
             assert labels == {(each, "tester") for each in types}
         stored = json.dumps(await stage.client.command("TASK.STREAM", stage.address, task.reader.name, fields={"typed": True}))
         assert not [word for word in ("tester", "search", "tool_call") if word in stored]
+
+
+@pytest.mark.parametrize(("if_busy", "states"), [("wait", "completed completed"), ("interrupt", "canceled completed")])
+async def test_message_during_an_approval_gets_the_past(stage: Stage, if_busy: str, states: str) -> None:
+    stage.start(if_busy=if_busy)
+    talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
+    stage.models.outcomes["search a"] = ["found " * 50_000]
+    first = await stage.submit(plan([("search", "a")], [("send", {"text": "x" * 20_000 + "/etc"})]), **talk)
+    question = await next_question(first)
+    assert question.value["arguments"]["text"].endswith("/etc")
+    second = await stage.submit(plan(), **talk)
+    while if_busy == "wait" and (await second.status()).waiting_code != "signal":
+        pass
+    await (first.answer(False, question=question) if if_busy == "wait" else second.result())
+    await second.result()
+    assert [(await each.status()).state for each in (first, second)] == states.split()
+    assert json.dumps(stage.models.requests[-1]).count("found " * 50_000) == 1
+    assert (await stage.client.mailbox_info(talk["session"])).bytes < 400_000
+    await Transcript(stage.client, talk["session"]).trim(keep=1, summary="Ann has moved.")
+    await (await stage.submit(plan(), **talk)).result()
+    _, summary, *rest = stage.models.requests[-1]["messages"]
+    assert ("Ann has moved." in summary["content"], [each["role"] for each in rest]) == (True, ["user", "assistant", "user"])
+
+
+async def test_errors_of_the_provider(stage: Stage) -> None:
+    talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
+    stage.models.outcomes["model 0"] = [400]
+    with pytest.raises(mq9.TaskFailed):
+        await (await stage.submit("unacceptable", **talk)).result()
+    stage.models.truncated.add("model 0")
+    task = await stage.submit(plan(), **talk)
+    await task.result()
+    assert (await task.status()).usage.model_calls == 2
+    assert "unacceptable" not in json.dumps(stage.models.requests[-1])
+    stage.models.outcomes["model 0"], stage.models.error_headers = [429], {"Retry-After": "1"}
+    task = await stage.submit(plan())
+    await task.result()
+    refused, repeated = await task.attempts()
+    assert repeated.started_ms - refused.started_ms >= 1000
+
+
+async def test_parallel_subtasks_share_one_budget(stage: Stage) -> None:
+    stage.start(helper=stage.address)
+    stage.models.default_plan = plan([("search", "a")], is_endless=True)
+    task = await stage.submit(plan([("ask_helper", "a"), ("ask_helper", "b")]), headers={"budget-model-calls": "5"})
+    with pytest.raises(mq9.TaskFailed, match="budget of 5"):
+        await task.result()
+    assert len(stage.models.requests) == 5
