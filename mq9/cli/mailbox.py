@@ -50,6 +50,7 @@ AttemptTimeout = Annotated[float | None, option(type=duration, help="Time limit 
 KeyLimit = Annotated[
     int | None, option(type=click.IntRange(0), help="Messages of one fair key that a group processes at once; 1: in order.")
 ]
+HoldKey = Annotated[bool | None, option("--hold-key/--no-hold-key", help="A task counts for --key-limit also while it waits.")]
 RateLimit = Annotated[float | None, option(type=rate, help="Deliveries to each group: 5 (per second), 30/m, 100/h.")]
 OvertakeLimit = Annotated[
     int | None, option(type=click.IntRange(0), help="More urgent messages after which a less urgent one is delivered.")
@@ -80,6 +81,7 @@ async def create(
     retry_delay: RetryDelay = (),
     attempt_timeout: AttemptTimeout = None,
     key_limit: KeyLimit = None,
+    hold_key: HoldKey = None,
     rate_limit: RateLimit = None,
     overtake_limit: OvertakeLimit = None,
     retention: Retention = None,
@@ -93,7 +95,7 @@ async def create(
             storage=storage, max_deliver=max_deliver, dead_letter=dead_letter, ack_wait_s=ack_wait,
             retry_delay_s=list(retry_delay) or None, retention=retention, group_keep_s=math.ceil(group_keep) or None,
             attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit, overtake_limit=overtake_limit,
-            task_keep_s=math.ceil(task_keep) if task_keep else None,
+            task_keep_s=math.ceil(task_keep) if task_keep else None, hold_key=hold_key,
         )  # fmt: skip
     values = {"mail_address": mailbox, "is_new": mailbox.is_new, "ttl": mailbox.ttl_s, "expires_at": mailbox.expires_at}
     output.result(values, mailbox, as_json=session.json)
@@ -110,6 +112,7 @@ async def update(
     no_retry_delay: Annotated[bool, option(help="Remove the pauses of --retry-delay.")] = False,
     attempt_timeout: AttemptTimeout = None,
     key_limit: KeyLimit = None,
+    hold_key: HoldKey = None,
     rate_limit: RateLimit = None,
     overtake_limit: OvertakeLimit = None,
     retention: Retention = None,
@@ -122,7 +125,7 @@ async def update(
         "max_deliver": max_deliver, "dead_letter": dead_letter, "ack_wait_s": ack_wait, "attempt_timeout_s": attempt_timeout,
         "retry_delay_s": list(retry_delay) if retry_delay or no_retry_delay else None,
         "key_limit": key_limit, "rate_limit": rate_limit, "overtake_limit": overtake_limit,
-        "retention": retention, "task_keep_s": task_keep,
+        "retention": retention, "task_keep_s": task_keep, "hold_key": hold_key,
     }  # fmt: skip
     if all(value is None for value in settings.values()):
         raise click.UsageError("name one or more options to change, for example --rate-limit 5")
@@ -190,7 +193,7 @@ def _describe(mailbox: MailboxInfo, problems: dict[str, str] | None = None, *, a
         "retry delay": ", ".join(f"{each:.10g} s" for each in mailbox.retry_delay_s) or "-",
         "attempt timeout": f"{mailbox.attempt_timeout_s:.10g} s" if mailbox.attempt_timeout_s else "-",
         "key limit": mailbox.key_limit or "-", "rate limit": f"{mailbox.rate_limit:g}/s" if mailbox.rate_limit else "-",
-        "overtake limit": mailbox.overtake_limit or "-",
+        "overtake limit": mailbox.overtake_limit or "-", **({"hold key": "yes"} if mailbox.hold_key else {}),
         "task keep": f"{mailbox.task_keep_s} s" if mailbox.task_keep_s else "-", **(problems or {}),
     })  # fmt: skip
     if mailbox.groups:

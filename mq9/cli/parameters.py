@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 import click
 from click.core import ParameterSource
 
-SYNONYMS: Final = (("ls", "list"), ("rm", "remove"), ("info", "show", "status", "lookup"), ("rm-group", "remove-group"))
+SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"), ("info", "show", "status", "lookup"), ("rm-group", "remove-group"))
 
 
 class Argument(click.Argument):

@@ -5,20 +5,20 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 
-from mq9.cli import arguments, output, task_replay, task_show, task_stream, task_watch
+from mq9.cli import output, task_repair, task_replay, task_search, task_show, task_stream, task_watch
 from mq9.cli.arguments import Type, duration, read_payload, typed
 from mq9.cli.bulk import Bulk
 from mq9.cli.capability import AgentTags, Choice, IsCapability, MinConfidence, Owner, Verified, WaitForOffline
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.delayed import NewDelay, NewTime, new_time, print_due
 from mq9.cli.files import File, file_errors, file_payload
-from mq9.cli.mailbox_search import AddressOrAll, find_mailboxes
+from mq9.cli.mailbox_search import AddressOrAll
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.cli.pipeline import WINDOW, pipelined
 from mq9.cli.send import (
@@ -32,6 +32,7 @@ from mq9.cli.send import (
     SessionAddress,
     work_options,
 )
+from mq9.cli.task_search import SearchSession, addresses_of
 from mq9.cli.task_show import questions_in, tree_of
 from mq9.cli.task_values import (
     Answer,
@@ -43,10 +44,11 @@ from mq9.cli.task_values import (
     one_line,
     printable,
     signal_value,
+    task_of,
 )
-from mq9.cli.task_watch import Save, wait_for_result
+from mq9.cli.task_watch import Save, Wait, wait_for_result
 from mq9.errors import NotFound, TaskChanged, error
-from mq9.protocol.task_states import ASKING, OUTCOMES
+from mq9.protocol.task_states import ASKING
 from mq9.text_files import decode_text, lines_of, read_text
 
 if TYPE_CHECKING:
@@ -58,13 +60,16 @@ app.add_command(task_show.app.commands["show"])
 app.add_command(task_stream.app.commands["stream"])
 app.add_command(task_watch.app.commands["watch"])
 app.add_command(task_replay.app.commands["replay"])
+app.add_command(task_search.app.commands["count"])
+app.commands.update(task_repair.app.commands)
 groups = Verbs("group", help="Follow, answer or cancel the tasks that `mq9 task submit-many` has submitted.")
 app.add_command(groups)
 
+INPUT_CHARS = 40  # in a row
 PAGE = 1000  # tasks in one reply
 
-Wait = Annotated[bool, option("--wait", "-w", help="Wait for the result, and print it. Fails if the task fails.")]
 GroupId = Annotated[str, argument("The id that `mq9 task submit-many` has printed: ADDRESS/GROUP.")]
+Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Tag by which a search finds the task; can be repeated.")]
 Delay = Annotated[float, option(type=duration, help="Workers get the task after this time.")]
 Deadline = Annotated[float, option(type=duration, help="The task fails if it has not ended this long after it is due.")]
 
@@ -79,6 +84,11 @@ async def submit(
     context_bytes: ContextBytes = None,
     seal_for: SealFor = None,
     msg_id: Annotated[str | None, option(help="Idempotency id: the same id gives the same task.")] = None,
+    tag: Tags = (),
+    signal_: Annotated[
+        str | None,
+        option("--signal", metavar="NAME[=VALUE]", help="Also send this signal, to the task with --msg-id if it exists."),
+    ] = None,
     priority: Priority = "normal",
     delay: Delay = 0,
     ttl: Deadline = 0,
@@ -104,10 +114,15 @@ async def submit(
     value = typed(read_payload(payload), type_) if file is None else file_payload(file, payload, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     options |= {"priority": priority, "delay_s": delay, "ttl_s": ttl, "msg_id": msg_id, "seal_for": seal_for}
-    options |= {"session": session_, "context": context_bytes}
+    options |= {"session": session_, "context": context_bytes, "tags": tag}
     async with session.client() as client:
         with file_errors():
-            task = await client.submit(address, value, **options)
+            if signal_ is None:
+                task = await client.submit(address, value, **options)
+            else:
+                name, has_value, text = signal_.partition("=")
+                sent = signal_value(text.encode(), None) if has_value else True
+                task = await client.signal_or_submit(address, value, signal=name, value=sent, **options)
         if wait or save is not None:
             await wait_for_result(session, task, save)
         else:
@@ -122,6 +137,7 @@ async def submit_many(
     type_: Type = None,
     seal_for: SealFor = None,
     msg_id: Annotated[str | None, option(help="The same id gives the same group, and sends only what is missing.")] = None,
+    tag: Tags = (),
     priority: Priority = "normal",
     delay: Delay = 0,
     ttl: Deadline = 0,
@@ -144,6 +160,7 @@ async def submit_many(
     values = _read_lines(file, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     options |= {"priority": priority, "delay_s": delay, "ttl_s": ttl, "msg_id": msg_id, "seal_for": seal_for}
+    options["tags"] = tag
     async with session.client() as client:
         group = await client.submit_many(address, values, **options)
     output.result({"id": group.id, "count": len(values)}, group.id, as_json=session.json)
@@ -173,33 +190,32 @@ def _read_lines(file: str, kind: str | None) -> list[Any]:
 
 @command(app, "ls")
 async def ls(
-    session: MailboxSession,
+    session: SearchSession,
     address: AddressOrAll = None,
-    state: Annotated[
-        tuple[str, ...], option(help="Only tasks in this state, such as failed, or input-required: these wait for an answer.")
-    ] = (),
     all_: Annotated[bool, option("--all", "-a", help="Also tasks that have ended.")] = False,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of tasks.")] = 100,
-    id_: Annotated[
-        str | None, option("--id", help="Only tasks whose id begins with this text; also those that have ended.")
-    ] = None,
-    since: Annotated[float | None, option(type=arguments.time, help="Last change after this time, such as 15m (ago).")] = None,
-    until: Annotated[float | None, option(type=arguments.time, help="Last change before this time.")] = None,
+    id_: Annotated[str | None, option("--id", help="Only tasks whose id begins with this text, or with this msg_id.")] = None,
     to: Annotated[str, option(metavar="AGENT", help="Only agents whose name or address contains this text.")] = "",
-    key: Annotated[str | None, option("--fair-key", "--key", help="Only tasks with this fair key.")] = None,
 ) -> None:
-    """List the tasks of a mailbox or of all mailboxes, the latest change first."""
+    """List the tasks of a mailbox or of all mailboxes, the latest change first.
+
+    Without --all or --state, only a search by id, tag or error lists tasks that have ended.
+    """
     if address and to:
         raise click.UsageError("use either ADDRESS or --to")
-    states = list(state) if state or all_ or id_ else ["open"]
-    filters = {"state": states or None, "id": id_ and id_.rpartition("/")[2], "since": since, "until": until, "key": key}
+    filters = session.filters()
+    is_search = all_ or id_ or filters.keys() & {"msg_id", "tags", "error", "error_group"}
+    states = list(session.state) if session.state or is_search else ["open"]
+    filters["state"] = states or None
     tasks: list[TaskStatus] = []
     async with session.open(address) as client:
-        async for each in _addresses(client, address, states, to):
-            tasks += await _tasks_of(client, each, limit + 1, why=True, **filters)
+        async for each in addresses_of(client, address, states, to):
+            tasks += await _tasks_of(client, each, limit + 1, id=id_, **filters)
+            if id_ and id_.startswith(prefix := f"{client.channel.destination(each)}/"):  # a msg_id can have a slash too
+                tasks += await _tasks_of(client, each, limit + 1, id=id_.removeprefix(prefix), **filters)
             tasks = sorted(tasks, key=lambda task: -task.updated_ms)[: limit + 1]
         if len(tasks) > limit:
-            output.note(f"there are more than {limit} tasks; see --limit")
+            output.note(f"there are more than {limit} tasks; see --limit, and `mq9 task count`")
             del tasks[limit:]
         questions = {
             task.id: await _question(client, task) for task in tasks if task.waiting_code == "answer" or task.state in ASKING
@@ -207,12 +223,19 @@ async def ls(
     if session.json:
         output.json_line({"tasks": [{**as_builtins(task), "question": questions.get(task.id, "")} for task in tasks]})
         return
+    columns = ("TASK", "STATE", "ATTEMPT", "AGE", "LAST CHANGE", "QUESTION OR REASON")
     rows = [_task_row(task, questions.get(task.id, "")) for task in tasks]
-    output.table(("TASK", "STATE", "ATTEMPT", "AGE", "LAST CHANGE", "QUESTION OR REASON"), rows)
+    if sys.stdout.isatty() or any(task.msg_id or task.tags for task in tasks):
+        rows = [(*row, task.msg_id or "-", task.input_preview[:INPUT_CHARS]) for row, task in zip(rows, tasks, strict=True)]
+        output.table((*columns, "MSG ID", "INPUT"), rows)
+    else:
+        output.table(columns, rows)
 
 
 def _task_row(task: TaskStatus, question: str) -> tuple[object, ...]:
     reason = f"due {output.time_text(task.due_ms / 1000)}" if task.due_ms else task.waiting or task.reason
+    if task.running:
+        reason = f"runs {', '.join(task.running)}"
     return (
         task.id,
         task.state,
@@ -223,28 +246,14 @@ def _task_row(task: TaskStatus, question: str) -> tuple[object, ...]:
     )
 
 
-async def _addresses(client: Client, address: str | None, states: Sequence[str], agent: str = "") -> AsyncIterator[str]:
-    """The address or, if there is none, all mailboxes that have tasks in these states. No states: in any."""
-    if address is not None:
-        yield address
-        return
-    async for mailbox in find_mailboxes(client, all=True, task_state=states or ["open", *OUTCOMES]):
-        if any(agent.casefold() in mailbox.get(field, "").casefold() for field in ("agent", "mail_address")):
-            yield mailbox["mail_address"]
-
-
-async def _tasks_of(client: Client, address: str, limit: float, **filters: object) -> list[TaskStatus]:
+async def _tasks_of(client: Client, address: str, limit: float, **filters: Any) -> list[TaskStatus]:
     """The latest tasks of a mailbox. `filters` are fields of TASK.LIST."""
-    from mq9.client.tasks.task import task_status  # noqa: PLC0415  # --help does not need it
-
     tasks: list[TaskStatus] = []
     after: str | None = None
     while len(tasks) < limit:
-        fields = {**filters, "limit": int(min(limit - len(tasks), PAGE)), "after": after}
-        page = await client.command("TASK.LIST", address, fields=fields)
-        public = client.channel.complete_address(address).partition("~")[0]  # `address` can be the name of an agent
-        tasks += [task_status(f"{public}/{each['task']}", each) for each in page["tasks"]]
-        after = page.get("next")
+        page = await client.task_list(address, limit=int(min(limit - len(tasks), PAGE)), after=after, **filters)
+        tasks += page.tasks
+        after = page.next
         if not after:
             break
     return tasks
@@ -259,36 +268,6 @@ async def _question(client: Client, task: TaskStatus) -> str:
     return "".join([one_line(event.value) async for event in events if event.state in ASKING])
 
 
-@command(app, "retry")
-async def retry(
-    session: Session,
-    task_id: Annotated[tuple[str, ...], argument("Ids of the tasks.")],
-    from_step: Annotated[
-        str | None, option(metavar="NAME", help='Also run this step and all later ones again; with "", all steps.')
-    ] = None,
-    wait: Wait = False,
-) -> None:
-    """Run failed, rejected or canceled tasks again, with the same id, input and steps."""
-    bulk = Bulk(as_json=session.json, is_single=len(task_id) == 1)
-    async with session.client() as client:
-        for each in dict.fromkeys(task_id):
-            with bulk.item(each):
-                await _retry(client.task(each), from_step)
-        for retried in bulk.done if wait else ():
-            with bulk.guard(retried):
-                await wait_for_result(session, client.task(str(retried)), None)
-    if bulk.failures or not wait:
-        bulk.finish({"retried": bulk.done})
-
-
-async def _retry(task: Task, from_step: str | None) -> None:
-    try:
-        await task.retry(from_step=from_step)
-    except TaskChanged as failure:
-        failure.add_note("The task has not ended; `mq9 task show` says why.")
-        raise
-
-
 @command(app, "answer")
 async def answer(
     session: Session,
@@ -300,7 +279,7 @@ async def answer(
     """Answer the question of a task, or of one of its subtasks."""
     words = read_payload(payload)
     async with session.client() as client:
-        task = client.task(task_id)
+        task = task_of(client, task_id)
         found = [each for each in questions_in(await tree_of(task)) if question in (None, each.id)]
         if len(found) > 1:
             raise click.UsageError("several questions are open; select one with --question, see `mq9 task show`")
@@ -325,7 +304,7 @@ async def signal(
     """Send a signal to a task. The task keeps it until it needs it."""
     sent = signal_value(read_payload(value), type_)
     async with session.client() as client:
-        if not await client.task(task_id).signal(name, sent, msg_id=msg_id):
+        if not await task_of(client, task_id).signal(name, sent, msg_id=msg_id):
             raise click.ClickException("the task has ended")
     output.result({"signaled": task_id}, None, as_json=session.json)
 
@@ -349,7 +328,7 @@ async def answer_all(
     answered: list[str] = []
     bulk = Bulk(as_json=session.json)
     async with session.open(mailbox) as client:
-        async for address in _addresses(client, mailbox, sorted(ASKING)):
+        async for address in addresses_of(client, mailbox, sorted(ASKING)):
             async for task_id in _answer_in(client, address, question, words=words, type_=type_, bulk=bulk):
                 answered.append(task_id)
                 if not session.json:
@@ -371,28 +350,13 @@ async def _answer_in(
                 yield status.id
 
 
-@command(app, "cancel")
-async def cancel(
-    session: Session,
-    task_id: Annotated[tuple[str, ...], argument("Ids of the tasks.")],
-    reason: Annotated[str, option(help="A text for the caller.")] = "",
-) -> None:
-    """Cancel tasks. Their workers stop within a second."""
-    bulk = Bulk(as_json=session.json, is_single=len(task_id) == 1)
-    async with session.client() as client:
-        for each in task_id:
-            with bulk.item(each):
-                await client.task(each).cancel(reason)
-    bulk.finish({"canceled": bulk.done})
-
-
 @command(app, "move")
 async def move(session: Session, task_id: TaskId, delay: NewDelay = None, at: NewTime = None) -> None:
     """Change when a delayed task is due, and print the new time."""
     at_s = new_time(delay, at)
     async with session.client() as client:
         try:
-            due_ms = await client.task(task_id).move(delay_s=delay, at=at_s)
+            due_ms = await task_of(client, task_id).move(delay_s=delay, at=at_s)
         except TaskChanged as failure:
             failure.add_note("The task is not delayed, or it is due already.")
             raise

@@ -15,7 +15,7 @@ from mq9.cli import output
 from mq9.cli.command import Session, command, own_mailbox
 from mq9.cli.parameters import option
 from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields, span_text, usage_text
-from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line
+from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line, task_of
 from mq9.errors import Mq9Error
 from mq9.protocol.routing import Routing
 from mq9.protocol.task_states import ENDED
@@ -52,7 +52,8 @@ async def show(
 ) -> None:
     """Describe a task: its input and result, why it waits, its attempts with their tracebacks, its subtasks, steps and events."""
     async with session.client() as client:
-        task, address = client.task(task_id), task_id.rpartition("/")[0]
+        task = task_of(client, task_id)
+        address = task.reader.address
         status = await task.status()
         if (agent or not client.needs_credentials) and (own := await own_mailbox(client, address)):
             client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
@@ -118,6 +119,7 @@ def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
     routing = msgspec.convert(details.get("routing"), Routing | None)
     optional = {
         "due": status.due_ms and output.time_text(status.due_ms / 1000), "waiting": status.waiting,
+        "msg id": status.msg_id, "tags": ", ".join(status.tags), "running": ", ".join(status.running),
         "expected call": details.get("expected"), "actual call": details.get("actual"), "worker version": details.get("version"),
         "unread signals": ", ".join(each["name"] for each in details.get("unread_signals", ())),
         "input": details["input"] is not None and as_text(details["input"]), "agent": details.get("agent"),

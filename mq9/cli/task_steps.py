@@ -95,12 +95,16 @@ class StepLines:
     def __init__(self, *, is_complete: bool = False) -> None:
         """`is_complete`: long results are not shortened."""
         self.has_shortened = False
+        self._names: set[str] = set()
         self._is_complete = is_complete
         self._failures: Counter[str] = Counter()  # by name, of the steps that have no result yet
 
     def line(self, step: Step) -> str:
         """Always one line, so that a name or a result cannot look like another step."""
         title = f"{_WORDS.get(step.kind, step.kind)} {one_line(step.name) or '(sealed)'}"
+        if step.kind == "step":
+            title += f" #{step.number}" if step.name in self._names else ""  # a retry finds only the first one by its name
+            self._names.add(step.name)
         result = "" if step.result is None else f"= {self._result_text(step.result)}"
         usage = f"{one_line(step.model)} ({usage_text(step.usage)})".strip() if step.usage else ""
         text = "  ".join(filter(None, (output.time_text(step.time_ms / 1000), title, self._outcome(step), usage, result)))

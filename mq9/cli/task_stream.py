@@ -10,7 +10,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.task_values import TaskId, printable
+from mq9.cli.task_values import TaskId, printable, task_of
 from mq9.errors import NotFound
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ async def stream(session: Session, task_id: TaskId) -> None:
     printer = _Printer()
     async with session.client() as client:
         try:
-            async for item in _parts(client.task(task_id)):
+            async for item in _parts(task_of(client, task_id)):
                 part = type(item)(item.kind, printable(item.value), item.omitted)
                 if session.json:
                     label = {"source": item.source, "id": item.id} if item.source or item.id else {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -12,13 +13,16 @@ from mq9.cli import output
 from mq9.cli.arguments import typed
 from mq9.cli.parameters import argument, option
 from mq9.protocol.consent import consent_in
+from mq9.protocol.task_names import quote_msg_id
 
 if TYPE_CHECKING:
-    from mq9 import Question, TaskEvent
+    from mq9 import Client, Question, Task, TaskEvent
 
 _BOOLEANS: Final = {"true": True, "false": False}
 
-TaskId = Annotated[str, argument("Id of the task: ADDRESS/TASK.")]
+_is_task: Final = re.compile(r"[a-z0-9]{26}(?:\.[0-9a-f]{16}\.[0-9a-f]{32})?").fullmatch
+
+TaskId = Annotated[str, argument("The task: ADDRESS/TASK or ADDRESS/MSG_ID.")]
 Answer = Annotated[str | None, argument("The answer; standard input if it is missing or `-`.")]
 AnswerType = Annotated[
     str | None,
@@ -92,3 +96,9 @@ def signal_value(payload: bytes, kind: str | None) -> Any:
     from mq9 import Question  # noqa: PLC0415  # --help does not need it
 
     return answer_value(payload, kind, Question(id=""))
+
+
+def task_of(client: Client, text: str) -> Task:
+    """The task for a `TaskId`. A msg_id can contain any character, also a slash."""
+    address, slash, name = text.strip().partition("/")
+    return client.task(address + slash + (name if _is_task(name.rpartition("/")[2]) else quote_msg_id(name)))

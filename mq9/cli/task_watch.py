@@ -16,7 +16,7 @@ from mq9.cli.files import file_errors
 from mq9.cli.parameters import option
 from mq9.cli.task_show import question_text, questions_in, tree_of
 from mq9.cli.task_steps import ARRIVAL, StepLines, StepReader, place_of_event, place_of_step, signal_fields
-from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, printable
+from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, printable, task_of
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ app = click.Group()
 
 LOOK_S: Final = 2.0  # between two looks at a task for which a person waits: no event reports a new step or reason
 
+Wait = Annotated[bool, option("--wait", "-w", help="Wait for the result, and print it. Fails if the task fails.")]
 Save = Annotated[str | None, option(metavar="PATH", help="Wait for the result, and write it to this file.")]
 
 
@@ -38,7 +39,7 @@ async def watch(
 ) -> None:
     """Print what has happened to a task, then new events and steps until it has ended, and then its result."""
     async with session.client() as client:
-        task = client.task(task_id)
+        task = task_of(client, task_id)
         details = await task.reader.get(after=max(0, after - 1), limit=1, details=True)
         timeline = _Timeline(StepReader(client, task, details), details["generation"], as_json=session.json)
         await timeline.read_steps()

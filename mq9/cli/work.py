@@ -17,7 +17,7 @@ from click.core import ParameterSource
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.mailbox import AttemptTimeout, KeyLimit, RateLimit, Retention, RetryDelay, TaskKeep
+from mq9.cli.mailbox import AttemptTimeout, HoldKey, KeyLimit, RateLimit, Retention, RetryDelay, TaskKeep
 from mq9.cli.parameters import argument, option
 
 if TYPE_CHECKING:
@@ -51,6 +51,7 @@ def work(
     retry_delay: RetryDelay = (),
     attempt_timeout: AttemptTimeout = None,
     key_limit: KeyLimit = None,
+    hold_key: HoldKey = None,
     rate_limit: RateLimit = None,
     retention: Retention = None,
     task_keep: TaskKeep = None,
@@ -71,7 +72,7 @@ def work(
         async with session.client() as client, client.agent(
             name or source.short_name, text, mailbox=mailbox, max_deliver=max_deliver, retry_delay_s=list(retry_delay) or None,
             attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit,
-            retention=retention, task_keep_s=task_keep,
+            retention=retention, task_keep_s=task_keep, hold_key=hold_key,
         ) as me:  # fmt: skip
             worker = me.work(loaded, concurrency=concurrency, until_empty=until_empty, version=worker_version, strict=strict)
             ready = f"agent {me.name} ready at {me.address}"

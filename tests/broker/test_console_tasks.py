@@ -208,7 +208,7 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
 
     _update(boss, _take(boss), "failed", reason="no stamps")
     _see(tab, "no stamps", "[350]")
-    tab.run(f"{_click('Run again')}; {_fill('from_step', json.dumps(MARKUP))}; {_confirm()}")
+    tab.run(f"{_click('Run again')}; {_fill('from_step', '3')}; {_confirm()}")
     tab.wait_for("document.querySelectorAll('.steps li').length === 3")  # with the signal
     _update(boss, _take(boss), "failed", steps=[{"kind": "cleanup", "name": "shred"}])
     _see(tab, "prepares the clean-up", "Clean-up")

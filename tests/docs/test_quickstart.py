@@ -124,6 +124,7 @@ def test_start_pages_work_after_the_readme(server: ServerProcess, tmp_path: Path
         "build/scheduling",
         "build/discovery",
         "build/routing",
+        "build/repair",
         "build/steps",
         "build/tasks",
         "build/web",

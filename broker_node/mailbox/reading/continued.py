@@ -1,9 +1,11 @@
 """A task that continues after a wait or a question goes before the new tasks of its tier.
 
     STEP    mailbox, CONTINUED, tier, msg_id    the name of the group of the task, until a worker gets the message
+            the same with TIERS + tier          its task holds a place of its key (held_places.py)
 
 The group reaches these messages ahead of its position (group.py), and then treats them like returned ones. So fair keys and key
 limits apply as usual. It reaches only as many as it needs soon, because a million tasks can continue at the same time.
+A crowded group still reaches the holders, because the messages that crowd it can wait for their keys.
 """
 
 from __future__ import annotations
@@ -23,42 +25,46 @@ from mq9.limits import FAIR_GAPS_MAX
 _READY_MIN: Final = 100  # messages that a group reaches together, so that the turns of fair keys see most of them
 
 
-def put_continued(mailbox: Mailbox, tier: int, msg_id: int, group: str) -> None:
+def put_continued(mailbox: Mailbox, tier: int, msg_id: int, group: str, *, is_holder: bool) -> None:
     """Stage the row, in the atomic block of the message."""
-    key = step_key(mailbox.id, StepRow.CONTINUED, tier, msg_id)
+    key = step_key(mailbox.id, StepRow.CONTINUED, tier + TIERS * is_holder, msg_id)
     mailbox.backend.commit.batch.put(Table.STEP, key, seal(key, group.encode()))
     mailbox.hints.continued_id = msg_id
 
 
 def delete_continued(mailbox: Mailbox, tier: int, msg_id: int) -> None:
     """Delete the row with the open batch."""
-    mailbox.backend.commit.batch.delete(Table.STEP, step_key(mailbox.id, StepRow.CONTINUED, tier, msg_id))
+    for queue in (tier, tier + TIERS):
+        mailbox.backend.commit.batch.delete(Table.STEP, step_key(mailbox.id, StepRow.CONTINUED, queue, msg_id))
 
 
 def reach_continued(mailbox: Mailbox, group: Group, batch: FetchBatch) -> None:
     """Make the next continued tasks READY, before the batch is filled."""
     if mailbox.hints.continued_id is None:
-        start, stop = (step_key(mailbox.id, StepRow.CONTINUED, tier, 0) for tier in (0, TIERS))
+        start, stop = (step_key(mailbox.id, StepRow.CONTINUED, tier, 0) for tier in (0, 2 * TIERS))
         mailbox.hints.continued_id = mailbox.last_id if mailbox.backend.store.keys(Table.STEP, start, stop, 1) else 0
     last_id = min(mailbox.hints.continued_id, mailbox.visible_id)
     limit = max(batch.limit, _READY_MIN)
     for tier, cursor in enumerate(group.tiers):
-        has_unread = mailbox.counts[tier] and max(cursor.continued_id, cursor.last_delivered_id) < last_id
-        has_room = len(cursor.ready) < limit and len(cursor.unread_ranges) < FAIR_GAPS_MAX
-        if has_unread and has_room and not is_crowded(group):
-            _reach(mailbox, group, tier, last_id=last_id, limit=limit)
+        if not mailbox.counts[tier] or len(cursor.ready) >= limit:
+            continue
+        if mailbox.definition.key_limit and (after_id := max(cursor.holder_id, cursor.last_delivered_id)) < last_id:
+            cursor.holder_id = _reach(mailbox, group, tier + TIERS, after_id=after_id, last_id=last_id, limit=limit)
+        after_id = max(cursor.continued_id, cursor.last_delivered_id)
+        if after_id < last_id and len(cursor.unread_ranges) < FAIR_GAPS_MAX and not is_crowded(group):
+            cursor.continued_id = _reach(mailbox, group, tier, after_id=after_id, last_id=last_id, limit=limit)
 
 
-def _reach(mailbox: Mailbox, group: Group, tier: int, *, last_id: int, limit: int) -> None:
+def _reach(mailbox: Mailbox, group: Group, queue: int, *, after_id: int, last_id: int, limit: int) -> int:
+    """Returns the id up to which it has read."""
+    tier = queue % TIERS
     cursor, name = group.tiers[tier], group.name.encode()
-    after_id = max(cursor.continued_id, cursor.last_delivered_id)
-    start, stop = (step_key(mailbox.id, StepRow.CONTINUED, tier, msg_id + 1) for msg_id in (after_id, last_id))
+    start, stop = (step_key(mailbox.id, StepRow.CONTINUED, queue, msg_id + 1) for msg_id in (after_id, last_id))
     rows = mailbox.backend.store.scan(Table.STEP, start, stop, limit)
     for key, row in rows:
-        msg_id = cursor.continued_id = unpack_u64(key[-8:])
+        msg_id = unpack_u64(key[-8:])
         if unseal(key, row) != name or group.has_reached(tier, msg_id):
             continue
         low = id_before(mailbox, tier, cursor.last_delivered_id, msg_id)
         group.skip(group.track(tier, msg_id) if low == cursor.last_delivered_id else group.track_ahead(tier, low, msg_id))
-    if len(rows) < limit:
-        cursor.continued_id = last_id
+    return last_id if len(rows) < limit else unpack_u64(rows[-1][0][-8:])

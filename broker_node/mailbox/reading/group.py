@@ -116,6 +116,7 @@ class TierCursor:
     unread_ranges: SortedList = field(default_factory=SortedList)  # ranges after `last_delivered_id`; they do not overlap
     ahead_id: int = 0  # the highest id that the group has reached ahead
     continued_id: int = 0  # the group has read the rows of continued.py up to this id
+    holder_id: int = 0  # the same for the rows of tasks that hold a place
 
     def __post_init__(self) -> None:
         self.last_delivered_id = self.floor

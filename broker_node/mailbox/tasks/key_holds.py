@@ -39,7 +39,7 @@ def advance_waiting_message(mailbox: Mailbox, task: Task) -> None:
     mailbox.hints.continued_id = mailbox.last_id
     if (group := mailbox.groups.get(head.group or "")) is not None:
         tier, msg_id = head.messages[0]
-        group.tiers[tier].continued_id = min(group.tiers[tier].continued_id, msg_id - 1)
+        group.tiers[tier].holder_id = min(group.tiers[tier].holder_id, msg_id - 1)
 
 
 def release_place(mailbox: Mailbox, task: Task) -> None:

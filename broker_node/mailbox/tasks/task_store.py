@@ -598,7 +598,7 @@ class TaskStore:
         head = task.head
         if head.group is not None:
             head.continued = head.messages[0]
-            put_continued(mailbox, *head.continued, head.group)
+            put_continued(mailbox, *head.continued, head.group, is_holder=head.held_key is not None)
 
     def set_files(self, mailbox: Mailbox, task: Task, kind: int, links: Sequence[Link]) -> None:
         """Replace the links of a kind by new ones from `hold`, in the atomic block that then stages the task."""

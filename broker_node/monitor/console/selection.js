@@ -43,7 +43,12 @@ export class Selection {
   #boxes = new Map(); // the item of each check box
   #buttons = []; // each with the function that says for which items it is
   #all = set(h("input"), { type: "checkbox", onchange: () => this.#selectAll() });
-  #label = h("span", "Select all");
+  #label = h("span");
+  #text;
+
+  constructor(text = "Select all") {
+    this.#label.textContent = this.#text = text;
+  }
 
   /** The check box of an item. */
   box(item, label) {
@@ -89,7 +94,7 @@ export class Selection {
     const items = this.#items;
     this.#all.checked = items.length === this.#boxes.size;
     this.#all.indeterminate = items.length > 0 && !this.#all.checked;
-    this.#label.textContent = items.length ? `${count(items.length)} selected` : "Select all";
+    this.#label.textContent = items.length ? `${count(items.length)} selected` : this.#text;
     for (const [each, suitable] of this.#buttons) each.disabled = !items.some(suitable);
   }
 }

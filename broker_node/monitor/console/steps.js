@@ -110,6 +110,7 @@ export class Steps {
       Object.assign(bar.style, { left: `${left}%`, width: `${Math.max(0, right - left)}%` });
       const badge = h(row.kind === "failure" ? "span.badge.failed" : "span.badge", word);
       const label = h("div", badge, " ", !isSealedTask && h("b", row.name));
+      if (row.kind !== "arrival") label.dataset.number = row.number; // a retry can begin there
       const cost = [timesOf(row), row.model, row.usage && usageText(row.usage, { isOfStep: true })].filter(Boolean).join(", ");
       const times = set(h("span.hint", cost), { title: new Date(row.time_ms).toLocaleString() });
       const outcome = !isSealedTask && [row.error && h("p.problem", row.error), this.#resultView(row)];

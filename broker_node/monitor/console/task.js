@@ -4,6 +4,7 @@ import { askButton, client, notify, unless } from "./session.js";
 import { UNFINISHED } from "./states.js";
 import { Steps } from "./steps.js";
 import { ACTIONS, attemptOf, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
+import { tracebackView } from "./traceback.js";
 import { treeView } from "./tree.js";
 import { badge, elapsed, facts, h, link, plural, section, set, table, usageText } from "./ui.js";
 import { isSealed, isSealedMessage, messageValueView, SEALED, valueView } from "./values.js";
@@ -114,11 +115,11 @@ function withWaits({ tree: [own, ...others], attempts = [] }) {
 
 /** Where a task that runs again begins. The values are JSON for `from_step`. */
 function startField(found, steps) {
-  const names = isSealedTask(found) ? [] : [...new Set(steps.rows.map(each => each.name))];
+  const label = ({ number, kind, name }) => `At #${number}: ${kind} ${isSealedTask(found) ? "" : name}`;
   const options = [
     ...(found.cleanup ? [] : [["Where it has stopped", "null"]]), // a clean-up has undone the steps
     ["At the beginning", '""'],
-    ...names.map(name => [`At ${name}`, JSON.stringify(name)]),
+    ...steps.rows.map(row => [label(row), String(row.number)]),
   ];
   return { label: "Begin", name: "from_step", kind: "select", options };
 }
@@ -158,7 +159,10 @@ function headView(address, found, steps, refresh) {
   return [
     h("div.bar.heading", h("h1", "Task of ", agent || name, " ", stateBadge(found)), h("div.actions", buttons)),
     facts([
+      ["Id of the caller", found.msg_id],
       ["Id", found.task],
+      ["Running step", !isSealedTask(found) && found.running?.join(", ")],
+      ["Tags", found.tags?.map(tags => [link(tags, ["tasks", address, "all", new URLSearchParams({ tags })]), " "])],
       ["Mailbox", link(name, ["mailbox", address])],
       ["Subtask of", parent && link(parent.mail_address, ["task", parent.mail_address, parent.task])],
       ["Clean-up", cleanup && link(`${cleanup.slice(0, 8)}…`, ["task", address, cleanup])],
@@ -241,7 +245,7 @@ function attemptView(run, index, all) {
       h("span.hint", times),
     ),
     reason && h("p", reason),
-    traceback && set(h("details", h("summary", "Traceback"), set(h("pre", traceback), { tabIndex: 0 })), { open }),
+    traceback && set(h("details", h("summary", "Traceback"), tracebackView(traceback)), { open }),
   );
 }
 

@@ -3,6 +3,7 @@ import { answerButtons, answerFields, answerIn, answerTask, isAsking, questionIn
 import { forEach, Outcome, Selection } from "./selection.js";
 import { addressOf, client, collect, findMailboxes, namesHint, unless } from "./session.js";
 import { ASKING, ENDED } from "./states.js";
+import { totalsView } from "./totals.js";
 import { ago, badge, choice, count, h, link, linkTo, plural, set, table } from "./ui.js";
 import { isSealed } from "./values.js";
 
@@ -20,7 +21,10 @@ const BUTTONS_MAX = 5; // choices in a row of the list
 const FOUND_MAX = 2000; // tasks that a search in all mailboxes reads
 // The fields of the search: the label, and the type of the input.
 const FILTERS = {
-  id: ["Id, or its beginning", "search"],
+  id: ["Id (msg_id, or start of the task id)", "search"],
+  tags: ["Tags", "search"],
+  error: ["Error contains", "search"],
+  waiting: ["Waits for (signal, paused, …)", "search"],
   agent: ["Agent", "search"],
   key: ["Fair key", "search"],
   since: ["Changed after", "datetime-local"],
@@ -37,6 +41,7 @@ export const attemptOf = ({ attempt, failed_attempts: failed = 0 }) => attempt &
 // `verb` is the button for the selected tasks of a list, and `one` that on the page of a task.
 export const ACTIONS = [
   {
+    action: "retry",
     verb: "Run again",
     one: "Run again",
     participle: "submitted again",
@@ -48,6 +53,7 @@ export const ACTIONS = [
       client.request(`TASK.RETRY.${address}.${task}`, { if_generation: generation, from_step: JSON.parse(start) }),
   },
   {
+    action: "resume",
     verb: "Resume",
     one: "Resume",
     participle: "resumed",
@@ -56,6 +62,7 @@ export const ACTIONS = [
     run: (address, { task }) => client.request(`TASK.RESUME.${address}.${task}`),
   },
   {
+    action: "cancel",
     verb: "Cancel",
     one: "Cancel the task",
     participle: "canceled",
@@ -66,38 +73,49 @@ export const ACTIONS = [
     run: (address, { task }, values) => client.request(`TASK.CANCEL.${address}.${task}`, values),
   },
   {
+    action: "delete",
     verb: "Delete",
     participle: "deleted",
     kind: "dangerous",
-    text: "The tasks leave the overview. Their callers cannot read their results and reasons any more.",
+    text: "This also deletes inputs, results, steps, files, subtasks, dead letters and copies in conversations. It cannot be undone.",
     suitable: each => !isOpen(each),
     run: (address, { task }) => client.request(`TASK.DELETE.${address}.${task}`),
   },
 ];
 
 /** The latest tasks of the mailbox `address` or, if it is empty, of all mailboxes. `query` has the fields of the search. */
-export async function tasks({ state, parts: [address = "", wanted, query = "", shown], refresh }) {
+export async function tasks({ state, parts: [address = "", wanted, query = "", shown], refresh, isShown }) {
   const name = wanted in LISTS ? wanted : address ? "all" : "asking";
   const [, states, empty] = LISTS[name];
   const limit = Number(shown) || PAGE;
-  const request = { ...filtersIn(query), state: states, why: true };
+  const { agent, ...filter } = { ...filtersIn(query), state: states };
+  const request = { ...filter, agent, why: true };
   const [found, hint] = query && !address ? await search(request) : await latest(address, request, limit + 1, state);
   found.sort((one, other) => other.updated_ms - one.updated_ms);
   const options = Object.entries(LISTS).map(([value, [text]]) => [text, ["tasks", address, value, query]]);
+  const addresses = address ? [address] : mailboxesWith(states, state, agent).then(([all]) => all);
+  const groupLink = group => {
+    const values = new URLSearchParams(query);
+    values.set("error_group", group);
+    return link(group || "(no reason)", ["tasks", address, "failed", values]);
+  };
   return [
     h("h1", "Tasks of ", address ? link(address.split("~")[0], ["mailbox", address]) : "all mailboxes"),
     choice("State", ["tasks", address, name, query], options),
     filterForm(address, query),
     hint,
+    filter.error_group !== undefined && h("p.hint", "Only one error is shown. ", link("All errors", ["tasks", address, name])),
+    found.length > 0 && totalsView({ addresses, filter, actions: ACTIONS, groupLink, refresh, isShown }),
     await taskTable(found.slice(0, limit), !address, query ? "No task fits the search." : empty, refresh),
     found.length > limit && link("Show more", ["tasks", address, name, query, 2 * limit], "button"),
   ];
 }
 
 function filtersIn(query) {
-  const { id, agent, key, since, until } = Object.fromEntries(new URLSearchParams(query));
-  // Clients write the id of a task as ADDRESS/ID.
-  return { id: id?.split("/").at(-1), agent, key, since: since && Date.parse(since), until: until && Date.parse(until) };
+  const { id, since, until, ...others } = Object.fromEntries(new URLSearchParams(query));
+  // Clients write the id of a task as ADDRESS/ID, and a msg_id can contain a slash too.
+  const task = id?.match(/\/([a-z0-9]{12,})(?:\.[0-9a-f.]{49})?$/)?.[1];
+  return { ...others, id: task ?? id, since: since && Date.parse(since), until: until && Date.parse(until) };
 }
 
 function filterForm(address, query) {
@@ -111,7 +129,7 @@ function filterForm(address, query) {
     location.hash = linkTo("tasks", address, "all", new URLSearchParams(given));
   };
   const form = set(h("form", fields, h("button", "Find")), { onsubmit });
-  return set(h("details.filters", h("summary", "Search by id, time, agent or key"), form), { open: Boolean(query) });
+  return set(h("details.filters", h("summary", "Search by id, tag, error, waiting reason, time, agent or key"), form), { open: Boolean(query) });
 }
 
 // The next two functions return tasks, and a hint if some are missing.
@@ -133,11 +151,12 @@ async function latest(address, request, limit, state) {
 }
 
 /** The addresses of the mailboxes that have tasks in these states, and a hint if some are missing. */
-async function mailboxesWith(states, { questions, failed, stuck }) {
+async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
   const all = await findMailboxes({ task_state: states }, MAILBOXES_MAX);
   const isCut =
     all?.length === MAILBOXES_MAX && h("p.hint", `These are tasks of ${count(MAILBOXES_MAX)} mailboxes; there can be more.`);
-  if (all) return [all.map(each => each.mail_address), isCut];
+  const isOfAgent = each => [each.agent, each.mail_address].some(name => name?.toLowerCase().includes(agent.toLowerCase()));
+  if (all) return [all.filter(isOfAgent).map(each => each.mail_address), isCut];
   const reported = [questions, failed, stuck].flatMap(each => each?.mailboxes ?? []); // all that this user can know
   const addresses = new Set((await Promise.all(reported.map(addressOf))).filter(Boolean));
   const hint = h("p.hint", "Only an operator sees the tasks of all mailboxes. Open a mailbox to see its tasks.");
@@ -153,6 +172,7 @@ export function waitingView(address, { code, text, task }) {
 
 function explanation(task, refresh) {
   const { mail_address: address, question, waiting, reason } = task;
+  if (task.running) return `runs ${task.running.join(", ")}`;
   if (!question) return waiting ? waitingView(address, waiting) : (reason || "–").slice(0, 300);
   const hasChoices = question.choices?.length <= BUTTONS_MAX || question.type === "boolean";
   return [
@@ -163,7 +183,7 @@ function explanation(task, refresh) {
 }
 
 async function taskTable(list, withMailbox, empty, refresh) {
-  const selection = new Selection();
+  const selection = new Selection("Select this page");
   await forEach(list.filter(isAsking), async each => {
     const request = { after: each.generation - 1, limit: 1 };
     each.question = questionIn(await client.request(`TASK.GET.${each.mail_address}.${each.task}`, request));
@@ -173,8 +193,9 @@ async function taskTable(list, withMailbox, empty, refresh) {
     h(
       "div.selectable",
       selection.box(each, `task ${each.task}`),
-      link(`${each.task.slice(0, 8)}…`, ["task", each.mail_address, each.task]),
+      link(each.msg_id ?? `${each.task.slice(0, 8)}…`, ["task", each.mail_address, each.task]),
     ),
+    set(h("div.result.input", each.input_preview ?? "–"), { title: each.input_preview ?? "" }),
     ...(withMailbox ? [link(each.agent || each.mail_address, ["mailbox", each.mail_address], "name")] : []),
     ...(withKey ? [h("span.name", each.key || "–")] : []),
     stateBadge(each),
@@ -203,6 +224,6 @@ async function taskTable(list, withMailbox, empty, refresh) {
     const title = chosen => verb.replace(/ |$/, ` ${plural(chosen.length, "task")}$&`); // "Run 2 tasks again"
     selection.action(verb, chosen => [title(chosen), text, fields, title(chosen), forAll(chosen, participle, run)], options);
   }
-  const columns = ["Task", withMailbox && "Mailbox", withKey && "Key", "State", "Question or reason", "#Attempts", "#Changed"];
+  const columns = ["Task", "Input", withMailbox && "Mailbox", withKey && "Key", "State", "Question or reason", "#Attempts", "#Changed"];
   return [selection.bar(), table(columns.filter(Boolean), rows, empty)];
 }

@@ -106,6 +106,8 @@ class SearchCommands(CommandClient):
         `timeout_s` is the deadline of each request.
         """
         check_options(filters, TaskSelection)
+        if missing := [name for name, value in filters.items() if value is None]:
+            raise error("INVALID_REQUEST", reason=f"the filter {missing[0]} is None; without it, more tasks would match")
         options = {"dry_run": dry_run or None, "rate": rate, "from_step": from_step, "reason": reason}
         fields, result = {"action": action, "filter": _given(filters), **options}, BulkResult(0)
         async for reply in self._replies("TASK.BULK", mail_address, fields, timeout_s):

@@ -23,6 +23,30 @@ def test_backoff_holds_the_key_and_a_sleep_does_not(desk):
     assert [each["task"] for each in (again, *desk.ready())] == [run["task"], second["task"]]
 
 
+def test_holder_continues_for_a_worker_with_tags(desk):
+    good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1, "hold_key": True}))
+    tasks = [send(desk.eve, fair_key="ann", tags="gpu")["task"] for _ in range(3)]
+    request = {"group_name": "g", "deliver": "earliest", "tags": ["gpu"], "config": {"fence": True, "max_wait_ms": 0}}
+    for task in tasks:
+        for end in (lambda run: desk.park_for(run, 1), lambda run: desk.update(run, "completed")):
+            [run] = desk.boss.command("MSG.FETCH.box", request)["messages"]
+            assert run["task"] == task
+            good(end(run | {"mail_address": "box"}))
+            desk.wait(1)
+
+
+def test_scheduled_runs_do_not_overlap(desk):
+    good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1, "hold_key": True}))
+    message = {"payload": "report", "headers": {"mq9-task": "new", "mq9-fair-key": "report"}}
+    good(desk.boss.command("SCHEDULE.SET.box", {"name": "report", "every": 60, "message": message}))
+    desk.wait(60)
+    good(desk.ask(run := desk.take()))
+    desk.wait(120)
+    assert desk.ready() == []
+    good(desk.call("CANCEL", run))
+    assert len(desk.ready()) == 1
+
+
 def test_hold_key_needs_a_limit(desk):
     assert "needs key_limit" in desk.boss.command("MAILBOX.UPDATE.box", {"hold_key": True})["error"]
 

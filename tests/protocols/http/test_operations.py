@@ -101,6 +101,9 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
     with http.follow(page) as stream:
         assert list(stream)[-1].data["result"] == http.get(page)["result"] == {"lines": 1}
     http.post(f"{address}/tasks/{best['task']}/retry")
+    for path, body in (("search", {}), ("count", {}), ("bulk", {"action": "retry"})):
+        http.post(f"{address}/task-{path}", {"filter": {"state": "open"}, **body})
+    http.post(f"{task}/delete")
     assert http.download(send_file(site, http, "all", b"poem")) == b"poem"
     assert asyncio.run(download_result(site, http, b"scan")) == b"scan"
     assert http.used == {each["operationId"] for path in DESCRIPTION["paths"].values() for each in path.values()}

@@ -1,0 +1,83 @@
+"""The filters that the commands of `mq9 task` share, and `mq9 task count`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any
+
+import click
+
+from mq9.cli import arguments, output
+from mq9.cli.command import MailboxSession, command
+from mq9.cli.mailbox_search import AddressOrAll, find_mailboxes
+from mq9.cli.parameters import option
+from mq9.protocol.task_states import OUTCOMES
+
+if TYPE_CHECKING:
+    from mq9.client.client import Client
+
+app = click.Group()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SearchSession(MailboxSession):
+    """The options of a command that selects tasks."""
+
+    state: Annotated[
+        tuple[str, ...], option(help="Only tasks in this state, such as failed, or input-required: these wait for an answer.")
+    ] = ()
+    msg_id: Annotated[str | None, option(help="Only tasks that were submitted with this id.")] = None
+    tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Only tasks with this tag; can be repeated.")] = ()
+    waiting: Annotated[str | None, option(metavar="CODE", help="Only tasks that wait for this, such as signal or paused.")] = None
+    error: Annotated[str | None, option(help="Only tasks whose reason contains this text.")] = None
+    error_group: Annotated[str | None, option(help="Only tasks with this error of `mq9 task count`.")] = None
+    since: Annotated[float | None, option(type=arguments.time, help="Last change after this time, such as 15m (ago).")] = None
+    until: Annotated[float | None, option(type=arguments.time, help="Last change before this time.")] = None
+    fair_key: Annotated[str | None, option("--fair-key", "--key", help="Only tasks with this fair key.")] = None
+
+    def filters(self) -> dict[str, Any]:
+        """Those that are given, with their names in the client."""
+        filters = {
+            "state": list(self.state) or None,
+            "msg_id": self.msg_id,
+            "tags": [each for tags in self.tag for each in tags.split(",")] or None,
+            "waiting": self.waiting,
+            "error": self.error,
+            "error_group": self.error_group,
+            "since": self.since,
+            "until": self.until,
+            "key": self.fair_key,
+        }
+        return {name: value for name, value in filters.items() if value is not None}
+
+
+async def addresses_of(client: Client, address: str | None, states: Sequence[str], agent: str = "") -> AsyncIterator[str]:
+    """The address or, if there is none, all mailboxes that have tasks in these states. No states: in any."""
+    if address is not None:
+        yield address
+        return
+    async for mailbox in find_mailboxes(client, all=True, task_state=states or ["open", *OUTCOMES]):
+        if any(agent.casefold() in mailbox.get(field, "").casefold() for field in ("agent", "mail_address")):
+            yield mailbox["mail_address"]
+
+
+@command(app, "count")
+async def count(session: SearchSession, address: AddressOrAll = None) -> None:
+    """Count tasks by their state, and failed ones by their error."""
+    states: Counter[str] = Counter()
+    errors: Counter[str] = Counter()
+    async with session.open(address) as client:
+        async for each in addresses_of(client, address, session.state):
+            found = await client.task_count(each, **session.filters())
+            states.update(found.states)
+            errors.update({group.group: group.count for group in found.errors})
+    if session.json:
+        groups = [{"group": group, "count": number} for group, number in errors.most_common()]
+        output.json_line({"total": states.total(), "states": dict(states), "errors": groups})
+        return
+    output.fields({"total": states.total(), **dict(states.most_common())})
+    if errors:
+        output.line("")
+        output.table(("FAILED", "ERROR GROUP"), [(number, group) for group, number in errors.most_common()])

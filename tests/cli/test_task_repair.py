@@ -1,0 +1,40 @@
+"""mq9 task: searches, and changes by msg_id and by filters."""
+
+from __future__ import annotations
+
+from tests.cli.conftest import Cli
+
+
+def test_commands_accept_a_msg_id(cli: Cli, box: str) -> None:
+    msg_id = "2027/Müller 7.1"
+    [task] = {cli.ok("task", "submit", box, "a lamp", "--msg-id", msg_id, "--signal", each).out.strip() for each in ("a", "b=2")}
+    named = f"{box}/{msg_id}"
+    cli.ok("task", "signal", named, "c")
+    assert [each["name"] for each in cli.ok("task", "show", named, "--json").json["signals"]] == ["a", "b", "c"]
+    assert "not paused" in cli("task", "resume", named).err
+    assert cli("task", "cancel", named, "--dry-run").code == 2
+    cli.ok("task", "cancel", named)
+    for option in ("--id", "--msg-id"):
+        [row] = [line.split("\t") for line in cli.ok("task", "ls", box, option, msg_id).lines]
+        assert (row[0], row[-2:]) == (task, [msg_id, "a lamp"])
+    assert "no step with the number 3" in cli("task", "retry", named, "--from-number", "3").err
+    cli.ok("task", "rm", named)
+    assert cli.ok("query", box).out == ""
+
+
+def test_filters_select_the_tasks_of_a_command(cli: Cli, box: str) -> None:
+    for tag in ("eu", "eu", "us"):
+        cli.ok("task", "submit", box, "x", "--tag", tag)
+    assert cli.ok("task", "cancel", box, "--tag", "eu", "--dry-run").out == "2 tasks would be canceled\n"
+    assert cli("task", "cancel", box, "--tag", "").code != 0
+    assert cli.ok("task", "cancel", box, "--tag", "eu", "--reason", "a recall").out == "2 of 2 tasks canceled\n"
+    assert cli.ok("task", "count", box, "--json").json["states"] == {"canceled": 2, "submitted": 1}
+    assert cli.ok("task", "retry", box, "--error", "Recall", "--rate", "1000", "--json").json["done"] == 2
+    refused = cli("task", "rm", box, "--tag", "us")
+    assert (refused.code != 0, "cancel it first" in refused.err) == (True, True)
+
+
+def test_update_keeps_hold_key_unless_it_names_it(cli: Cli, box: str) -> None:
+    for flags, is_held in ((["--key-limit", "1", "--hold-key"], True), (["--key-limit", "2"], True), (["--no-hold-key"], False)):
+        cli.ok("mailbox", "update", box, *flags)
+        assert cli.ok("mailbox", "info", box, "--json").json["hold_key"] is is_held
