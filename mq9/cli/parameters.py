@@ -12,7 +12,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import cache
-from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
+from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
 import click
 from click.core import ParameterSource
@@ -98,10 +98,11 @@ def empty_by_default(ctx: click.Context, parameter: click.Parameter, value: obje
 @cache  # all commands share the options of their session
 def click_parameters(signature: Callable[..., Any]) -> list[click.Parameter]:
     """The click parameters that the signature of a function or dataclass declares."""
+    hints = get_type_hints(signature, include_extras=True)  # it reads each base class in its own module
     return [
-        _click_parameter(each.name, each.annotation, each.default)
-        for each in inspect.signature(signature, eval_str=True).parameters.values()
-        if get_origin(each.annotation) is Annotated
+        _click_parameter(each.name, hints[each.name], each.default)
+        for each in inspect.signature(signature).parameters.values()
+        if get_origin(hints.get(each.name)) is Annotated
     ]
 
 

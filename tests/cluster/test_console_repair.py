@@ -1,6 +1,6 @@
 """After an outage, an operator finds one order in the console, and retries all with its error while their leader is killed.
 
-The screenshots are in the temporary directory of the test.
+The screenshots are in the temporary directory of the test, which `-o tmp_path_retention_policy=all` keeps.
 """
 
 from __future__ import annotations

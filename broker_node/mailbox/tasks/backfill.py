@@ -10,7 +10,7 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.inputs import Inputs
-from broker_node.mailbox.tasks.labels import add_labels, id_in_header
+from broker_node.mailbox.tasks.labels import add_labels, id_in_header, is_chosen
 from broker_node.mailbox.tasks.task_store import TaskStore, task_ids
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from mq9.errors import Mq9Error, StorageError, error
@@ -74,6 +74,6 @@ class Backfill:
         else:
             return
         given_id = id_in_header(task.head.opening, message.header)
-        add_labels(mailbox, task, idempotency_id=given_id, tags=message.tags, first_id=first_id)
-        if task.head.labels:
+        if message.tags or is_chosen(given_id):
+            add_labels(mailbox, task, idempotency_id=given_id, tags=message.tags, first_id=first_id)
             self._store.stage(mailbox, task, None)

@@ -103,6 +103,7 @@ def test_each_described_operation_works(site: ServerProcess, http: Http) -> None
     http.post(f"{address}/tasks/{best['task']}/retry")
     for path, body in (("search", {}), ("count", {}), ("bulk", {"action": "retry"})):
         http.post(f"{address}/task-{path}", {"filter": {"state": "open"}, **body})
+    http.post(f"{task}/resume")
     http.post(f"{task}/delete")
     assert http.download(send_file(site, http, "all", b"poem")) == b"poem"
     assert asyncio.run(download_result(site, http, b"scan")) == b"scan"
