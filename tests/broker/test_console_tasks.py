@@ -228,11 +228,11 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
 def test_dead_letter_resumes_its_task_or_stays(tab: Browser, boss: RawClient) -> None:
     gone, task = _submit(boss), _submit(boss)
     for _ in range(2):
+        _command(boss, f"MAILBOX.PURGE.{BOX}", {"what": "tasks"})  # the first one goes, and its letter stays
         _update(boss, run := _take(boss), "working", steps=[{"kind": "step", "name": "charge"}])
         _command(boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": run["msg_id"], "fence": run["fence"], "outcome": "dead"})
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
     tab.wait_for(_click("dead", ".facts"))
-    _command(boss, f"TASK.DELETE.{BOX}.{gone}", {})
     tab.wait_for(_click("Return all"))
     tab.run(_confirm())
     tab.wait_for("document.querySelector('dialog').innerText.includes('1 not returned: the task cannot be resumed')")

@@ -154,7 +154,7 @@ OPERATIONS: Final = (
         "steps", f"{_TASK}/steps", "Read the steps of a task", steps.read_steps, body=None, reply=shapes.Steps, query=shapes.Page
     ),
     Operation("retry", f"{_TASK}/retry", "Run a task again", steps.retry, shapes.Retry),
-    Operation("resume", f"{_TASK}/resume", "Resume a paused task", steps.resume),
+    Operation("resume", f"{_TASK}/resume", "Resume a paused task", steps.resume, shapes.Strict),
     Operation("delete", f"{_TASK}/delete", "Delete a task with all its data", _delete, shapes.Strict),
     Operation("search", f"{_BOX}/task-search", "List the tasks that match a filter", search, shapes.Search, shapes.Found),
     Operation("count", f"{_BOX}/task-count", "Count them", partial(_relay, "TASK.COUNT"), TaskCountRequest, shapes.Totals),
