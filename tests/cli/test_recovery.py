@@ -116,9 +116,11 @@ async def test_letter_stays_if_its_task_cannot_be_resumed(clocked: MemoryServer)
     cli = Cli(clocked.url)
     async with mq9.connect(clocked.url) as client:
         shop = await Shop(client).open()
-        gone, *_ = [await client.submit("shop", item) for item in ("tea", "cup", "pot")]
-        await shop.work(is_down=True)
-        await client.command("TASK.DELETE", *gone.id.split("/"), fields={})
+        for items in (["tea"], ["cup", "pot"]):
+            await client.command("MAILBOX.PURGE", "shop", fields={"what": "tasks"})  # the letter of the first one stays
+            for item in items:
+                await client.submit("shop", item)
+            await shop.work(is_down=True)
         done = cli("dlq", "redrive", shop.letters, "99", "1", "2")
         assert (done.code, done.out) == (exits.NOT_FOUND, "1\n")
         assert all(text in done.err for text in ("error: 1: ", "--allow-new", "error: 99: "))

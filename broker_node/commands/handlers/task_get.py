@@ -21,7 +21,7 @@ from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.events import event_fields
 from broker_node.mailbox.tasks.inputs import kept_input
-from broker_node.mailbox.tasks.task_store import Labels, Task, TaskEvent, TaskHead, TaskStore, keep_ms, snapshot_key
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore, keep_ms, snapshot_key
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
@@ -270,15 +270,16 @@ def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
         fields["result_files"] = True
     if head.is_trimmed:
         fields["trimmed"] = True
-    return fields if head.labels is None and not head.running else fields | _names(head)
+    return fields if head.labels is None and not head.running else _with_names(fields, head)
 
 
-def _names(head: TaskHead) -> dict[str, object]:
-    """What the caller and the worker have named."""
-    labels, has_worker = head.labels or Labels(), bool(head.attempts) and head.attempts[-1].outcome is None
-    fields = {
-        "msg_id": labels.msg_id.decode("utf-8", "replace"),
-        "tags": [tag.decode("utf-8", "replace") for tag in labels.tag_list],
-        "running": head.running if has_worker else (),
-    }
-    return {name: value for name, value in fields.items() if value}
+def _with_names(fields: dict[str, Any], head: TaskHead) -> dict[str, Any]:
+    """Add what the caller and the worker have named."""
+    if (labels := head.labels) is not None:
+        if labels.idempotency_id:
+            fields["msg_id"] = labels.msg_id.decode("utf-8", "replace")
+        if labels.tags:
+            fields["tags"] = labels.tags.decode("utf-8", "replace").split(",")
+    if head.running and head.attempts and head.attempts[-1].outcome is None:
+        fields["running"] = head.running
+    return fields

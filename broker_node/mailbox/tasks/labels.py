@@ -11,6 +11,7 @@ Keys contain only digests of labels and users. The functions that change rows ne
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
@@ -46,6 +47,7 @@ _decode: Final = msgspec.msgpack.Decoder(Identity).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
+@lru_cache(maxsize=1)  # a SEND asks twice
 def is_chosen(idempotency_id: bytes) -> bool:
     """Whether an application has chosen this id, and not its client library."""
     return bool(idempotency_id) and not _is_generated(without_owner(idempotency_id))
@@ -62,7 +64,7 @@ def id_in_header(opening: TaskOpening, header: bytes) -> bytes:
 
 def identity_prefix(mailbox: Mailbox, msg_id: bytes) -> bytes:
     """What the rows of all users with this id begin with."""
-    return pack_u64(mailbox.id) + _IDENTITY + blake2b(msg_id, digest_size=16).digest()
+    return _identity_key(mailbox.id, msg_id)[:-_USER_BYTES]
 
 
 def tag_prefix(mailbox: Mailbox, tag: bytes) -> bytes:
@@ -75,9 +77,11 @@ def freed_tag(parent: bytes) -> bytes:
     return b"," + parent
 
 
-def _identity_key(mailbox: Mailbox, idempotency_id: bytes) -> bytes:
+@lru_cache(maxsize=1)  # a SEND needs it twice
+def _identity_key(mailbox: int, idempotency_id: bytes) -> bytes:
     msg_id = without_owner(idempotency_id)
-    return identity_prefix(mailbox, msg_id) + idempotency_id.removesuffix(msg_id).ljust(_USER_BYTES, b"\0")
+    user = idempotency_id.removesuffix(msg_id).ljust(_USER_BYTES, b"\0")
+    return pack_u64(mailbox) + _IDENTITY + blake2b(msg_id, digest_size=16).digest() + user
 
 
 def _tag_keys(mailbox: Mailbox, task: Task, labels: Labels) -> list[bytes]:
@@ -97,7 +101,7 @@ def read_identity(mailbox: Mailbox, key: bytes) -> Identity | None:
 
 def identity_of(mailbox: Mailbox, idempotency_id: bytes) -> Identity | None:
     """The latest task of one user with this id."""
-    return read_identity(mailbox, _identity_key(mailbox, idempotency_id)) if idempotency_id else None
+    return read_identity(mailbox, _identity_key(mailbox.id, idempotency_id)) if idempotency_id else None
 
 
 def holder_of(mailbox: Mailbox, idempotency_id: bytes, now_ms: int) -> Identity | None:
@@ -142,7 +146,7 @@ def add_labels(mailbox: Mailbox, task: Task, *, idempotency_id: bytes, tags: byt
     for key in keys:
         mailbox.backend.commit.batch.put(_STEP, key, seal(key, b""))
     if has_identity:
-        _claim(mailbox, _identity_key(mailbox, idempotency_id), Identity(task.id, first_id), head)
+        _claim(mailbox, _identity_key(mailbox.id, idempotency_id), Identity(task.id, first_id), head)
     size = len(labels.idempotency_id) + len(tags) + _ROW_BYTES * (len(keys) + has_identity)
     head.extra_size += size
     mailbox.resize(size)
@@ -159,8 +163,7 @@ def label_as_freed(mailbox: Mailbox, task: Task) -> None:
 def _claim(mailbox: Mailbox, key: bytes, new: Identity, head: TaskHead) -> None:
     """Of two tasks with one id, the open or else the newer one is the latest."""
     old = read_identity(mailbox, key)
-    other = _head_of(mailbox, old)
-    if old is not None and other is not None:
+    if old is not None and (other := _head_of(mailbox, old)) is not None:
         if (not other.has_ended, other.created_ms) > (not head.has_ended, head.created_ms):
             old, new = new, old
         _put(mailbox, key + old.task, old)
@@ -183,7 +186,7 @@ def on_rerun(mailbox: Mailbox, task: Task) -> None:
     """An earlier task that is open again becomes the latest one."""
     if task.head.labels is None:
         return
-    key = _identity_key(mailbox, task.head.labels.idempotency_id)
+    key = _identity_key(mailbox.id, task.head.labels.idempotency_id)
     if (earlier := read_identity(mailbox, key + task.id)) is not None:
         _put(mailbox, key + task.id, None)
         _claim(mailbox, key, earlier, task.head)
@@ -195,7 +198,7 @@ def remove_labels(mailbox: Mailbox, task: Task, labels: Labels, now_ms: int) -> 
         mailbox.backend.commit.batch.delete(_STEP, key)
     if not labels.idempotency_id:
         return
-    key, until_ms = _identity_key(mailbox, labels.idempotency_id), task.head.updated_ms + _WINDOW_MS
+    key, until_ms = _identity_key(mailbox.id, labels.idempotency_id), task.head.updated_ms + _WINDOW_MS
     latest = read_identity(mailbox, key)
     if latest is None or latest.task != task.id:
         _put(mailbox, key + task.id, None)
