@@ -77,7 +77,7 @@ async def _cpu_time(client: mq9.Client, model: Any, pipe: Connection) -> str:
         pipe.send(prompt)
         return float(await asyncio.to_thread(pipe.recv))
 
-    for count in (1, TOOL_CALLS):  # the first round loads modules
+    async def measure(count: int) -> tuple[float, float]:
         names = ["look" if (number + 1) % (TOOL_CALLS // APPROVALS) else "send" for number in range(count)]
         model.default_plan = _models.plan(*[[(name, str(number))] for number, name in enumerate(names)])
         start_s, alone_s = await cpu_s(), await cpu_s("Go.")
@@ -86,7 +86,10 @@ async def _cpu_time(client: mq9.Client, model: Any, pipe: Connection) -> str:
             if part.kind == "question":
                 await task.answer(True, question=part.value)
         assert (await task.status()).usage.model_calls == count + 1
-        alone_s, worker_s = alone_s - start_s, await cpu_s() - alone_s
+        return alone_s - start_s, await cpu_s() - alone_s
+
+    await measure(1)  # loads modules
+    alone_s, worker_s = await measure(TOOL_CALLS)
     return f"alone {alone_s:.1f} s, as a worker {worker_s:.1f} s: {worker_s / alone_s:.2f} times"
 
 

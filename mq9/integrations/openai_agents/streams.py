@@ -15,8 +15,10 @@ from mq9.integrations.durable.failures import Truncated
 
 def can_stream(model: Model) -> bool:
     """False for a subclass that overrides only `get_response`, for example with a fallback: a stream would bypass it."""
-    nearest = next((vars(each) for each in type(model).__mro__ if vars(each).keys() & {"get_response", "stream_response"}), {})
-    return "stream_response" in nearest or "get_response" not in nearest
+    for methods in map(vars, type(model).__mro__):
+        if "stream_response" in methods or "get_response" in methods:
+            return "stream_response" in methods
+    return True
 
 
 async def events_of(model: Model, *args: Any, **keywords: Any) -> AsyncGenerator[Any]:
