@@ -503,8 +503,7 @@ class RunningTask:
         run, lease, self._lease = self._run, self._lease, None
         if run is None or lease is None or not (self._cleanups or any(row.kind == CLEANUP for row in run.store.rows)):
             return None
-        link = self.link
-        return hold_cleanup(link, lease, lambda: bool(not link.has_ended or run.waits.has_work or self._busy_threads))
+        return hold_cleanup(self.link, lease, lambda: bool(run.waits.has_work or self._busy_threads))
 
     async def can_continue_with(self, delivery: RunningTask) -> bool:
         """For a parked run: whether nothing has happened to its task but the end of its wait. This reads the answer."""

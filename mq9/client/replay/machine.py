@@ -135,6 +135,8 @@ class Replay:
 
     def to_execute(self) -> list[Call]:
         """The calls whose work begins now. Nothing begins before the journal is used up."""
+        if not (self._held or self._unstarted):
+            return []
         next_outcome = self._next_outcome()
         is_replaying = next_outcome is not None and next_outcome <= self.journal.last
         if is_replaying or self.missing() is not None or self._undropped:

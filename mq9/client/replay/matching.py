@@ -198,6 +198,8 @@ class Matcher:
 
     def has_rivals(self, call: Call) -> bool:
         """Whether `similar` could find a record."""
+        if not self._free:
+            return False
         topic = call.kind, call.name
         if self._first("place", *topic, call.place) or self._first("input", *topic, call.input):
             return True

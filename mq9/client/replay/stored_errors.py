@@ -10,7 +10,7 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from types import MemberDescriptorType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, cast
 from uuid import UUID
 
 import msgspec
@@ -75,7 +75,6 @@ def _with_message(kind: type[Exception], fields: dict[str, Any], message: str) -
 
 
 def _instance(kind: Any, fields: dict[str, Any]) -> Exception:
-    failure: Exception
     if hasattr(kind, "from_exception_data"):  # the ValidationError of pydantic
         failure = kind.from_exception_data("", [])
     else:
@@ -83,7 +82,7 @@ def _instance(kind: Any, fields: dict[str, Any]) -> Exception:
     for name, value in fields.items():
         with suppress(AttributeError, TypeError):  # it is read-only
             BaseException.__setattr__(failure, name, value)
-    return failure
+    return cast("Exception", failure)
 
 
 def _fields_of(failure: BaseException) -> Iterator[tuple[str, Any]]:

@@ -223,7 +223,7 @@ class Dispatcher:
         replay = self._replay
         if self._ready and not self._looking:
             self._release_ready()
-        if self._receiver is not None or self._holds:
+        if self._receiver is not None or self._holds or not (replay.open or replay.warnings):
             return
         for call in replay.to_execute():
             self._released.add(call)

@@ -21,6 +21,7 @@ from mq9.client.tasks.task_records import check_name  # noqa: F401  # earlier re
 QUESTION: Final = "question"  # the name of those that have none
 _NAMING_FIELDS: Final = ("id", "pk", "key", "name", "url", "path", "email")  # of an object that JSON cannot represent
 _TRAITS: Final = (str, int, UUID, os.PathLike)
+_PLAIN: Final = (str, int, float, list, dict)
 _PARTS_MAX: Final = 20
 _DEPTH_MAX: Final = 4
 
@@ -48,6 +49,8 @@ def traits_of(values: Iterable[Any], *, only_opaque: bool = False) -> list[Any]:
     """The texts and whole numbers that probably say which item a branch works on. `only_opaque`: those that no input has."""
     traits: list[Any] = []
     for value in values:
+        if value is None or (only_opaque and isinstance(value, _PLAIN)):
+            continue
         fields = value if isinstance(value, dict) else {} if isinstance(value, _TRAITS) else fields_of(value)
         if fields or isinstance(value, (*_TRAITS, tuple)):
             parts = value if isinstance(value, tuple) else fields.values() or [value]
@@ -59,7 +62,7 @@ def traits_of(values: Iterable[Any], *, only_opaque: bool = False) -> list[Any]:
 
 def is_opaque(value: Any) -> bool:
     """Whether an input has only the class of this value."""
-    return not isinstance(value, str | list | dict) and input_json([value]) == input_json([type(value).__name__])
+    return not isinstance(value, _PLAIN) and input_json([value]) == input_json([type(value).__name__])
 
 
 def captured_by(function: Callable[..., Any]) -> Iterator[Any]:
