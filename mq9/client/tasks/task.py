@@ -76,6 +76,7 @@ class Task:
         self._client = client
         self._first_address = self.reader.address
         self._last_event = 0
+        self.given_address = self.reader.address  # with the owner token, if the program has named it; `id` has none
         self._question: Any = None  # the value of this event, as the broker has it
         self.asked: Question | None = None  # if `TaskGroup.questions` has returned the task
 
@@ -319,7 +320,8 @@ class Task:
     async def delete(self) -> None:
         """Delete a task that has ended, with its input, steps, files, subtasks, dead letter and copies in its conversation."""
         await self.reader.get(limit=0)  # finds the current address
-        await self._client.command("TASK.DELETE", self.reader.address, self.reader.name, fields={}, msg_id=self._client.next_id())
+        address = self.given_address if self.reader.address == self._first_address else self.reader.address
+        await self._client.command("TASK.DELETE", address, self.reader.name, fields={}, msg_id=self._client.next_id())
 
     async def move(self, *, delay_s: Duration | None = None, at: Moment | None = None) -> int:
         """Make a delayed task due in `delay_s` seconds, or `at` a time. Returns the new time in milliseconds since 1970.
@@ -343,4 +345,6 @@ def signal_fields(client: CommandClient, seal: TaskSeal | None, name: str, value
 def submitted_task(client: CommandClient, address: str, name: str, agent: str | None = None, sealed_id: str = "") -> Task:
     """A new task. If it is sealed for an `agent`, its id says what its values must belong to."""
     seal = "" if agent is None else f".{client.sealer.recipient(agent).id}.{sealed_id}"
-    return Task(client, f"{public_address(address)}/{name}{seal}")
+    task = Task(client, f"{public_address(address)}/{name}{seal}")
+    task.given_address = address
+    return task
