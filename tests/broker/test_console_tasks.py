@@ -282,7 +282,7 @@ def test_paused_task_shows_both_calls_and_resumes(tab: Browser, boss: RawClient,
     task = _submit(boss)
     _update(boss, _take(boss), "", pause={"reason": "another call", "expected": "step 'charge'", "actual": MARKUP})
     _see(tab, "Roll the workers back")
-    with urlopen(f"{server.monitor_url}/metrics", timeout=30) as metrics:
+    with urlopen(f"{server.monitor_url}/metrics", timeout=30) as metrics:  # noqa: S310  # the server of this test
         assert b"\nmq9_tasks_paused 1.0" in metrics.read()
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
     _see(tab, "Why it is paused", "step 'charge'", MARKUP)
