@@ -124,6 +124,18 @@ async def test_items_in_another_order_keep_their_results(form: str) -> None:
     assert ((await simulate(function)).result, shop.done) == (True, list("abc"))
 
 
+async def test_added_step_before_a_save_repeats_nothing() -> None:
+    shop = Shop()
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        for name in "ab" if task.message.attempt == 1 else "nab":
+            await task.step(name, shop.do, name)
+            await task.save(name)
+        await task.sleep("night", DAY_S)
+
+    assert ((await simulate(function)).elapsed_s, shop.done) == (DAY_S, list("abn"))
+
+
 async def test_step_that_timed_out_does_not_run_again() -> None:
     tries = []
 
@@ -236,6 +248,23 @@ async def test_error_beside_other_branches_is_retried(form: str) -> None:
 
     assert (await simulate(function, attempts=2)).state == "completed"
     assert sorted(shop.done) == ["a1", "a2", "b1", "b2", "c1", "c2"]
+
+
+async def test_next_job_of_a_pool_handles_no_error() -> None:
+    tries = []
+
+    def send(item: str) -> str:
+        tries.append(item)
+        if tries == ["a"]:
+            raise ConnectionError
+        return item
+
+    def function(_: None, task: mq9.SyncRunningTask) -> list[str]:
+        with ThreadPoolExecutor(1) as pool:
+            futures = [pool.submit(task.step, "send", send, item) for item in "ab"]
+        return [each.result() for each in futures]
+
+    assert ((await simulate(function, attempts=2)).result, tries) == (["a", "b"], ["a", "b", "a"])
 
 
 async def test_progress_resets_the_attempts() -> None:

@@ -11,7 +11,7 @@ import msgspec
 from mq9.client.agents.functions import Function
 from mq9.client.consumers.leases import Lease
 from mq9.client.data.sealing import header
-from mq9.client.data.wire import message_from
+from mq9.client.data.wire import check_mailbox, message_from
 from mq9.client.durable.cleanup import CLEANUP_OF
 from mq9.client.durable.endings import mismatch_at_end
 from mq9.client.durable.running_task import RunningTask
@@ -39,6 +39,7 @@ async def check_replay(
     client: CommandClient, mail_address: str, function: Callable[..., Any], *, strict: bool = False
 ) -> list[ReplayReport]:
     """See `Client.check_replay`."""
+    check_mailbox(mail_address, "check_replay")
     await resolve(client, mail_address)
     await open_with_key(client, mail_address)
     runner, limit = Function(function, CONCURRENCY), asyncio.Semaphore(CONCURRENCY)

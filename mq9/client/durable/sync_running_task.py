@@ -22,6 +22,7 @@ from mq9.client.runs.run import Branch, branch_of, current_branch
 from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.green import Handover
+from mq9.client.runtime.stacks import enter_job
 from mq9.client.tasks.sync_task import SyncTask, Wait, iterate
 from mq9.client.tasks.task_records import Part
 
@@ -72,6 +73,8 @@ class SyncRunningTask:
         calling_thread.set(threading.get_ident())
         is_function = threading.get_ident() == self._link.function_thread
         branches = [branch_of(self._link)._replace(handles=sys.exception())]
+        if not is_function and enter_job():
+            branches[0] = branches[0]._replace(last=None)
 
         async def call() -> Result:
             if is_function:

@@ -277,7 +277,12 @@ class Replay:
 
     def saved(self) -> None:
         """Directly after that row is made: continue like a run that starts from the snapshot."""
+        # After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
+        ahead = [each for each in self.journal.records.values() if not (each.is_claimed or self.matcher.has_read_snapshot)]
         self.journal = Journal([])
+        for record in ahead:
+            record.is_saved, record.is_required = True, False
+            self.journal.records[record.began.id] = record
         self.journal.last_saved = self._last
         self.matcher = Matcher(self.journal)
         self._patches = {name: True for name, is_new in self._patches.items() if is_new}

@@ -27,6 +27,7 @@ class Dispatcher:
         self.mismatch: Mismatch | None = None
         self.is_sequential = True  # the function itself has made all calls, one after another
         self.latest: Call | None = None  # that was delivered or dropped
+        self.stalled_s = 0.0  # the end of the latest stall
         self._replay = replay
         self._waits = waits
         self._on_warnings = on_warnings
@@ -273,7 +274,7 @@ class Dispatcher:
             replay.stall(hidden=None if survey.is_queued and not hidden else hidden)
         except Mismatch as mismatch:
             self.stop(mismatch)
-        self._news_s = time.monotonic()
+        self._news_s = self.stalled_s = time.monotonic()
         self._advance(has_settled=True)
 
     def _expects_drop(self) -> bool:

@@ -177,7 +177,7 @@ class Run:
         if self._errors and (handled := branch.handles or sys.exception()):
             call.follows = next(iter(self.calls_behind(handled)), call.follows)
         if link.function_thread or not self.dispatcher.is_prompt:
-            call.late_ms = self.age_ms(branch.since_s)
+            call.late_ms = self.age_ms(max(branch.since_s, self.dispatcher.stalled_s))  # or each stall would be longer
         return call
 
     def add_hint(self, call: Call, traits: Sequence[Any] = (), *, is_bare: bool = True) -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import ast
 import asyncio
 import gc
+import inspect
 import linecache
 import sys
+import traceback
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from functools import lru_cache
@@ -18,6 +20,8 @@ _LOCKS: Final = ("asyncio.locks", "asyncio.queues", "threading", "queue")
 # These wait for the network with a lock or a queue.
 _NETWORK: Final = frozenset(("httpcore", "httpx", "aiohttp", "mcp", "psycopg", "psycopg_pool", "asyncpg", "redis", "websockets"))
 _RUNTIME: Final = ("mq9", "asyncio", "threading", "concurrent", "contextlib", "queue")
+
+_job: Final[ContextVar[Any]] = ContextVar("job", default=None)  # of a ThreadPoolExecutor
 
 
 class Survey:
@@ -150,11 +154,21 @@ def may_have_callbacks(loop: asyncio.AbstractEventLoop, variable: ContextVar[Any
     return any(each._context.get(variable) is value for each in reversed(tuple(ready)))  # noqa: SLF001  # see above
 
 
+def enter_job() -> bool:
+    """A thread of a pool keeps its context between jobs. Returns whether it has begun another one since the last call."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if _module(frame) == "concurrent.futures.thread")
+    job = next((frame.f_locals.get("work_item") for frame in frames if frame.f_code.co_name == "_worker"), None)
+    earlier = _job.get()
+    _job.set(job)
+    return job is not earlier
+
+
 def task_arguments() -> list[Any]:
-    """Those of the coroutine function with which the current task has started, unless it belongs to mq9."""
+    """Those of the coroutine function with which the current task has started, or of the job of its thread."""
     task = asyncio.current_task()
     frame = getattr(task.get_coro(), "cr_frame", None) if task else None
     if frame is None or _package(frame) in _RUNTIME:
-        return []
+        job = _job.get()
+        return list(job.task[1] if hasattr(job, "task") else getattr(job, "args", ()))  # `task` is from Python 3.14
     names = frame.f_locals
     return [names.get(name) for name in frame.f_code.co_varnames[: frame.f_code.co_argcount]]
