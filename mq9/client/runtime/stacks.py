@@ -19,6 +19,7 @@ _OWN: Final = ("mq9.client.runs.", "mq9.client.durable.")
 _LOCKS: Final = ("asyncio.locks", "asyncio.queues", "threading", "queue")
 # These wait for the network with a lock or a queue.
 _NETWORK: Final = frozenset(("httpcore", "httpx", "aiohttp", "mcp", "psycopg", "psycopg_pool", "asyncpg", "redis", "websockets"))
+_PASSIVE: Final = "_passive_packages"
 _RUNTIME: Final = ("mq9", "asyncio", "threading", "concurrent", "contextlib", "queue")
 
 _job: Final[ContextVar[Any]] = ContextVar("job", default=None)  # of a ThreadPoolExecutor
@@ -93,8 +94,13 @@ class Survey:
         return list(names.get("fs") or getattr(names.get("self"), "_tasks", ()))
 
     def holds_resources(self) -> bool:
-        """Whether the program waits inside `with`, or before a `finally`."""
-        frames = (each for each in self._frames if _package(each) not in _RUNTIME)
+        """Whether the program waits inside `with`, or before a `finally`.
+
+        An adapter that knows that the blocks of its framework hold nothing names these packages in a local variable.
+        """
+        named = [each.f_locals.get(_PASSIVE, ()) for each in self._frames if _PASSIVE in each.f_code.co_varnames]
+        passive = {*_RUNTIME, *(package for each in named if all(named) for package in each)}
+        frames = (each for each in self._frames if _package(each) not in passive)
         return any(each.f_code.co_exceptiontable and _is_guarded(each) for each in frames)
 
 

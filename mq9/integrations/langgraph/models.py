@@ -1,11 +1,12 @@
-"""Makes the calls of chat models in a node steps. LangChain has no interface that wraps a call, but two that see its parts:
+"""Makes the calls of chat models in a node steps. LangChain has no interface that wraps a call, so this module joins its parts:
 
 callback `on_chat_model_start`    a call begins
-cache `lookup`                    the step begins. If it is stored, its response replaces the request
+`_generate_with_cache`, wrapped   the step begins. If it is stored, its response replaces the request
 callback `on_llm_new_token`       live output
 callback `on_llm_end`             the step has its response, and is stored
 
-A model does not use the cache for `stream`, or if it has a cache of its own. Such a call is only counted.
+A call of `stream` is only counted. The global cache could replace the wrapper, but LangChain would then serialize each prompt
+in the process, which costs as much as its request.
 """
 
 from __future__ import annotations
@@ -15,15 +16,16 @@ import secrets
 from collections import Counter
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
-from contextvars import ContextVar, copy_context
+from contextvars import copy_context
+from functools import cache, wraps
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
-from langchain_core.caches import BaseCache
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.globals import get_llm_cache, set_llm_cache
-from langchain_core.messages import AIMessageChunk, message_chunk_to_message, message_to_dict, messages_from_dict
-from langchain_core.outputs import ChatGeneration, Generation, LLMResult
+from langchain_core.language_models import BaseChatModel
+from langchain_core.load import dumps
+from langchain_core.messages import AIMessageChunk, BaseMessage, message_chunk_to_message, message_to_dict, messages_from_dict
+from langchain_core.outputs import ChatGeneration, ChatResult, Generation, LLMResult
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp
@@ -51,8 +53,6 @@ _HOOK_NODES: Final = (
 _END_KEYS: Final = ("finish_reason", "normalized_finish_reason", "finish_state", "stop_reason", "stopReason", "done_reason")
 _NODE_TAG: Final = "graph:step:"  # begins a tag of the node itself, and of no chain inside it
 
-_starting: Final[ContextVar[_Call | None]] = ContextVar("starting", default=None)
-
 
 class _Call:
     """One call of a chat model. Its step runs on the event loop of the worker, and waits for `finish`."""
@@ -73,12 +73,19 @@ class _Call:
         self._reply: Future[ModelReply] = Future()
         self._step: Future[Any]
 
+    def prompt_of(self, messages: list[BaseMessage], *, may_be_stored: bool) -> str:
+        """What tells this call from others of its node."""
+        if may_be_stored:
+            of_release_6 = dumps([each.model_copy(update={"id": None}) for each in messages])
+            if self.run.steps.has_step("model", f"{self._scope} {of_release_6}"):
+                return of_release_6
+        return repr([self._model.name, self._metadata["schemas"], *(each.content for each in messages)])
+
     def begin(self, prompt: str) -> None:
         """Without a prompt, no later run gets this response."""
         self.has_step = True
         scope = self._scope if prompt else secrets.token_hex(8)
-        key = prompt and f"{self._model.name} {prompt}"
-        step = self.run.call_model(self._model, self._wait_for_reply, scope=scope, prompt=key, items=self._items_in)
+        step = self.run.call_model(self._model, self._wait_for_reply, scope=scope, prompt=prompt, items=self._items_in)
         self._step = _on_loop(self.run, step)
 
     async def _wait_for_reply(self) -> ModelReply:
@@ -100,7 +107,7 @@ class _Call:
         message.name = self._metadata.get("lc_agent_name") or message.name
         return [item_of(JsonPlusSerializer(), message)]
 
-    async def stored(self) -> list[Generation] | None:
+    async def stored(self) -> list[ChatGeneration] | None:
         """The response of an earlier run. None: the step waits for a new one."""
         step = asyncio.wrap_future(self._step)
         await asyncio.wait([step, asyncio.wrap_future(self._needs_request)], return_when=asyncio.FIRST_COMPLETED)
@@ -171,72 +178,65 @@ def _reply_with(generations: Sequence[Any]) -> ModelReply:
     return ModelReply(to_jsonable_python(items, fallback=str), model, usage.get("input_tokens", 0), usage.get("output_tokens", 0))
 
 
-class _StepCache(BaseCache):
-    """LangChain has one cache for the whole process. Outside a task, this one only calls the cache that it has replaced."""
+@cache
+def _wrap_models() -> None:
+    """Once for the process. A call without the callback `ModelSteps` stays as it is."""
+    generate, agenerate = (vars(BaseChatModel)[name] for name in ("_generate_with_cache", "_agenerate_with_cache"))
 
-    def __init__(self, replaced: BaseCache | None) -> None:
-        self._replaced = replaced
+    def generate_once(model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any) -> Any:
+        steps, stored = _steps_in(run_manager), None
+        if steps is not None and running_loop() is not steps.run.steps.loop:
+            stored = _on_loop(steps.run, steps.stored(run_manager.run_id, messages)).result()
+        return stored or generate(model, messages, stop=stop, run_manager=run_manager, **options)
 
-    def lookup(self, prompt: str, llm_string: str) -> Sequence[Generation] | None:
-        call = _open_call()
-        if call is not None and not call.began_on_loop:
-            return _on_loop(call.run, self.alookup(prompt, llm_string)).result()
-        return self._replaced.lookup(prompt, llm_string) if self._replaced is not None else None
+    async def agenerate_once(model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any) -> Any:
+        steps = _steps_in(run_manager)
+        stored = await steps.stored(run_manager.run_id, messages) if steps is not None else None
+        return stored or await agenerate(model, messages, stop=stop, run_manager=run_manager, **options)
 
-    async def alookup(self, prompt: str, llm_string: str) -> Sequence[Generation] | None:
-        call = _open_call()
-        if call is not None:
-            call.begin(prompt)
-            if (stored := await call.stored()) is not None:
-                return stored
-        return await self._replaced.alookup(prompt, llm_string) if self._replaced is not None else None
-
-    def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
-        if self._replaced is not None:
-            self._replaced.update(prompt, llm_string, return_val)
-
-    async def aupdate(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
-        if self._replaced is not None:
-            await self._replaced.aupdate(prompt, llm_string, return_val)
-
-    def clear(self, **options: Any) -> None:
-        if self._replaced is not None:
-            self._replaced.clear(**options)
+    for original, wrapper in ((generate, generate_once), (agenerate, agenerate_once)):
+        setattr(BaseChatModel, original.__name__, wraps(original)(wrapper))
 
 
-def _open_call() -> _Call | None:
-    call = _starting.get()
-    return call if call is not None and call.is_open and not call.has_step else None
+def _steps_in(run_manager: Any) -> ModelSteps | None:
+    return next((each for each in reversed(getattr(run_manager, "handlers", ())) if isinstance(each, ModelSteps)), None)
 
 
 class ModelSteps(BaseCallbackHandler):
     """The callbacks for one run of a graph."""
 
-    run_inline = True  # the cache must see the variable that `on_chat_model_start` sets
+    run_inline = True
     raise_error = True
 
     def __init__(self, run: AgentRun, effects: Effects, failures: Counter[str]) -> None:
-        self._run, self._effects = run, effects
+        self.run, self._effects = run, effects
         self._failures = failures  # by node
         self._calls: dict[UUID, _Call] = {}
         self._nodes: dict[UUID, str] = {}  # those that run
         self._with_calls: set[str] = set()
+        self._has_new_response = False
 
     @classmethod
     async def open(cls, run: AgentRun, effects: Effects) -> ModelSteps:
-        if not isinstance(cache := get_llm_cache(), _StepCache):
-            set_llm_cache(_StepCache(cache))
+        _wrap_models()
         return (_StreamedSteps if run.streams else cls)(run, effects, Counter(await run.steps.checkpoints(FAILED_NODE)))
 
     def on_chat_model_start(self, serialized: Any, messages: Any, *, run_id: UUID, **fields: Any) -> None:
-        metadata = fields.get("metadata") or {}
+        parameters = fields.get("invocation_params") or {}
+        metadata = (fields.get("metadata") or {}) | {"schemas": [parameters.get("tools"), parameters.get("response_format")]}
         node = metadata.get(NODE, "")
         is_shown = TAG_NOSTREAM not in (fields.get("tags") or ()) and not any(each in node for each in _HOOK_NODES)
         self._with_calls.add(node)
-        self._calls[run_id] = call = _Call(
-            self._run, metadata, f"{node} {self._failures[node]}", self._effects if is_shown else None
-        )
-        _starting.set(call)
+        self._calls[run_id] = _Call(self.run, metadata, f"{node} {self._failures[node]}", self._effects if is_shown else None)
+
+    async def stored(self, run_id: UUID, messages: list[BaseMessage]) -> ChatResult | None:
+        """Begin the step of a call. None: it needs a request."""
+        call = self._calls.get(run_id)
+        if call is None or call.has_step:
+            return None
+        call.begin(call.prompt_of(messages, may_be_stored=not self._has_new_response))
+        generations = await call.stored()
+        return None if generations is None else ChatResult(generations=generations)
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         if (call := self._calls.get(run_id)) is not None:
@@ -244,6 +244,7 @@ class ModelSteps(BaseCallbackHandler):
 
     async def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
         if (call := self._calls.pop(run_id, None)) is not None and call.is_open:
+            self._has_new_response = True
             await call.finish(response.generations[0])
 
     async def on_llm_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
@@ -263,10 +264,10 @@ class ModelSteps(BaseCallbackHandler):
         if is_caused_by_answer(error):  # the caller gets the same question again, which can quote a response
             return
         is_failure = isinstance(error, Exception) and not isinstance(error, GraphBubbleUp | RetryLater | Mq9Error)
-        if node in self._with_calls and is_failure and not self._run.failures.is_of_call(error):
+        if node in self._with_calls and is_failure and not self.run.failures.is_of_call(error):
             self._with_calls.remove(node)
             self._failures[node] += 1
-            _on_loop(self._run, self._run.steps.add_checkpoint(FAILED_NODE, node))
+            _on_loop(self.run, self.run.steps.add_checkpoint(FAILED_NODE, node))
 
     def close(self) -> None:
         """The graph has ended. A node may have left a stream before its end."""

@@ -218,6 +218,8 @@ class Supervisor(AbstractCapability[Any]):
     ) -> DeferredToolResults | None:
         if self._is_consulting or self.output is None:
             return None
+        # The client reads this variable: a long run that holds nothing waits in memory, and needs no replay.
+        _passive_packages = () if _holds_resources(ctx) else ("pydantic_ai", "pydantic_graph", "anyio")
         results = await self._decisions_of_program(ctx, requests)
         rest = requests.remaining(results) or DeferredToolRequests()
         for part in rest.approvals:
@@ -240,6 +242,16 @@ class Supervisor(AbstractCapability[Any]):
         key = " ".join([str(ctx.run_step), *(each.tool_call_id for each in (*requests.approvals, *requests.calls))])
         stored = await self._stored("deferred calls", key, verdict)
         return results if stored == verdict else JSON_CODEC.load(DeferredToolResults, stored)
+
+
+def _holds_resources(ctx: RunContext[Any]) -> bool:
+    """Such as a place of `max_concurrency`, a sandbox, or the connection of a toolset."""
+    leaves: list[AbstractToolset[Any]] = []
+    if ctx.tool_manager is not None:
+        ctx.tool_manager.toolset.apply(leaves.append)
+    has_connection = any(type(each).__aenter__ is not AbstractToolset.__aenter__ for each in leaves)
+    is_limited = ctx.deadline is not None or getattr(ctx.agent, "_concurrency_limiter", None) is not None
+    return has_connection or is_limited or ctx.workspace.attached
 
 
 async def _returning(value: Any) -> Any:

@@ -124,3 +124,21 @@ async def test_system_prompt_outlasts_a_failed_first_turn(shared_server: ServerP
             await say("one")
         await say("two")
     assert [each["content"] for each in models.requests[-1]["messages"]] == ["Be brief.", "one", "two"]
+
+
+@pytest.mark.parametrize(("limit", "runs"), [(None, 1), (1, 2)])
+async def test_long_run_stays_in_memory_unless_it_blocks(
+    limit: Any, runs: int, shared_server: ServerProcess, models: ModelServer
+) -> None:
+    async def look(text: str) -> str:
+        return text
+
+    async def work(prompt: str) -> None:
+        prompts.append(prompt)
+        await agent_worker(agent)(prompt)
+
+    prompts: list[str] = []
+    agent = Agent(pydantic_model(models), tools=[look, Tool(look, name="send", requires_approval=True)], max_concurrency=limit)
+    async with chat_with(shared_server, work, cached_runs=1) as say:
+        await say(plan([("look", "a")] * 50, [("send", "b")]))
+    assert len(prompts) == runs

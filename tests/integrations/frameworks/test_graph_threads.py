@@ -31,8 +31,8 @@ def model_of(models: ModelServer) -> ChatOpenAI:
 
 
 @asynccontextmanager
-async def chat_with(server: ServerProcess, work: Any) -> AsyncIterator[Any]:
-    """Yields a function for one turn, which returns the result and the final page. Each question causes a replay."""
+async def chat_with(server: ServerProcess, work: Any, cached_runs: int = 0) -> AsyncIterator[Any]:
+    """Yields a function for one turn, which returns the result and the final page."""
 
     async def say(payload: Any, *, answer: Any = True) -> tuple[Any, list[mq9.Part]]:
         task = await client.submit(address, payload, session=session, context=1024)
@@ -42,7 +42,7 @@ async def chat_with(server: ServerProcess, work: Any) -> AsyncIterator[Any]:
         return await task.result(), [part async for part in task.stream(typed=True) if part.kind not in ("result", "restart")]
 
     async with mq9.connect(server.url) as client:
-        client.cached_runs = 0
+        client.cached_runs = cached_runs
         address, session = await client.mailbox_create(ttl_s=3600, max_deliver=1), await client.mailbox_create(ttl_s=3600)
         async with client.work(address, work):
             yield say
@@ -99,6 +99,19 @@ async def test_parallel_nodes_name_their_text(shared_server: ServerProcess, mode
         result, page = await say({"messages": []})
     texts = ["".join(part.text for part in page if part.source == f"shop/{name}") for name in ("coffee", "tea")]
     assert texts == [each["content"] for each in result["messages"]]
+
+
+async def test_approved_drafts_are_not_written_again(models: ModelServer) -> None:
+    model = model_of(models).model_copy(update={"cache": False})
+
+    def draft(_: MessagesState) -> dict[str, Any]:
+        text = " ".join(each.text for each in model.batch(["tea", "coffee", "milk"]))
+        interrupt(text)
+        return {"messages": [("ai", text)]}
+
+    graph = StateGraph(MessagesState).add_node(draft).add_edge(START, "draft").compile()
+    outcome = await simulate(graph_worker(graph), "go", answers=lambda _: True)
+    assert (outcome.result, len(models.calls)) == (outcome.questions[0].value, 3)
 
 
 async def test_page_keeps_calls_and_events_after_a_refusal(shared_server: ServerProcess, models: ModelServer) -> None:
