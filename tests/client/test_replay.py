@@ -20,7 +20,7 @@ from pydantic import BaseModel
 
 import mq9
 from mq9.client.replay.stored_errors import restored_error, stored_error
-from mq9.testing import simulate
+from mq9.testing import ScriptError, simulate
 from sdk.conformance.stepping import DAY_S, model
 
 pytestmark = pytest.mark.anyio
@@ -66,6 +66,23 @@ async def test_approval_belongs_to_the_first_offer() -> None:
         return await task.ask(euros, name="approval", type=bool) and euros
 
     assert (await simulate(function, answers={"approval": True})).result == 5
+
+
+async def test_other_winner_after_io_pauses_the_task() -> None:
+    runs = count(1)
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        winner = next(runs)
+
+        async def offer(number: int) -> int:
+            await task.step("offer", str, number)
+            await (asyncio.to_thread(threading.Event().wait, 0.05) if number == winner else asyncio.Event().wait())
+            return number
+
+        await task.ask(await next(asyncio.as_completed([offer(1), offer(2)])), name="approval")
+
+    with pytest.raises(ScriptError, match="paused: the input of a call has changed"):
+        await simulate(function, answers={"approval": True})
 
 
 async def test_paid_order_does_not_expire_in_a_replay() -> None:

@@ -166,7 +166,7 @@ def call_of(run: Run, kind: str, plan: StepPlan) -> Call:
     call, bound = run.describe(kind, plan.name, plan.input), plan.function
     call.placed = kind != STEP or (call.main and bool(plan.input))
     values = [*bound.args, *bound.keywords.values()]
-    if not call.main:
+    if not (call.main and run.dispatcher.is_sequential):
         call.shape = digest(run.secret, input_json([*map(shape_of, values), *sorted(bound.keywords)]))[:8]
     if all(map(is_opaque, values)):
         run.add_hint(call, traits_of([*values, *captured_by(bound.func)]))

@@ -28,6 +28,7 @@ class Replay:
         self.warnings: list[Mismatch] = []  # the client takes them
         self.position = 0  # the highest one that the function has received
         self.open: dict[Call, None] = {}  # neither delivered nor dropped
+        self.may_have_raced = False  # code outside steps can have given a race another winner; the client sets it
         self._is_strict = is_strict
         self._version = version
         self._events = journal.unwritten + ([Marked(journal.last, version)] if version != journal.version else [])
@@ -239,6 +240,8 @@ class Replay:
 
     def _claim(self, call: Call, record: Record) -> None:
         if record.input != call.input and not call.keyed:
+            if self.may_have_raced and record.began.shape == call.shape and not record.is_by_name:
+                raise Mismatch(CHANGED, record, call)
             self._warn(Mismatch(CHANGED, record, call))
             self.matcher.on_changed(record)
         self.matcher.remove(record)

@@ -254,7 +254,8 @@ class Matcher:
         """Whether a semaphore may have admitted another branch than in the first run."""
         if not self._journal.is_timed or all(each.began.shape != call.shape for each in records):
             return False
-        return bool(hidden) or (call.kind == STEP and (hidden is None or self._sizes[call.kind, call.name] > 1))
+        has_stable_inputs = len(self._free["name", call.kind, call.name]) < self._sizes[call.kind, call.name]
+        return bool(hidden) or (call.kind == STEP and (hidden is None or has_stable_inputs))
 
     def on_changed(self, record: Record) -> None:
         """A call with another input has taken it."""

@@ -31,7 +31,7 @@ from mq9.client.runs.row_writer import RowWriter, Write
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Wait, Waits
-from mq9.client.runtime.stacks import task_arguments
+from mq9.client.runtime.stacks import is_raced, task_arguments
 from mq9.client.tasks.task import TaskFailed
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.usage import Usage
@@ -124,6 +124,7 @@ class Run:
         self.send_counts: Counter[tuple[str, ...]] = Counter()
         self.withdrawn: dict[tuple[str, str, str], Call] = {}  # an equal call continues each of them
         self._errors: dict[int, tuple[BaseException, Call]] = {}  # that calls have raised, by their `id`
+        self._has_winner = False  # a branch has ended before others
         self._warned = {(row.name, row.key) for row in store.rows if row.kind == WARNING}
 
     @property
@@ -201,9 +202,27 @@ class Run:
         if not self.replay.matcher.has_read_snapshot:
             self.before_snapshot.append(call)
         self.replay.journal.is_timed |= bool(call.late_ms) and not call.main
+        self.replay.may_have_raced |= self._follows_timed_race(call)
         if not self.has_stopped():
             self.dispatcher.add(call)
         return OpenCall(self, call, is_repeatable=is_repeatable)
+
+    def add_branch(self) -> None:
+        """The current task awaits a call."""
+        task = asyncio.current_task()
+        if task is not None and task is not self.link.function and task not in self.waits.branches:
+            self.waits.branches.add(task)
+            task.add_done_callback(partial(self._on_branch_ended, has_rivals=is_raced(task)))
+
+    def _on_branch_ended(self, task: asyncio.Task[Any], *, has_rivals: bool) -> None:
+        self.waits.branches.remove(task)
+        self._has_winner = has_rivals or bool(self.waits.branches)
+
+    def _follows_timed_race(self, call: Call) -> bool:
+        """Whether the end of another branch has caused this call, at a point that the journal does not fix."""
+        if not self._has_winner or call.follows is self.dispatcher.latest or (missing := self.replay.missing()) is None:
+            return False
+        return bool(call.late_ms or missing.began.late_ms) or missing.began.after != self.replay.position
 
     def has_stopped(self) -> bool:
         """What the function does while its worker cancels it, for example in `finally`, must not reach the journal."""
@@ -304,10 +323,7 @@ class OpenCall:
         return record_of(self.call).rows
 
     async def __aenter__(self) -> Self:
-        waits, task = self._run.waits, asyncio.current_task()
-        if task is not None and task is not self._run.link.function and task not in waits.branches:
-            waits.branches.add(task)
-            task.add_done_callback(waits.branches.discard)
+        self._run.add_branch()
         try:
             self.is_new = await self._run.dispatcher.admit(self.call)
         except asyncio.CancelledError as failure:

@@ -160,6 +160,11 @@ def may_have_callbacks(loop: asyncio.AbstractEventLoop, variable: ContextVar[Any
     return any(each._context.get(variable) is value for each in reversed(tuple(ready)))  # noqa: SLF001  # see above
 
 
+def is_raced(task: asyncio.Task[Any]) -> bool:
+    """Whether `wait` or `as_completed` waits for it."""
+    return any(getattr(each, "__name__", "").endswith("_completion") for each, _ in getattr(task, "_callbacks", None) or ())
+
+
 def enter_job() -> bool:
     """A thread of a pool keeps its context between jobs. Returns whether it has begun another one since the last call."""
     frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if _module(frame) == "concurrent.futures.thread")
