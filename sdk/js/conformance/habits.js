@@ -67,6 +67,10 @@ await assert.rejects(client.schedule(box, Date.now() + 60_000, "cut"), /a Date f
 await client.delayedCancel(box, receipt);
 assert.doesNotMatch(inspect(webhookFrom({ url: "https://agent.example/", secret: "whsec_x" })), /whsec_x/);
 
+// A misspelled option or an undefined filter would delete too much.
+await assert.rejects(client.taskBulk(box, "delete", { state: "failed", dryrun: true }), /`dryrun` is neither/);
+await assert.rejects(client.taskBulk(box, "delete", { state: "failed", msgId: undefined }), /`msgId` has no value/);
+
 // The limits count bytes, and not characters.
 await assert.rejects(client.send(box, "", { headers: { large: "\u20ac".repeat(6000) } }), /all headers together have 18\d{3} /);
 await assert.rejects(client.send("\u20ac".repeat(400), ""), /the subject has 12\d\d bytes/);

@@ -162,7 +162,7 @@ async function serve(client, address) {
   for (;;) {
     let worker;
     await new Promise((crash) => {
-      worker = client.work(address, (program, task) => new Run(program, task, crash).main(), { numMsgs: 1 });
+      worker = client.work(address, (program, task) => new Run(program, task, crash).main());
     });
     await worker.stop();
   }

@@ -49,7 +49,8 @@ interface Asking {
 /** Takes the answer from the snapshot, or ends the run. */
 async function execute(run: Run, call: Call, asking: Asking): Promise<void> {
   const { snapshot } = run;
-  const { question, options, fields } = asking;
+  const { question, options } = asking;
+  const fields = asking.fields && { ...asking.fields };
   const { began } = recordOf(call);
   for (let given = snapshot.takeAnswer(began); given; given = snapshot.takeAnswer(began)) {
     const { ref, value = {} } = given.row;

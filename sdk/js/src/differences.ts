@@ -15,6 +15,7 @@ const REASONS: Record<MismatchCode, string> = {
   taken: "another call has taken the outcome of this one: the order or the inputs of calls have changed",
   canceled: "the function cancels other calls than in an earlier run",
   patch: "the task has passed a patch marker that this code does not have",
+  timing: "a call has another input, and follows another outcome: if I/O outside steps decides a race, move it into a step",
   raised: "the function throws before it has reached the end of its journal",
 };
 

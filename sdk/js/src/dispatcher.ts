@@ -5,7 +5,7 @@ import { errorChain } from "./failures.js";
 import { type Replay, recordOf } from "./replay/machine.js";
 import { Call, type CallFields, Mismatch } from "./replay/matching.js";
 import { TIMER_MAX_MS } from "./retry.js";
-import { SETTLE_MS, type Waits } from "./waits.js";
+import { SETTLE_MS, Suspended, type Waits } from "./waits.js";
 
 /** What one kind of call does. */
 export interface Operation<T> {
@@ -42,6 +42,7 @@ interface Pending {
 export class Dispatcher {
   readonly #pending = new Map<Call, Pending>();
   readonly #failed = new Map<Origin, { call: Call; failure: unknown }>();
+  readonly #parked: Call[] = [];
   #isScheduled = false;
   #holds = 0;
   #isStuck = false;
@@ -79,6 +80,11 @@ export class Dispatcher {
   causesOf(failure: unknown): Call[] {
     const chain = errorChain(failure);
     return [...this.#failed.values()].filter((each) => chain.has(each.failure)).map(({ call }) => call);
+  }
+
+  /** A parked run continues: each of its calls looks whether its wait has ended. */
+  restart(): void {
+    this.#start(this.#parked.splice(0));
   }
 
   /** A snapshot has replaced the calls so far. */
@@ -169,6 +175,7 @@ export class Dispatcher {
     try {
       await pending.operation.execute(call);
     } catch (failure) {
+      if (failure instanceof Suspended && this.waits.isParked) return void this.#parked.push(call);
       this.#abandon(call, failure);
     }
     pending.isExecuting = false;
@@ -203,6 +210,7 @@ export class Dispatcher {
 
   #take(call: Call): Pending | undefined {
     const pending = this.#pending.get(call);
+    this.waits.unpark();
     this.#pending.delete(call);
     pending?.operation.signal?.removeEventListener("abort", pending.onAbort);
     return pending;

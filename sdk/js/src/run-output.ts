@@ -35,7 +35,13 @@ export class RunOutput {
   #oldest = 0;
   #keptChars = 0;
 
-  constructor(readonly sender: PartSender) {}
+  constructor(public sender: PartSender) {}
+
+  /** A parked run continues in a new attempt, whose output begins empty. */
+  reopen(sender: PartSender): void {
+    this.sender = sender;
+    for (const json of joined([...this.#kept.values()])) sender.add(json);
+  }
 
   /** Send a part. Throws PAYLOAD_TOO_LARGE. */
   add(json: string, ...sources: (Source | undefined)[]): void {

@@ -14,7 +14,7 @@ import { digestOf, hash, storedName } from "./history.js";
 import { JournalWriter } from "./journal-writer.js";
 import { type Identity, Journal, newRow, type Row } from "./replay/journal.js";
 import { Replay, type ReplayOptions, recordOf } from "./replay/machine.js";
-import type { Call, CallFields, Mismatch } from "./replay/matching.js";
+import { type Call, type CallFields, Mismatch } from "./replay/matching.js";
 import type { Source } from "./run-output.js";
 import type { Send } from "./sends.js";
 import type { Snapshot } from "./snapshots.js";
@@ -68,6 +68,8 @@ export interface RunParts extends ReplayOptions {
 export class Run {
   /** The run does nothing new: it finds the clean-up of a task that has ended, or checks new code. */
   isReadOnly = false;
+  /** That of the last `save` which the function has passed. */
+  floor: number;
   /** Why the task must pause. */
   mismatch?: Mismatch;
   readonly warnings: Mismatch[] = [];
@@ -89,6 +91,7 @@ export class Run {
     parts: RunParts,
   ) {
     this.snapshot = parts.snapshot;
+    this.floor = parts.snapshot.floor;
     this.waits = parts.waits;
     this.branches = parts.branches;
     this.replay = new Replay(new Journal(store.rows, parts.snapshot.floor, store.retriedAt), parts);
@@ -134,8 +137,9 @@ export class Run {
    */
   forFunction<T>(call: Promise<T>): Promise<T> {
     const result = call.catch((failure) => {
-      if (failure instanceof Suspended && this.isDurable) return new Promise<never>(() => {});
-      throw failure;
+      if (!(failure instanceof Suspended && this.isDurable)) throw failure;
+      this.waits.unpark();
+      return new Promise<never>(() => {});
     });
     result.catch(() => {}); // the function need not wait for it
     return result;
@@ -150,7 +154,7 @@ export class Run {
 
   /** Names a call for other systems: the same text in each run, and another one for each call. */
   stableKey({ name, key }: Identity): string {
-    return hash([this.link.current.task, this.store.round, this.snapshot.floor, name, key].join("\n")).slice(0, 32);
+    return hash([this.link.current.task, this.store.round, this.floor, name, key].join("\n")).slice(0, 32);
   }
 
   storedName(name: string): string {
@@ -186,12 +190,23 @@ export class Run {
 
   /** The timeline of the task gets each text once. */
   warn(warning: Mismatch): void {
+    if (this.#hasOtherWinner(warning)) throw new Mismatch("timing", warning.expected, warning.actual);
     const error = differenceText(warning);
     if (this.isReadOnly) this.warnings.push(warning);
     if (this.isReadOnly || this.#warned.has(error)) return;
     this.#warned.add(error);
     this.link.client.logger.warn(`in the task of message ${this.link.current.msgId} of ${this.link.address}, ${error}`);
     this.record(newRow("warning", { name: warning.code }, { error })).catch(() => {}); // the log has it
+  }
+
+  /** Whether an input has changed because I/O outside steps has let another branch win, and not because the code has. */
+  #hasOtherWinner({ code, expected, actual }: Mismatch): boolean {
+    if (code !== "changed" || !expected || !actual || expected.isByName) return false;
+    const { journal } = this.replay;
+    const { id, cause, shape } = expected.began;
+    const hasOtherCause = actual.cause !== cause && actual.cause < id;
+    const wasCauseRemoved = !journal.records.some((each) => each.began.id === cause && each.isClaimed);
+    return hasOtherCause && !wasCauseRemoved && shape === actual.shape;
   }
 
   // --- Rows -----------------------------------------------------------------------------------------------------
@@ -246,6 +261,18 @@ export class Run {
     const row = order.length ? newRow("calls", {}, { order }) : this.#unstored.pop();
     if (row) await this.record(row);
     return row?.number ?? 0;
+  }
+
+  /** A replay passes a `save`. A retry can have discarded that snapshot, but the keys must be those of the first run. */
+  passSave(): void {
+    const { position, journal, matcher } = this.replay;
+    matcher.restartCounts();
+    if (position <= journal.lastSaved) return;
+    const marksSave = (event: Fields) => event.is === "mark" && event.last >= position;
+    const row = this.store.rows.find(({ order, number }) => (order ? order.some(marksSave) : number === position));
+    const last = row?.order?.findLast(marksSave)?.last ?? 0;
+    const missing = this.replay.missing();
+    if (row && (!missing || missing.began.id > last)) this.floor = row.number;
   }
 
   /** Continue like a run that starts from a snapshot. Returns its floor. */

@@ -5,9 +5,9 @@
  * then returns what it has returned before. This file has the interface; the others each have one job:
  *
  *     replay/, dispatcher.ts          which outcome a call gets, and when
- *     step-store.ts, journal-writer.ts       the rows
+ *     journal-writer.ts               the rows, which step-store.ts encodes
  *     steps.ts, sleeps.ts, task-signals.ts, asking.ts, subtasks.ts, sends.ts, cleanup.ts       one kind of call each
- *     waits.ts                        when a run ends
+ *     waits.ts, run-end.ts            when and how a run ends
  *     snapshots.ts, task-link.ts      the snapshot, and the requests
  *
  * **A sealed task** has a sealed first message. Its events, parts and result are sealed for the caller, and its snapshot and rows
@@ -28,6 +28,7 @@ import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
 import type { Address, Capability, Message, Payload } from "./message.js";
 import type { AskOptions } from "./questions.js";
+import { endReadOnlyRun, openReadOnlyRun } from "./read-only-run.js";
 import { describe, shortReason } from "./reason.js";
 import { type RelayOptions, relay } from "./relay.js";
 import type { Row } from "./replay/journal.js";
@@ -38,7 +39,7 @@ import { earlyFailure, onReturned, onThrown } from "./run-end.js";
 import { RunOutput, Source } from "./run-output.js";
 import { newSend, type Send, type SendItems, SentRows, sendItems } from "./sends.js";
 import { sleep } from "./sleeps.js";
-import { isSame, loadSnapshot, readSnapshot, Snapshot } from "./snapshots.js";
+import { isSame, loadSnapshot, Snapshot } from "./snapshots.js";
 import { StepStore } from "./step-store.js";
 import { planStep, Step, type StepFunction, type StepOptions, type StepPlan, type StepResult } from "./steps.js";
 import { type Place, type SubtaskOptions, Subtasks } from "./subtasks.js";
@@ -53,6 +54,7 @@ import { Suspended, type Wait, Waits, waitFields } from "./waits.js";
 import { type Fields, header, type SendOptions } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
+const PARK_ROWS_MIN = 50; // the broker then prefers the same worker
 const FINISH_MS = 60_000; // after an error in one branch, the steps of the others have this time to end and to be stored
 
 /**
@@ -79,7 +81,8 @@ export class RunningTask {
   readonly #branches = new Branches();
   #stored = new Snapshot();
   #sends: Send[] = [];
-  #leave?: (result: undefined) => void; // the worker continues without the function
+  #usesSignal = false;
+  #waiting?: { resolve(result: unknown): void; reject(failure: unknown): void }; // the worker can continue without the function
   // Most functions need none of these:
   #output?: RunOutput;
   #run?: Run;
@@ -90,7 +93,7 @@ export class RunningTask {
   /** `lease` returns the lease of the message, or undefined if it has ended. @internal */
   constructor(client: CommandClient, message: Message, lease: () => Lease | undefined, place: Place) {
     this.#link = new TaskLink(client, message, lease, (reason) => this.#onStopped(reason));
-    this.#place = place;
+    this.#place = { ...place };
     this.#cleanupOf = message.task ? header(message.headers, CLEANUP_OF) : undefined;
     // In a clean-up, the function must make the same calls as for the first task.
     this.id = this.#cleanupOf ? `${this.#link.address}/${this.#cleanupOf}` : message.task;
@@ -102,6 +105,7 @@ export class RunningTask {
    * another worker has the message, or the program ends. Pass it to everything that the function waits for.
    */
   get signal(): AbortSignal {
+    this.#usesSignal = true;
     return this.#link.signal;
   }
 
@@ -182,10 +186,8 @@ export class RunningTask {
    */
   patched(name: string): boolean {
     const run = this.#openRun();
-    return this.#checked("patched", () => {
-      checkName(name, "patched");
-      return !this.id || Boolean(run.step) || run.replay.patched(run.storedName(name));
-    });
+    if (!run.waits.refusesCall()) this.#checked("patched", () => checkName(name, "patched"));
+    return !this.id || Boolean(run.step) || run.replay.patched(run.storedName(name));
   }
 
   // --- For the function: other agents ---------------------------------------------------------------------------
@@ -239,7 +241,7 @@ export class RunningTask {
    */
   send(mailAddress: Address | Capability, payload: Payload, options: SendOptions = {}): void {
     const run = this.#callersRun();
-    if (run?.isDurable && run.waits.isSuspended) return; // the next run sends it
+    if (run?.waits.refusesCall()) return; // the next run sends it
     const send = this.#checked("send", () => newSend(this.#link, mailAddress, payload, options));
     send.isInPrologue = !this.#stored.isRead;
     (run?.step?.sends ?? this.#sends).push(send);
@@ -274,7 +276,10 @@ export class RunningTask {
       if (!this.id) return;
       const sends = this.#takeSends();
       if (!run.step) run.branches.forget();
-      if (run.isReadOnly || (!run.step && run.replay.isBehind())) return run.replay.matcher.restartCounts();
+      if (run.isReadOnly || (!run.step && run.replay.isBehind())) {
+        run.snapshot.value = snapshot; // so that a wait stores the snapshot as it is
+        return run.passSave();
+      }
       await run.waits.enter();
       await untraced(() => run.dispatcher.hold(() => this.#save(run, { snapshot, copy, sends })));
     });
@@ -285,15 +290,14 @@ export class RunningTask {
     const stored = this.#stored;
     // The code after a `save` in a step is the rest of this step, so the journal must stay.
     const floor = run.step ? stored.floor : await run.cutJournal();
-    const replaced =
-      stored.isRead && store.hasJournal && !run.step
-        ? store.rows.filter((row) => row.number < floor && !this.#sent?.prologue.has(row))
-        : [];
+    const mayFree = stored.isRead && store.hasJournal && !run.step;
+    const replaced = mayFree ? store.rows.filter((row) => row.number < floor && !this.#sent?.prologue.has(row)) : [];
     const freed = new Set(rowsToFree(replaced, [...run.prologue, ...run.replay.open], stored.floor));
     const free = freeFields([...freed], store.rows);
     const first = link.first === link.current ? undefined : this.message;
     await link.update({ snapshot: stored.stored(copy, { first, floor }), sends, free });
     stored.onSaved(snapshot, copy, floor);
+    if (!run.step) run.floor = floor;
     if (!free) return;
     store.rows = store.rows.filter((row) => !freed.has(row));
     this.#signals?.forget(free.signals);
@@ -348,7 +352,12 @@ export class RunningTask {
   /** Run the synchronous part of a call. */
   #checked<T>(name: string, call: () => T): T {
     const run = this.#callersRun();
-    if (run?.isDurable && run.waits.isSuspended) throw new Suspended();
+    if (run?.waits.isCutOff) {
+      run.waits.isCutOff = false;
+      const advice = "it continues only when its wait ends; move slow I/O into a step, or before the wait";
+      this.#link.client.logger.error(`a function calls \`${name}\` after its task was suspended: ${advice}`);
+    }
+    if (run?.waits.refusesCall()) throw new Suspended();
     this.#link.checkRunning(name);
     try {
       return call();
@@ -383,6 +392,24 @@ export class RunningTask {
     return this.#run?.waits.isSuspended ?? false;
   }
 
+  /** See `Waits.isParked`. @internal */
+  get isParked(): boolean {
+    return Boolean(this.#run?.waits.isParked) && !this.stoppedBy;
+  }
+
+  /** A parked run gets the next message of its task. False if more has happened than the end of its wait. @internal */
+  async takeOver(next: RunningTask): Promise<boolean> {
+    const { current, lease } = next.#link;
+    const isNext = current.attempt === this.#link.current.attempt + 1;
+    const isCurrent = isNext && (await this.run.store.isCurrent(next.#link).catch(() => false)); // a new run reports the error
+    if (!isCurrent || !this.isParked) return false;
+    Object.assign(this.#link, { current, first: current, lease });
+    Object.assign(this.#place, next.#place);
+    Object.assign(this.run.waits, { isParked: false, isSuspended: false });
+    this.isLoaded = false;
+    return true;
+  }
+
   /** The pause before the next attempt, if a server has asked for one. @internal */
   retryDelayMs(failure: unknown): number | undefined {
     const delaysMs = [...errorChain(failure)].map((each) => this.#link.retryDelaysMs?.get(each) ?? 0);
@@ -412,6 +439,7 @@ export class RunningTask {
   /** Get what earlier runs have stored. Throws NOT_SEALED if the message and the snapshot do not belong together. @internal */
   async load(): Promise<void> {
     const link = this.#link;
+    if (this.#run) return this.#continue();
     const mayHaveSnapshot = link.current.sealedHead || (this.id && link.current.attempt !== 1);
     if (mayHaveSnapshot) this.#stored = await loadSnapshot(link);
     const { value, stepCount, isRecord } = this.#stored;
@@ -423,6 +451,15 @@ export class RunningTask {
     if (stepCount) await store.load();
     await this.#stored.reconcile(store);
     this.#run = this.#newRun(store);
+  }
+
+  /** For a parked run, only the answer is new. */
+  async #continue(): Promise<void> {
+    const { answered, interrupted, isRecord } = await loadSnapshot(this.#link);
+    Object.assign(this.#stored, { answered, interrupted, isRecord });
+    this.message = this.#link.first;
+    this.isLoaded = true;
+    this.#output?.reopen(this.#newSender());
   }
 
   /** Run the function, or the clean-up of its task. Returns early if a durable run ends. @internal */
@@ -457,22 +494,30 @@ export class RunningTask {
     const scope: Scope = { task: this, link: this.#link, collecting };
     const branches = collecting?.branches ?? this.#branches;
     return new Promise((resolve, reject) => {
-      this.#leave = resolve;
-      Promise.resolve(runFunction(scope, () => (this.id ? branches.start(work) : work()))).then(resolve, reject);
+      const wasParked = this.#waiting && !this.#cleanupOf;
+      const waiting = wasParked ? Object.assign(this.#waiting as object, { resolve, reject }) : { resolve, reject };
+      this.#waiting = waiting;
+      if (wasParked) return this.#run?.dispatcher.restart();
+      Promise.resolve(runFunction(scope, () => (this.id ? branches.start(work) : work())))
+        .finally(() => this.#run?.waits.unpark())
+        .then(
+          (result) => waiting.resolve(result),
+          (failure) => waiting.reject(failure),
+        );
     });
   }
 
   async #cleanUp(work: () => unknown, name: string): Promise<unknown> {
     const ownRun = this.#openRun();
-    const collecting: Run = await this.#readOnlyRun(name, () => missingCleanups(collecting).length > 0);
-    this.#run = collecting;
+    const collecting = await this.#readOnlyRun(name);
     try {
       await this.#untilSuspended(work, collecting);
     } catch (failure) {
       const mayGetFurther = missingCleanups(collecting).length && !hasCode(failure, "TASK_FAILED"); // in the next attempt
       if (mayGetFurther || this.stoppedBy) throw failure;
     } finally {
-      await this.#endReadOnly(collecting);
+      await endReadOnlyRun(collecting);
+      this.#subtasks?.end(new Suspended());
       this.#run = ownRun;
       this.#signals = this.#subtasks = this.#sent = undefined;
       this.#sends = [];
@@ -490,54 +535,27 @@ export class RunningTask {
     link.work = program;
     link.seal = head && { address: head.to, id: head.id, agent: sender };
     const input = await this.message.loadValue({});
-    const run = await this.#readOnlyRun(this.#cleanupOf ?? link.name, () => false);
-    this.#run = run;
+    const run = await this.#readOnlyRun(this.#cleanupOf ?? link.name);
     try {
       await this.#untilSuspended(() => program(input, this), run);
       onReturned(run);
     } catch (failure) {
       run.mismatch ??= earlyFailure(run, failure);
     }
-    await this.#endReadOnly(run);
+    await endReadOnlyRun(run);
     return run;
   }
 
-  /** `needsMore` says whether a busy function is worth waiting for. */
-  async #readOnlyRun(name: string, needsMore: () => boolean): Promise<Run> {
-    const link = this.#link;
-    const store = new StepStore(link, name);
-    const snapshot = await readSnapshot(link, name);
-    await store.load();
-    const branches = new Branches();
-    const leave = () => this.#leave?.(undefined);
-    const waits = new Waits({
-      lingerMs: 0,
-      busyMs: link.client.busyMs,
-      isBusy: () => needsMore() && branches.isBusy,
-      isInAHurry: async () => true,
-      handOver: async () => {}, // this run only ends
-      onSuspended: leave,
-    });
-    const run = new Run(link, store, { ...this.#place, snapshot, waits, branches, leave });
-    run.isReadOnly = true;
-    run.becomeDurable();
-    this.#snapshot = snapshot.value;
-    return run;
-  }
-
-  async #endReadOnly(run: Run): Promise<void> {
-    await run.waits.finish(0);
-    run.waits.isSuspended = true;
-    run.branches.hasEnded = true;
-    run.dispatcher.schedule();
-    this.#subtasks?.end(new Suspended());
-    this.#link.abort(new Suspended());
-    this.#link.renewSignal();
+  async #readOnlyRun(name: string): Promise<Run> {
+    this.#run = await openReadOnlyRun(this.#link, name, { ...this.#place, leave: () => this.#waiting?.resolve(undefined) });
+    this.#snapshot = this.#run.snapshot.value;
+    return this.#run;
   }
 
   /** The function has ended. Waits for its calls, because the broker accepts nothing after the result. @internal */
   async end(): Promise<void> {
     const run = this.#run;
+    if (this.isParked) return;
     this.#link.hasEnded = true;
     this.#branches.hasEnded = true;
     if (!run) return;
@@ -639,7 +657,7 @@ export class RunningTask {
   #newRun(store: StepStore): Run {
     const link = this.#link;
     const branches = this.#branches;
-    const leave = () => this.#leave?.(undefined);
+    const leave = () => this.#waiting?.resolve(undefined);
     const waits = new Waits({
       lingerMs: link.client.lingerMs,
       busyMs: link.client.busyMs,
@@ -648,7 +666,7 @@ export class RunningTask {
       handOver: (waits) => this.#handOver(run, waits),
       onSuspended: () => {
         leave();
-        link.abort(new Suspended());
+        if (!waits.isParked) link.abort(new Suspended());
       },
     });
     const run: Run = new Run(link, store, { ...this.#place, snapshot: this.#stored, waits, branches, leave });
@@ -662,9 +680,13 @@ export class RunningTask {
   }
 
   #liveOutput(): RunOutput {
-    const { client, name, lease, seal } = this.#link;
-    this.#output ??= new RunOutput(new PartSender(client, name, lease, seal));
+    this.#output ??= new RunOutput(this.#newSender());
     return this.#output;
+  }
+
+  #newSender(): PartSender {
+    const { client, name, lease, seal } = this.#link;
+    return new PartSender(client, name, lease, seal);
   }
 
   /** For a request after which no run calls `send` for these messages again. */
@@ -713,5 +735,15 @@ export class RunningTask {
     }
     await this.flushOutput();
     await this.#link.update(fields);
+    if (!run.isDurable) return;
+    run.store.onAppended(sends.map(({ row }) => row as Row));
+    run.waits.isCutOff = run.branches.isBusy !== false;
+    run.waits.isParked = this.#mayPark(run);
+  }
+
+  /** A run stays in memory only if its function cannot tell: nothing in it goes on, or watches for its end. */
+  #mayPark({ store, branches }: Run): boolean {
+    const isWorthIt = this.#place.mayPark && store.hasJournal && store.rows.length >= PARK_ROWS_MIN && !this.#cleanupOf;
+    return Boolean(isWorthIt) && branches.isBusy === false && !this.#usesSignal;
   }
 }

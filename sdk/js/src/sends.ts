@@ -93,7 +93,7 @@ export class SentRows {
     for (const [send, call] of calls)
       send.row ??= this.#take(call.name, (row) => row.place === call.place && isNewer(row)) ?? newRow("send", call);
     for (const { row, isInPrologue } of sends) if (row && isInPrologue) this.prologue.add(row);
-    return sends.filter(({ row }) => row?.isOwn);
+    return sends.filter(({ row }) => !row?.number);
   }
 
   #take(name: string, fits: (row: Row) => boolean): Row | undefined {

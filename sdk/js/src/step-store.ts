@@ -72,6 +72,18 @@ export class StepStore {
     return rows;
   }
 
+  /** Whether the broker has the rows that this run knows, and no retry has happened. */
+  async isCurrent(link: TaskLink): Promise<boolean> {
+    const reply = await link.read("TASK.STEPS", this.name, { after: this.rows.at(-1)?.number, limit: 1 });
+    this.onReply(reply);
+    return reply.count === this.rows.length && (reply.round ?? 0) === this.round && (reply.retried_at ?? 0) === this.retriedAt;
+  }
+
+  /** The broker has appended these rows with a wait. */
+  onAppended(rows: Row[]): void {
+    for (const row of rows) this.rows.push(Object.assign(row, { number: (this.rows.at(-1)?.number ?? 0) + 1 }));
+  }
+
   /** The value of a row. Throws NOT_SEALED if this agent has not sealed it for this row. */
   async value(row: Row): Promise<Fields> {
     const { seal, client } = this.link;

@@ -74,7 +74,9 @@ export class Subtask extends Task {
 
   /** On a slow connection, each run would otherwise end before it has the reply. */
   async #look(): Promise<number | undefined> {
-    if (!this.#child.isKnown || !this.#run.isDurable) return undefined;
+    const { isKnown } = this.#child;
+    this.#child.isKnown = true; // when a parked run continues
+    if (!isKnown || !this.#run.isDurable) return undefined;
     const { status, hasFiles } = await this.statusNow();
     if (!status.hasEnded) return undefined;
     this.#end =

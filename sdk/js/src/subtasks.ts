@@ -43,6 +43,8 @@ export interface Place extends ReplayOptions {
   giveUp(): void;
   /** Whether the parent keeps its place while its subtasks are blocked. */
   isLimited: boolean;
+  /** Whether it keeps suspended runs: see parked-runs.ts. */
+  mayPark?: boolean;
 }
 
 /** One call of `submit`. */
@@ -233,7 +235,7 @@ export class Subtasks {
 
   /** A step that is skipped must not change the counts of other calls. Neither must a snapshot. */
   #stem(given: string, step?: StepScope): string {
-    const { floor } = this.run.snapshot;
+    const { floor } = this.run;
     if (step) return `${step.key}.${given}`;
     return floor ? `${given}.${floor}` : given;
   }

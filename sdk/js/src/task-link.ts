@@ -46,8 +46,8 @@ export class TaskLink {
   /** `current` is the message that the broker has delivered. `lease` returns undefined if its lease has ended. */
   constructor(
     readonly client: CommandClient,
-    readonly current: Message,
-    readonly lease: () => Lease | undefined,
+    public current: Message,
+    public lease: () => Lease | undefined,
     private readonly onStopped: (reason: Mq9Error) => void,
   ) {
     this.first = current;

@@ -10,7 +10,8 @@ import { pause } from "./waits.js";
 import type { Fields } from "./wire.js";
 
 const NEWER_FILTERS = ["msg_id", "tags", "waiting", "error", "error_group"]; // a broker before 0.7 ignores them
-const COUNT_OPTIONS = "state session since until msgId tags waiting error errorGroup timeoutMs signal".split(" ");
+const FILTERS = ["state", "session", "since", "until", "msgId", "tags", "waiting", "error", "errorGroup"] as const;
+const COUNT_OPTIONS: string[] = [...FILTERS, "timeoutMs", "signal"];
 
 /** Selects the tasks that match all of its fields. */
 export interface TaskFilter {
@@ -101,6 +102,8 @@ export async function changeTasks(
   options: BulkOptions,
 ): Promise<BulkResult> {
   const { dryRun, rate, fromStep, reason, onProgress, ...filter } = options;
+  const empty = FILTERS.find((name) => name in filter && (filter[name] ?? "") === "");
+  if (empty) throw invalidRequest(`the filter \`${empty}\` has no value; without it, more tasks would be selected`);
   const fields = { action, dry_run: dryRun || undefined, rate, from_step: fromStep, reason };
   const onReply = (reply: Fields) => onProgress?.(bulkResult(reply));
   return bulkResult(await lastReply(client, { name: "TASK.BULK", address, fields, onReply }, filter));

@@ -55,6 +55,10 @@ export class Waits {
   /** Only a durable run ends when only waits remain. */
   isDurable = false;
   isSuspended = false;
+  /** The suspended run can continue in this worker. Whatever the function does meanwhile ends this. */
+  isParked = false;
+  /** A branch may have been busy when the run suspended. */
+  isCutOff = false;
   #isClosed = false;
   #stoppedBy?: Error;
   #workCount = 0;
@@ -96,6 +100,17 @@ export class Waits {
     while (this.#ending) await this.#ending;
     if (this.isSuspended) throw new Suspended();
     if (this.#stoppedBy) throw this.#stoppedBy;
+  }
+
+  /** Whether a durable run has ended, so that a call of its function must have no effect. */
+  refusesCall(): boolean {
+    this.unpark();
+    return this.isDurable && this.isSuspended;
+  }
+
+  /** The function has done something, so the next run must replay it. */
+  unpark(): void {
+    this.isParked = false;
   }
 
   /** Throws Suspended if the function has ended: a branch that it has left must begin nothing. */

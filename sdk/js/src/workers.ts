@@ -25,6 +25,7 @@ import { asTaskFailed, deciding, hasCode } from "./failures.js";
 import { variable, workerName } from "./files.js";
 import { nowS } from "./leases.js";
 import type { Message } from "./message.js";
+import { ParkedRuns } from "./parked-runs.js";
 import { className, describe, stackFrames, traceback } from "./reason.js";
 import { FORMAT } from "./replay/journal.js";
 import type { ReplayOptions } from "./replay/machine.js";
@@ -50,6 +51,8 @@ export class Workers {
   readonly description: FetchOptions["worker"];
   readonly #replay: ReplayOptions;
   readonly #running = new Map<RunningTask, number>(); // with the id of the message, which two attempts can share
+  readonly #parked = new ParkedRuns();
+  #isDraining = false;
   readonly #loops = new Set<Promise<unknown>>();
   readonly #concurrency?: number; // only a number of the program is a limit
   readonly #loadsInput: boolean;
@@ -80,6 +83,7 @@ export class Workers {
 
   /** Hand the tasks over before their next step. */
   drain(): void {
+    this.#isDraining = true;
     currentTask()?.keepWorker();
     for (const task of this.#running.keys()) task.drain();
   }
@@ -88,6 +92,7 @@ export class Workers {
   stop(): void {
     for (const task of this.#running.keys()) task.stop(unavailable("the worker stops"));
     this.#running.clear();
+    this.#parked.clear();
   }
 
   /** The program must not work on this message any more. */
@@ -111,9 +116,12 @@ export class Workers {
       this.consumer.addParents(1);
       runOutside(() => this.#addLoop());
     };
-    const place = { ...this.#replay, giveUp, isLimited: this.#concurrency !== undefined };
+    const place = { ...this.#replay, mayPark: true, giveUp, isLimited: this.#concurrency !== undefined };
     for (let message = await this.consumer.nextMessage(); message; message = await this.consumer.nextMessage()) {
-      const task = new RunningTask(this.client, message, this.consumer.leaseOf.bind(this.consumer, message), place);
+      const fresh = new RunningTask(this.client, message, this.consumer.leaseOf.bind(this.consumer, message), place);
+      const parked = this.#parked.take(message.task);
+      const task = parked && (await parked.takeOver(fresh)) ? parked : fresh;
+      if (this.#isDraining) task.drain();
       let result: unknown;
       try {
         result = await this.#run(task, message);
@@ -124,6 +132,7 @@ export class Workers {
         if (!task.stoppedBy) await this.#onFailed(task, message, failure);
       }
       task.closeOutput();
+      if (task.isParked) this.#parked.add(task);
       if (isLocalFile(result)) discard(result.source);
       if (task.stoppedBy) this.consumer.onDropped(message);
       if (isReplaced) return this.consumer.addParents(-1);
