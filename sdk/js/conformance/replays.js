@@ -97,6 +97,22 @@ describe("replay", { concurrency: true }, () => {
     ]);
   });
 
+  test("the next job of a limiter does not make an error final, but a refund does", async () => {
+    const order = (refunds) => async (task, run) => {
+      let release;
+      const ship = task.step("ship", () => assert.ok(run > 1)).finally(() => release());
+      const turn = new Promise((resolve) => {
+        release = resolve;
+      });
+      const [{ reason }] = await Promise.allSettled([ship, turn.then(() => task.step("mail", () => "sent"))]);
+      if (reason && refunds) await task.step("refund", () => "refunded");
+      if (reason) throw reason;
+      return run;
+    };
+    assert.equal(await (await start(order(false))).task.result(DEADLINE), 2);
+    await assert.rejects((await start(order(true))).task.result(DEADLINE), /give it `attempts`/);
+  });
+
   test("an error gets its class in a process that has never seen it", async () => {
     class ApiError extends Error {
       #status = 429;

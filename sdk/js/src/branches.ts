@@ -71,9 +71,12 @@ const hooks = {
     const trace = promise[TRACE];
     if (!trace) return;
     // Timing can decide which holder of a semaphore wakes which of several waiters.
-    const hasRivals = trace.isLeaf && trace.origin.leafCount > 1;
+    const { isLeaf, origin } = trace;
+    const hasRivals = isLeaf && origin.leafCount > 1;
     setLeaf(trace, false);
-    if (!hasRivals) trace.origin = trace.origin.branches.joined(trace.origin, current);
+    const next = hasRivals ? origin : origin.branches.joined(origin, current);
+    // A copy has the same cause. But the next job of a semaphore does not handle the error of the previous one.
+    trace.origin = isLeaf && next !== origin ? { ...next, leafCount: 0 } : next;
   },
 };
 
@@ -127,6 +130,8 @@ export function afterReactions(call: () => void): void {
 export class Branches {
   hasEnded = false;
   leafCount = 0;
+  /** The time before the latest stall is no lateness, or each run would wait twice as long. */
+  stalledMs = 0;
   readonly #start: Origin = { branches: this, id: 0, number: 0, timeMs: performance.now(), leafCount: 0 };
   #latest = this.#start;
   #forgotten = 0; // the number of an origin
@@ -140,6 +145,11 @@ export class Branches {
   /** That of the running code. */
   get origin(): Origin {
     return current?.branches === this ? current : this.#latest;
+  }
+
+  /** Whether the running code has awaited the latest outcome. */
+  get followsLatest(): boolean {
+    return this.origin === this.#latest;
   }
 
   /** For a call of the running code. */
@@ -158,7 +168,7 @@ export class Branches {
   measureLateMs(since = this.#start): number {
     if (this.#isInTurn) return 0;
     this.#beginTurn();
-    return Math.ceil(performance.now() - since.timeMs) || 1;
+    return Math.ceil(performance.now() - Math.max(since.timeMs, this.stalledMs)) || 1;
   }
 
   /** The promise of a call is about to settle. Returns the origin of the code that awaits it. */
@@ -178,11 +188,11 @@ export class Branches {
 
   /** The origin of code that `waker` has woken: that one if it follows from its own, as after an `await` of a function. */
   joined(own: Origin, waker?: Origin): Origin {
-    if (waker?.branches !== this || waker.number < own.number) return own;
+    if (waker?.branches !== this || waker.number <= own.number) return own;
     if (own.number <= this.#forgotten) return waker;
     let ancestor = waker;
     while (ancestor.number > own.number) ancestor = ancestor.parent as Origin;
-    return ancestor === own ? waker : own;
+    return ancestor.number === own.number ? waker : own;
   }
 
   #beginTurn(): void {

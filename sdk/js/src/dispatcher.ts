@@ -61,7 +61,8 @@ export class Dispatcher {
     const { origin, cause } = branches;
     operation.signal?.throwIfAborted();
     const follows = this.#failed.get(origin)?.call;
-    const call = new Call({ cause, follows, joins: !replay.open.size, lateMs: branches.measureLateMs(origin), ...fields });
+    const joins = !replay.open.size && branches.followsLatest;
+    const call = new Call({ cause, follows, joins, lateMs: branches.measureLateMs(origin), ...fields });
     const pending = { operation, origin, onAbort: () => this.#drop(call) } as Pending;
     return untraced(() => {
       pending.promise = new Promise((resolve, reject) => Object.assign(pending, { resolve, reject }));
@@ -232,6 +233,7 @@ export class Dispatcher {
   /** Other work, such as a running step, can still lead to the expected call. */
   #onStalled(): void {
     const hidden = this.branches.isBusy === false ? false : undefined;
+    this.branches.stalledMs = performance.now();
     if (this.waits.workCount === 1) this.#tell(() => this.replay.stall(hidden));
     this.schedule();
   }

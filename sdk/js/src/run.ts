@@ -288,6 +288,7 @@ export class Run {
     this.replay.takeEvents(); // of a run that is not durable
     this.#unstored = [];
     this.replay.saved();
+    this.replay.matcher.hasReadSnapshot = this.snapshot.isRead;
     this.dispatcher.forgetErrors();
     const [floor] = await Promise.all([marked, this.flush()]);
     return floor || lastNumber(); // an older broker stores no mark

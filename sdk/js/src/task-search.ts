@@ -105,12 +105,13 @@ export async function changeTasks(
   const empty = FILTERS.find((name) => name in filter && (filter[name] ?? "") === "");
   if (empty) throw invalidRequest(`the filter \`${empty}\` has no value; without it, more tasks would be selected`);
   const fields = { action, dry_run: dryRun || undefined, rate, from_step: fromStep, reason };
-  const onReply = (reply: Fields) => onProgress?.(bulkResult(reply));
-  return bulkResult(await lastReply(client, { name: "TASK.BULK", address, fields, onReply }, filter));
+  const resultIn = (reply: Fields) => bulkResult(reply, publicAddress(client.names.known(address)));
+  const onReply = (reply: Fields) => onProgress?.(resultIn(reply));
+  return resultIn(await lastReply(client, { name: "TASK.BULK", address, fields, onReply }, filter));
 }
 
-function bulkResult({ total = 0, done = 0, failed = 0, failures = [] }: Fields): BulkResult {
-  return { total, done, failed, failures };
+function bulkResult({ total = 0, done = 0, failed = 0, failures = [] }: Fields, address: string): BulkResult {
+  return { total, done, failed, failures: failures.map((each: Fields) => ({ ...each, task: `${address}/${each.task}` })) };
 }
 
 /** A command whose replies are cumulative. */

@@ -188,6 +188,7 @@ export class Task {
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   question?: any;
   readonly #firstAddress: string;
+  readonly #givenAddress: string; // unlike the id, it can have the owner token
   readonly #task: string;
   #address: string; // changes when the broker moves the task to another agent
   readonly #seal?: TaskSeal;
@@ -201,9 +202,11 @@ export class Task {
     private readonly client: CommandClient,
     readonly id: string,
     index?: number,
+    givenAddress = "",
   ) {
     const { address, name, keyId, sealedId } = splitId(id, "a task: ADDRESS/TASK");
     this.#firstAddress = this.#address = address;
+    this.#givenAddress = givenAddress;
     this.#task = name;
     this.index = index;
     if (keyId) this.#seal = { address, id: sealedId, agent: client.sealer.nameOf(keyId) };
@@ -556,7 +559,8 @@ export class Task {
   /** Delete an ended task with its subtasks, steps, files, dead letter and copies in its session. */
   async delete(options: CallOptions = {}): Promise<void> {
     await this.#get({ limit: 0 }, options); // finds the current address
-    await this.#change("TASK.DELETE", {}, options);
+    const address = publicAddress(this.#givenAddress) === this.#address ? this.#givenAddress : this.#address;
+    await this.client.command("TASK.DELETE", [address, this.#task], {}, { ...options, msgId: this.client.nextId() });
   }
 
   /**
@@ -630,8 +634,11 @@ export class Task {
 
 /** The task in the reply to a message for `address`. The id of a sealed one says what its values must belong to. */
 export function submitted(client: CommandClient, address: string, reply: Fields, sealFor?: string): Task {
-  if (typeof sealFor !== "string") return new Task(client, `${publicAddress(reply.mail_address || address)}/${reply.task}`);
-  return new Task(client, `${publicAddress(address)}/${reply.task}.${client.sealer.recipient(sealFor).id}.${reply.sealed_id}`);
+  const id =
+    typeof sealFor === "string"
+      ? `${publicAddress(address)}/${reply.task}.${client.sealer.recipient(sealFor).id}.${reply.sealed_id}`
+      : `${publicAddress(reply.mail_address || address)}/${reply.task}`;
+  return new Task(client, id, undefined, address);
 }
 
 /** A signal as the broker gets it. */

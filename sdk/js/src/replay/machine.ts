@@ -290,7 +290,10 @@ export class Replay {
 
   /** Directly after that row is made: continue like a run that starts from the snapshot. */
   saved(): void {
+    // After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
+    const ahead = this.matcher.hasReadSnapshot ? [] : this.journal.records.filter((each) => !each.isClaimed);
     this.journal = new Journal([]);
+    for (const record of ahead) this.journal.records.push(Object.assign(record, { isSaved: true, isRequired: false }));
     this.journal.lastSaved = this.#last;
     this.matcher = new Matcher(this.journal);
     for (const [name, isNew] of this.#patches) if (!isNew) this.#patches.delete(name);
