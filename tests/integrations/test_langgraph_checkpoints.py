@@ -85,6 +85,20 @@ async def test_graph_without_a_checkpointer_asks_and_continues() -> None:
     assert (outcome.result, runs) == ("Dear Ada: sent", ["draft"])
 
 
+async def test_message_that_a_node_changes_in_place_is_stored() -> None:
+    def redact(state: MessagesState) -> MessagesState:
+        state["messages"][0].content[0]["text"] = "redacted"
+        return state
+
+    def send(state: MessagesState) -> None:
+        interrupt("Send it?")
+
+    graph = StateGraph(MessagesState).add_sequence([redact, send]).add_edge(START, "redact").compile()
+    payload = {"messages": [{"role": "user", "content": [{"type": "text", "text": "secret"}]}]}
+    outcome = await simulate(graph_worker(graph), payload, answers=lambda _: True)
+    assert outcome.result["messages"][0]["content"][0]["text"] == "redacted"
+
+
 async def test_entrypoint_gets_a_text_as_it_is() -> None:
     @entrypoint()
     def essay(topic: str) -> str:

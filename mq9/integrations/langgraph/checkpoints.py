@@ -13,11 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import copy
 import secrets
 from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
+from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
     WRITES_IDX_MAP,
@@ -89,6 +91,7 @@ class TaskSaver(BaseCheckpointSaver[str]):
         self.earlier = EarlierItems()
         self._steps, self._mirror = steps, mirror
         self._threads: dict[tuple[str, str], _Thread] = {}
+        self._messages: dict[str, tuple[Any, Encoded]] = {}  # by id, with a copy of the fields
         self._lock = asyncio.Lock()  # the rows must have the order of the changes
 
     @classmethod
@@ -246,7 +249,13 @@ class TaskSaver(BaseCheckpointSaver[str]):
     # --- Values -----------------------------------------------------------------------------------------------
 
     def _encode(self, value: Any) -> Encoded:
-        return encode(self.serde, value)
+        """Each checkpoint has all messages. Comparing one is far cheaper than encoding it, and sees a change in place."""
+        if not isinstance(value, BaseMessage) or not value.id or getattr(value, "artifact", None) is not None:
+            return encode(self.serde, value)
+        fields = (type(value), vars(value), value.model_extra)
+        if (known := self._messages.get(value.id)) is None or known[0] != fields:
+            known = self._messages[value.id] = copy.deepcopy(fields), encode(self.serde, value)
+        return known[1]
 
     def _decode(self, text: Encoded) -> Any:
         return decode(self.serde, text)
@@ -279,6 +288,8 @@ def decode(serde: SerializerProtocol, text: Encoded) -> Any:
 def _difference(previous: list[Encoded], value: Any) -> Any:
     if not isinstance(value, list):
         return value
+    if value[: len(previous)] == previous:
+        return {"keep": len(previous), "add": value[len(previous) :]}
     pairs = enumerate(zip(previous, value, strict=False))
     keep = next((index for index, (old, new) in pairs if old != new), min(len(previous), len(value)))
     return {"keep": keep, "add": value[keep:]}

@@ -142,7 +142,7 @@ class Thread:
         saver = graph.checkpointer
         assert isinstance(saver, BaseCheckpointSaver), "the worker gives each graph one"
         stateful = [name for name, each in graph.get_subgraphs(recurse=True) if getattr(each, "checkpointer", None) is True]
-        values = {}
+        values: dict[str, Any] = {}
         for namespace in saver.lasting_namespaces() if isinstance(saver, TaskSaver) else ["", *stateful]:
             checkpoint = await saver.aget(_within(config, namespace)) or empty_checkpoint()
             values |= {f"{namespace}|{name}".lstrip("|"): each for name, each in checkpoint["channel_values"].items()}

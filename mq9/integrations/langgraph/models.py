@@ -223,7 +223,8 @@ class ModelSteps(BaseCallbackHandler):
 
     def on_chat_model_start(self, serialized: Any, messages: Any, *, run_id: UUID, **fields: Any) -> None:
         parameters = fields.get("invocation_params") or {}
-        metadata = (fields.get("metadata") or {}) | {"schemas": [parameters.get("tools"), parameters.get("response_format")]}
+        metadata: dict[str, Any] = dict(fields.get("metadata") or {})
+        metadata["schemas"] = [parameters.get("tools"), parameters.get("response_format")]
         node = metadata.get(NODE, "")
         is_shown = TAG_NOSTREAM not in (fields.get("tags") or ()) and not any(each in node for each in _HOOK_NODES)
         self._with_calls.add(node)
@@ -240,7 +241,7 @@ class ModelSteps(BaseCallbackHandler):
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         if (call := self._calls.get(run_id)) is not None:
-            call.on_chunk(getattr(chunk, "message", None) or AIMessageChunk(token))
+            call.on_chunk(getattr(chunk, "message", None) or AIMessageChunk(content=token))
 
     async def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
         if (call := self._calls.pop(run_id, None)) is not None and call.is_open:

@@ -47,6 +47,7 @@ class Questions(BaseCallbackHandler):
     """Those of one run. As a callback of the graph, it sees the code that has called `interrupt`."""
 
     run_inline = True
+    ignore_llm = ignore_chat_model = True  # LangChain would format each prompt for this callback
     raise_error = True
 
     def __init__(self, run: AgentRun, graph: AnyGraph, notes: list[_Note]) -> None:

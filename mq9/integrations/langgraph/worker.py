@@ -165,7 +165,7 @@ class _Driver:
     async def _advance(self, graph: Graph, next_input: Any, options: dict[str, Any]) -> None:
         """Run the graph until it ends or pauses."""
         modes: list[Any] = ["updates", "custom", "values"] if self.run.conversation.is_open else ["updates", "custom"]
-        events: Any = graph.astream(next_input, **options | {"stream_mode": modes, "durability": "sync", "subgraphs": True})
+        events: Any = graph.astream(next_input, stream_mode=modes, durability="sync", subgraphs=True, **options)
         async for path, mode, value in events:
             if mode == "custom":
                 self.effects.on_custom("|".join(path), value)

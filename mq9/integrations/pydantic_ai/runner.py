@@ -182,15 +182,14 @@ def _include_nested_calls() -> None:
             return iterate(agent, user_prompt, **options)
         if run.steps.can_store:
             return _run_of_hook(iterate, agent, user_prompt, options)
-        return iterate(
-            agent, user_prompt, **options | {"capabilities": [*(options.get("capabilities") or ()), CountedModels(run)]}
-        )
+        options["capabilities"] = [*(options.get("capabilities") or ()), CountedModels(run)]
+        return iterate(agent, user_prompt, **options)
 
     def prepare_nested(*args: Any) -> Any:
         run, model = _enclosing_run(), prepare_model(*args)
         return model if run is None else with_steps(model, run, None)
 
-    Agent.iter = iterate_nested  # type: ignore[method-assign]  # see the docstring
+    Agent.iter = iterate_nested  # type: ignore[method-assign, assignment]  # see the docstring
     vars(direct)["_prepare_model"] = prepare_nested
 
 

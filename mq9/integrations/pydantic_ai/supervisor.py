@@ -172,6 +172,7 @@ class Supervisor(AbstractCapability[Any]):
         name, key = f"hooks {current.call.name}", run.key_of(current.call) + variant
         has_result = run.has_tool_result(current.call, variant)
         current.is_blocked = run.has_other(name, key + " blocked")
+        recorded: Any = None
         is_skipped = False
         try:
             recorded = await wrap_tool_call_result(handler(args))
