@@ -5,6 +5,7 @@ package mq9
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"math/rand/v2"
 	"time"
 )
@@ -58,43 +59,77 @@ func (t *RunningTask) ask(ctx context.Context, a asking) error {
 	if err != nil {
 		return err
 	}
-	call := unnamedQuestion(run.history.secret, text)
-	if a.name != "" {
+	call := run.newCall(ctx, kindAnswer, orDefault(a.name, "question"), sortedJSON(text))
+	if call.Placed, call.Exact = a.name != "", a.name == ""; call.Placed {
 		run.waits.becomeDurable()
-		call = run.history.callWithPlace(kindAnswer, a.name, sortedJSON(text))
 	}
-	value, err := run.storedAnswer(ctx, call, a.options)
+	value, err := call.perform(func() error { return call.ask(text, a.options) })
 	if err != nil {
 		return err
 	}
-	if value != nil {
-		return storeAnswer(text, *value, a.answer)
+	if err := storeAnswer(value, a.answer); err != nil { // another run would get the same answer
+		return call.doesNotFit(fmt.Errorf("the answer to %s has the wrong type: %w", text, err))
 	}
-	time.Sleep(branchStart)
-	if err := run.beginNewWork(ctx); err != nil {
-		return err
-	}
-	return run.waits.wait(ctx, &branchWait{question: run.newQuestion(text, call, a.options)}, untilEnd)
+	return nil
 }
 
-// storedAnswer returns the next answer that fits, or nil.
-func (r *taskRun) storedAnswer(ctx context.Context, call callID, options AskOptions) (*rowValue, error) {
-	for {
-		stored, err := r.find(ctx, kindAnswer, call)
-		if stored == nil {
-			return nil, err
+// ask gives the call an answer from the snapshot, or else asks.
+func (c *durableCall) ask(text json.RawMessage, options AskOptions) error {
+	run := c.run
+	for answered := c.takeAnswer(text); answered != nil; answered = c.takeAnswer(text) {
+		if !options.accepts(*answered.row.own) {
+			continue
 		}
-		value, err := r.value(ctx, stored)
-		if err = orDefault(err, r.flush()); err != nil || options.accepts(value) {
-			return &value, err
+		if err := c.inTurn(run.task.current.CreateTime.UnixMilli()); err != nil {
+			return err
 		}
+		run.locked(func() { answered.row.callID = c.record.began.callID })
+		return c.end(answered.row, rowExtras{})
 	}
+	c.stopLooking()
+	time.Sleep(branchStart)
+	if err := c.beginNewWork(); err != nil {
+		return err
+	}
+	return run.waits.wait(c.ctx, &branchWait{question: c.newQuestion(text, options)}, untilEnd)
+}
+
+// takeAnswer returns the next answer to this call that has no row, or nil.
+func (c *durableCall) takeAnswer(text json.RawMessage) (found *askedQuestion) {
+	take := func(belongs func(*askedQuestion) bool) {
+		c.run.locked(func() { found = c.run.task.stored.take(belongs) })
+	}
+	if take(func(q *askedQuestion) bool { return c.hasAsked(q, text) }); found != nil || !c.Placed {
+		return found
+	}
+	if !c.Main {
+		time.Sleep(settleTime) // a branch with the same wording goes first
+	}
+	take(func(q *askedQuestion) bool {
+		return q.call == 0 && !q.isSaved && q.row.Name == c.Name && q.row.Place == c.Place
+	})
+	return found
+}
+
+// hasAsked: a question from a run without a journal is found by its text.
+func (c *durableCall) hasAsked(q *askedQuestion, text json.RawMessage) bool {
+	began := &c.record.began
+	switch {
+	case q.row.Name != began.Name:
+		return false
+	case q.call != 0:
+		return q.call == began.ID
+	case q.row.Place != 0:
+		return q.row.Key == began.Key
+	}
+	return q.row.callID == unnamedQuestion(c.run.secret, text)
 }
 
 // newQuestion: a question that another wait has interrupted keeps its deadline.
-func (r *taskRun) newQuestion(text json.RawMessage, call callID, options AskOptions) *askedQuestion {
-	stored := &r.task.stored
-	asked := &askedQuestion{text: text, row: &row{Kind: kindAnswer, callID: call, Ref: 1, isUsed: true}}
+func (c *durableCall) newQuestion(text json.RawMessage, options AskOptions) *askedQuestion {
+	r, stored := c.run, &c.run.task.stored
+	asked := &askedQuestion{text: text, row: &row{Kind: kindAnswer, callID: c.record.began.callID, Ref: 1}, asker: c.record}
+	asked.isOpen = stored.interrupted != nil && c.hasAsked(stored.interrupted, text)
 	for _, earlier := range stored.answered { // the record of a run that is not durable has no marks unless it needs them
 		asked.row.Ref = max(asked.row.Ref, earlier.row.Ref+1)
 	}
@@ -103,25 +138,21 @@ func (r *taskRun) newQuestion(text json.RawMessage, call callID, options AskOpti
 	}
 	if nowMs, earlier := r.store.nowMs(), stored.interrupted; r.isDurable() && options.Timeout > 0 {
 		asked.untilMs = nowMs + wholeMs(options.Timeout).Milliseconds()
-		if earlier != nil && earlier.untilMs != 0 && earlier.row.Name == call.Name {
+		if asked.isOpen && earlier.untilMs != 0 {
 			asked.untilMs = min(asked.untilMs, earlier.untilMs)
 			options.Timeout = time.Duration(max(1, asked.untilMs-nowMs)) * time.Millisecond
 		}
 	}
-	asked.ask, _ = options.field(r.task.seal != nil) // ask has checked the options
+	asked.ask, _ = options.field(r.task.seal != nil) // RunningTask.ask has checked the options
 	return asked
 }
 
-// storeAnswer stores an answer in the variable of the program. Another run would get the same answer, so an answer of the wrong
-// type ends the task.
-func storeAnswer(question json.RawMessage, value rowValue, into any) error {
+// storeAnswer stores an answer in the variable of the program.
+func storeAnswer(value rowValue, into any) error {
 	err := value.decode(into)
 	var text string
 	if err != nil && json.Unmarshal(value.Result, &text) == nil && json.Unmarshal([]byte(text), into) == nil {
 		return nil // a person has typed `true` or `5`
 	}
-	if err != nil {
-		return taskFailed("the answer to %s has the wrong type: %v", question, err)
-	}
-	return nil
+	return err
 }

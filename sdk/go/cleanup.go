@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 )
 
 const cleanupHeader = "mq9-cleanup" // names the first task
@@ -31,14 +32,60 @@ func (t *RunningTask) OnAbort(
 	if err != nil {
 		return err
 	}
-	call := run.history.callWithPlace(kindCleanup, name, plan.input)
-	t.mu.Lock()
-	t.cleanups = append(t.cleanups, plan)
-	t.mu.Unlock()
-	if stored, err := run.find(ctx, kindCleanup, call); stored != nil || err != nil || run.isCollecting {
-		return err
+	call := plan.newCall(ctx, run, kindCleanup)
+	call.Placed, call.Blind = true, false // it has no value that could reach another branch
+	call.prepare = func(rowValue) error {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.cleanups = append(t.cleanups, plan)
+		return nil
 	}
-	return run.recordNew(ctx, call.newRow(kindCleanup, rowValue{}), rowExtras{}) // it tells the broker that a clean-up is needed
+	_, err = call.perform(func() error {
+		if !run.isDry {
+			if err := call.beginNewWork(); err != nil {
+				return err
+			}
+		}
+		return call.end(call.newRow(kindCleanup, rowValue{Base: run.baseOfCleanup()}), rowExtras{}) // it tells the broker
+	})
+	return err
+}
+
+// hasCleanup: the caller holds the lock.
+func (r *taskRun) hasCleanup() bool { return slices.ContainsFunc(r.rows, isCleanup) }
+
+func isCleanup(stored *row) bool { return stored.Kind == kindCleanup }
+
+// baseOfCleanup returns the snapshot for the first clean-up of a task that has freed rows, and cannot replay from its start.
+func (r *taskRun) baseOfCleanup() (base *taskRecord) {
+	r.locked(func() {
+		stored := &r.task.stored
+		if stored.floor != 0 && len(r.rows) > 0 && r.rows[len(r.rows)-1].Number > int64(len(r.rows)) && !r.hasCleanup() {
+			base = &taskRecord{Snapshot: stored.value, Steps: stored.floor}
+		}
+	})
+	return base
+}
+
+// holdCleanUp delays the clean-up of a task that has ended under this run, until the function and its steps have returned.
+func (t *RunningTask) holdCleanUp(held *lease, fence string) {
+	run, hasCleanup := t.run.Load(), false
+	if run != nil {
+		run.locked(func() { hasCleanup = run.hasCleanup() && !run.isDry })
+	}
+	if !hasCleanup || context.Cause(t.ctx) == context.Canceled {
+		return
+	}
+	report := func(isStopping bool) error {
+		body := fields{"fence": fence, "stopping": isStopping}
+		return t.client.call(context.Background(), 0, "", body, &struct{}{}, "TASK.UPDATE", held.mailAddress, t.name())
+	}
+	for due := time.Now(); !t.hasEnded.Load() || run.runningTries.Load() > 0; time.Sleep(settleTime) {
+		if time.Now().After(due) {
+			due, _ = time.Now().Add(held.length/3), report(true) // after an error, the clean-up waits for one lease
+		}
+	}
+	_ = report(false) // the same
 }
 
 // cleanUp runs the steps. One that has failed for good does not stop the others.
@@ -78,21 +125,48 @@ func (t *RunningTask) collect(function WorkFunc) (missing []string, err error) {
 	if err != nil {
 		return nil, err
 	}
-	run := newTaskRun(t, store, newHistory(rows, 0, t.Message.SealedID))
-	run.isCollecting = true
-	run.waits.isInAHurry = func() bool { return len(run.history.unused(kindCleanup)) == 0 }
-	run.waits.handOver = func([]*branchWait, bool) error { return nil } // this run only ends
-	run.waits.becomeDurable()
-	defer t.run.Store(t.run.Swap(run))
-	ctx := t.functionContext()
-	defer t.endFunction(ErrSuspended)
-	_, err = function(ctx, t)
-	run.waits.finish(0)
-	missing = run.history.unused(kindCleanup)
-	failed := (*TaskFailed)(nil)
-	mayGetFurther := len(missing) > 0 && !run.waits.isSuspended.Load() && !errors.As(err, &failed) // in the next attempt
+	var first rowValue
+	if stored := firstOf(filter(rows, isCleanup)); stored != nil {
+		if first, err = store.value(t.ctx, stored); err != nil {
+			return nil, err
+		}
+	}
+	base := orDefault(first.Base, &taskRecord{})
+	t.Snapshot = nullable(base.Snapshot)
+	run := newTaskRun(t, store, rows, base.Steps)
+	run.machine.isStrict = false
+	err = t.runDry(run, function)
+	var paused *mismatch
+	run.locked(func() { missing, paused = unreachedCleanups(run.machine.journal), run.machine.paused })
+	if own := t.openRun(); len(missing) > 0 && paused != nil {
+		own.change(func() { own.machine.pause(*paused) })
+		return nil, ErrSuspended
+	}
+	mayGetFurther := len(missing) > 0 && !run.waits.isSuspended.Load() && !errors.As(err, new(*TaskFailed)) // in the next attempt
 	if mayGetFurther {
 		return missing, err
 	}
 	return missing, context.Cause(t.ctx)
+}
+
+// unreachedCleanups: each run from a snapshot records a clean-up at the top of the function again, with the same key.
+func unreachedCleanups(journal *journal) (names []string) {
+	isReached := map[recordKey]bool{}
+	for _, record := range journal.records {
+		key := record.began.byKey()
+		if isReached[key] = isReached[key] || record.isClaimed; !isReached[key] && slices.ContainsFunc(record.rows, isCleanup) {
+			names = append(names, record.began.Name)
+		}
+	}
+	return names
+}
+
+// runDry replays the function, and executes nothing.
+func (t *RunningTask) runDry(run *taskRun, function WorkFunc) error {
+	run.isDry = true
+	run.waits.becomeDurable()
+	defer t.run.Store(t.run.Swap(run))
+	_, err := t.callFunction(function)
+	defer t.endFunction(ErrSuspended)
+	return run.finish(err, 0)
 }

@@ -451,7 +451,7 @@ type FetchOptions struct {
 	// Fence: each message gets a fencing token.
 	Fence bool
 
-	worker string
+	worker, version string
 }
 
 // Fetch returns messages, the most urgent first. It waits up to MaxWait for the first message; this time is added to the
@@ -526,7 +526,7 @@ func fetchBody(options FetchOptions, config map[string]any) ([]byte, error) {
 		config["ack_wait_ms"] = wholeMs(options.AckWait).Milliseconds()
 	}
 	if options.worker != "" {
-		config["worker"] = options.worker
+		config["worker"], config["version"], config["journal"] = options.worker, options.version, journalFormat
 	}
 	if options.Fence {
 		config["fence"] = true

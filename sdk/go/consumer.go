@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"os"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -42,6 +44,10 @@ type ConsumeOptions struct {
 	SealedOnly bool
 	// UntilEmpty: the consumer ends when the group has no more messages, for example in a program that a webhook wakes.
 	UntilEmpty bool
+	// Version names the code of a worker: MQ9_WORKER_VERSION. A paused task continues when a worker of another version connects.
+	Version string
+	// Strict: a task pauses at each difference from its journal, also at one that is otherwise a warning.
+	Strict bool
 }
 
 // Consumer reads one mailbox as a member of a consumer group: it fetches ahead, hands out messages, keeps their leases,
@@ -55,6 +61,7 @@ type Consumer struct {
 	options     ConsumeOptions
 	workers     *workers
 	worker      string            // their name
+	version     string            // a random one lets each new worker try a paused task once
 	pattern     *pattern          // nil for one mailbox
 	loop        *pattern          // not nil for a member in a loop over a pattern
 	inflight    *inflightMessages // the lock of the keeper protects it and the next three fields
@@ -94,6 +101,8 @@ func newConsumer(client *Client, mailAddress string, options ConsumeOptions, fun
 	c.acks = newAckSender(c)
 	if function != nil {
 		c.workers, c.worker = newWorkers(c, function, concurrency), workerName()
+		c.options.Version = orDefault(options.Version, strings.TrimSpace(os.Getenv("MQ9_WORKER_VERSION")))
+		c.version = orDefault(c.options.Version, randomHex(8))
 	}
 	if isPattern(mailAddress) {
 		newMember := func(address string) *Consumer { return newConsumer(client, address, options, function) }
@@ -165,7 +174,8 @@ func (c *Consumer) err() error {
 //
 // The consumer fetches no more messages and returns the buffered ones to the group. It waits until the functions (or
 // the body of the loop) have finished their current messages, and acknowledges them. In the body of the loop, use break
-// instead. If the function itself calls Drain, it does not wait for itself.
+// instead. A task with steps goes to another worker before its next step.
+// If the function itself calls Drain, it does not wait for itself.
 func (c *Consumer) Drain() {
 	c.stopFetching()
 	c.lock().Lock()
@@ -311,7 +321,8 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	c.lock().Unlock()
 	result, err := c.client.fetchLeased(c.fetching, c.mailAddress, FetchOptions{
 		StartOptions: c.options.StartOptions, GroupName: c.options.GroupName, NumMsgs: count, MaxWait: c.options.MaxWait,
-		ForceDeliver: c.options.ForceDeliver && isFirst, AckWait: c.options.AckWait, Hold: !c.hasFailed, Fence: true, worker: c.worker,
+		ForceDeliver: c.options.ForceDeliver && isFirst, AckWait: c.options.AckWait, Hold: !c.hasFailed, Fence: true,
+		worker: c.worker, version: c.version,
 	})
 	c.hasFailed = err != nil
 	messages := result.messages

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -82,9 +83,21 @@ func (a *actor) call(ctx context.Context, each request) (err error) {
 	case "block":
 		time.Sleep(time.Duration(each.Args[0].(float64) * 1e9))
 	case "branch":
+		if len(each.Args) > 0 {
+			ctx = Branch(ctx, each.Args[0].(string))
+		}
 		go newActor(each.ID, a.worker).act(ctx)
 		result = map[string]any{"$record": map[string]any{}}
+	case "race":
+		result, err = raceSignals(ctx, each.Args)
 	case "step":
+		if each.Options["type"] == "integer" {
+			result, err = Step(ctx, each.Args[0].(string), func(ctx context.Context, task *RunningTask) (int, error) {
+				value, err := a.try(each, "try", a.id)(ctx, task)
+				return throughJSON[int](value), err
+			})
+			break
+		}
 		result, err = StepWith(ctx, each.Args[0].(string), a.try(each, "try", a.id), optionsOf[StepOptions](each))
 	case "on_abort":
 		undo := func(ctx context.Context, task *RunningTask) error {
@@ -105,6 +118,42 @@ func (a *actor) try(each request, event, on string) StepFunc[any] {
 	return func(ctx context.Context, _ *RunningTask) (any, error) {
 		return announce(a.worker, event, on, map[string]any{"name": each.Args[0], "key": StepKey(ctx)}).act(ctx)
 	}
+}
+
+func raceSignals(ctx context.Context, names []any) (any, error) {
+	var waits []func(context.Context) (any, error)
+	for _, name := range names {
+		waits = append(waits, func(ctx context.Context) (any, error) {
+			_, err := CurrentTask(ctx).WaitFor(ctx, name.(string), nil, WaitOptions{})
+			return name, err
+		})
+	}
+	_, winner, err := First(ctx, "race", waits...)
+	return winner, err
+}
+
+// runningCheck is a CheckReplay whose runs the suite controls.
+type runningCheck struct {
+	result func() ([]*ReplayDifference, error)
+}
+
+func beginCheck(client *Client, each request) runningCheck {
+	result := sync.OnceValues(func() ([]*ReplayDifference, error) {
+		return client.CheckReplay(context.Background(), each.Args[0].(string), scripted(each.ID), CheckOptions{})
+	})
+	go result()
+	return runningCheck{result}
+}
+
+func (c runningCheck) Wait() ([]any, error) {
+	differences, err := c.result()
+	problems := []any{}
+	for _, each := range differences {
+		if each.Pauses {
+			problems = append(problems, map[string]any{"task": each.Task, "problem": each.Error()})
+		}
+	}
+	return problems, err
 }
 
 // outcomeOf returns what finish, fail or rethrow says.

@@ -149,6 +149,10 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 			steps = append(steps, pauses.next().Seconds())
 		}
 		return steps, nil
+	case "replay_scenario":
+		return throughJSON[*scenario](each.Args[0]).play(), nil
+	case "replay_check":
+		return beginCheck(target.(*Client), each), nil
 	case "inflight":
 		return replay(each.Args), nil
 	case "agent_address":

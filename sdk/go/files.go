@@ -222,6 +222,9 @@ func (t *RunningTask) storeObject(ctx context.Context, content io.Reader, kind s
 func (t *RunningTask) uploader(ctx context.Context, address string, isSealed bool) uploadFunc {
 	client := t.client
 	put := func(ctx context.Context, data []byte, headers map[string]string) error {
+		if run := t.run.Load(); run != nil && run.isDry { // it needs only the digest
+			return nil
+		}
 		headers["mq9-for-task"] = t.name() // the part may use the overdraft of a limit
 		return t.repeat(ctx, func(*lease) error { return client.putPart(ctx, address, data, headers) })
 	}

@@ -101,7 +101,7 @@ func (t *Task) StreamWith(ctx context.Context, options StreamOptions) iter.Seq2[
 		options := options // each loop begins at the same cursor
 		var err error
 		// The run of a parent does not end meanwhile, because its task would not continue for a part.
-		if t.child == nil || !t.child.run.isCollecting {
+		if t.child == nil || !t.child.run.isDry {
 			err = t.child.asWork(func() error { return t.yieldParts(ctx, &options, yield) })
 		}
 		if errors.Is(err, errLoopLeft) {

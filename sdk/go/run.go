@@ -1,197 +1,167 @@
 package mq9
 
-// What the steps, sleeps, signals, questions and subtasks of one run share: its rows and its waits.
+// One run of a function: what its calls share, and how it ends.
 //
 // A run is durable if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows, and
 // ends when it only waits. docs/decisions/0094 has the reasons.
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 )
 
 type taskRun struct {
-	task    *RunningTask
-	store   *stepStore
-	history *history
-	waits   *runWaits
-	// isCollecting: the run does nothing new. It only finds the clean-up of a task that has ended.
-	isCollecting bool
+	task   *RunningTask
+	store  *stepStore
+	waits  *runWaits
+	secret string // hides the names and inputs of a sealed task
+	// isDry: the run executes and stores nothing. It collects a clean-up, or checks a replay.
+	isDry        bool
 	signals      runSignals
 	subtasks     runSubtasks
 	runningTries atomic.Int64
-	storing      sync.RWMutex // has a reader for each row on its way to the broker
-	flushing     sync.Mutex   // earlier rows keep their order
+	keyFloor     atomic.Int64 // the row of the latest Save. Counts restart there, so keys contain it
+	storing      sync.Mutex   // for the request with rows
+	saving       sync.Mutex
+
+	mu sync.Mutex // also protects the stored snapshot of the task
+	dispatcher
+	rowWriter
+	machine    *machine
+	branches   runBranches
+	rows       []*row // that the broker has
+	sent       *matcher
+	warned     map[string]bool
+	aborted    error // the journal cannot be read or written, so the attempt fails
+	misfit     error // the result of a child has not had its type
+	isReleased bool  // the worker drains, so another one continues
 }
 
-func newTaskRun(task *RunningTask, store *stepStore, history *history) *taskRun {
-	r := &taskRun{task: task, store: store, history: history}
+func newTaskRun(task *RunningTask, store *stepStore, rows []*row, floor int64) *taskRun {
+	r := &taskRun{task: task, store: store, secret: task.Message.SealedID, rows: rows, warned: map[string]bool{}}
 	r.waits = &runWaits{
-		ctx: task.ctx, linger: task.linger, isInAHurry: task.hasBacklog, handOver: r.handOver,
-		onSuspended: func() { task.endFunction(ErrSuspended) }, waits: map[*branchWait]struct{}{},
+		ctx: task.ctx, patience: r.patience, handOver: r.handOver, onSuspended: func() { task.endFunction(ErrSuspended) },
+		waits: map[*branchWait]struct{}{},
 	}
-	r.signals.taken = map[int64]bool{}
-	for _, each := range history.rows {
-		switch each.Kind {
-		case kindSignal:
+	r.machine = newMachine(newJournal(rows, floor, store.retriedAt), task.isStrict, task.version)
+	r.machine.matcher.hasReadSnapshot = true // it is a field, so nothing shows whether the function reads it
+	r.calls, r.sent = map[*runCall]*durableCall{}, sentMessages(rows, floor)
+	r.branches = runBranches{main: &branch{}, all: map[string]*branch{}, lastEqual: map[recordKey]int64{}, lastReceived: time.Now()}
+	r.signals.taken, r.subtasks.refusals = map[int64]bool{}, map[recordKey]int{}
+	r.keyFloor.Store(floor)
+	for _, each := range rows {
+		switch {
+		case each.Kind == kindSignal:
 			r.signals.taken[each.Ref] = true
-		case kindSubtask:
-			r.subtasks.lastNumber.Store(max(each.Ref, r.subtasks.lastNumber.Load()))
+		case each.Kind == kindSubtask:
+			r.subtasks.lastNumber = max(each.Ref, r.subtasks.lastNumber)
+		case each.Kind == kindWarning:
+			r.warned[each.Error] = true
+		case each.Kind == kindCalls && each.Name == saveName:
+			r.keyFloor.Store(max(floor, each.Number))
 		}
 	}
 	return r
 }
 
+func (r *taskRun) locked(function func()) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	function()
+}
+
 func (r *taskRun) isDurable() bool { return r.waits.isDurable.Load() }
 
 // isRepeating reports whether the function passes code that an earlier run has passed, and whose progress is known.
-func (r *taskRun) isRepeating() (isReplaying bool) {
-	r.history.locked(func() { isReplaying = r.history.isReplaying })
-	return r.isCollecting || r.isDurable() && isReplaying
+func (r *taskRun) isRepeating() (isBehind bool) {
+	r.locked(func() { isBehind = r.machine.isBehind() })
+	return r.isDry || r.isDurable() && isBehind
 }
 
 // stableKey names a call for other systems: the same text in each run, and another one for each call.
 func (r *taskRun) stableKey(call callID) string {
-	text := fmt.Sprintf("%s\n%d\n%d\n%s\n%s", r.task.current.Task, r.store.round, r.history.currentFloor(), call.Name, call.Key)
+	text := fmt.Sprintf("%s\n%d\n%d\n%s\n%s", r.task.current.Task, r.store.round, r.keyFloor.Load(), call.Name, call.Key)
 	return hashOf(text, nil)[:32]
 }
 
-// --- Rows -----------------------------------------------------------------------------------------------------------
-
-// find is history.take for a call that any branch can make. A branch with the same input as the row goes first.
-func (r *taskRun) find(ctx context.Context, kind string, call callID) (found *row, err error) {
-	err = r.waits.work(func() error {
-		isAtPlace := func() bool { return r.history.hasRowAtPlace(kind, call) }
-		if found = r.history.takeEqual(kind, call); found != nil || !isAtPlace() {
-			return nil
-		}
-		if err := r.waits.letOthersPass(ctx, isAtPlace); err != nil {
-			return err
-		}
-		found = r.history.take(kind, call)
-		return nil
+// beginNewWork returns an error if the run may do nothing new.
+func (c *durableCall) beginNewWork() error {
+	r, isHalted := c.run, false
+	r.locked(func() {
+		r.isReleased = r.isReleased || c.Kind == kindStep && !r.isDry && r.task.isDraining()
+		isHalted = r.isHalted() || r.isDry || r.isReleased && c.Kind == kindStep
 	})
-	return found, err
-}
-
-func (r *taskRun) value(ctx context.Context, stored *row) (value rowValue, err error) {
-	err = r.waits.work(func() (err error) {
-		value, err = r.store.value(ctx, stored)
-		return err
-	})
-	return value, err
-}
-
-// beginNewWork: the caller has no row. It returns an error if the run may do nothing new.
-func (r *taskRun) beginNewWork(ctx context.Context) error {
-	if r.isCollecting {
-		return r.halt(ctx)
-	}
-	if err := orDefault(r.waits.enter(), ctx.Err()); err != nil {
-		return err
+	if isHalted {
+		c.stopLooking()
+		return r.halt()
 	}
 	if r.waits.isClosed.Load() || r.task.client.standIn.crashes() {
 		return ErrSuspended
 	}
-	r.history.locked(func() { r.history.isReplaying = false })
-	return nil
+	return orDefault(r.waits.enter(), c.ctx.Err())
+}
+
+// isHalted reports whether the function gets no more outcomes. The caller holds the lock.
+func (r *taskRun) isHalted() bool {
+	return r.machine.paused != nil || r.aborted != nil || r.isDurable() && r.waits.isClosed.Load()
 }
 
 // halt waits for the end of the run.
-func (r *taskRun) halt(ctx context.Context) error { return r.waits.wait(ctx, &branchWait{}, untilEnd) }
-
-// recordNew records the row with which new work begins.
-func (r *taskRun) recordNew(ctx context.Context, added *row, extras rowExtras) error {
-	if err := r.beginNewWork(ctx); err != nil {
+func (r *taskRun) halt() (err error) {
+	if r.locked(func() { err = r.aborted }); err != nil {
 		return err
 	}
-	return r.record(added, extras)
+	return r.waits.wait(context.Background(), &branchWait{}, untilEnd)
 }
 
-// record stores a row, or keeps it until the run becomes durable. The context of a branch must not interrupt this.
-func (r *taskRun) record(added *row, extras rowExtras) error {
-	return r.waits.work(func() error {
-		isDurable := r.isDurable()
-		r.history.locked(func() {
-			if r.history.rows = append(r.history.rows, added); !isDurable {
-				r.history.unstored = append(r.history.unstored, added)
-			}
-		})
-		if !isDurable {
-			return nil
-		}
-		if err := r.storeEarlier(); err != nil {
-			return err
-		}
-		return r.storeRow(added, extras)
-	})
+// abort fails the attempt, also if the function ignores the error.
+func (r *taskRun) abort(err error) error {
+	r.change(func() { r.aborted = orDefault(r.aborted, err) })
+	return err
 }
 
-// flush: a durable run stores the answers and results that only its snapshot or its memory has.
-func (r *taskRun) flush() error {
-	if !r.isDurable() {
-		return nil
-	}
-	return r.waits.work(r.storeEarlier)
-}
+// --- Suspension -----------------------------------------------------------------------------------------------------
 
-func (r *taskRun) storeEarlier() error {
-	r.flushing.Lock()
-	defer r.flushing.Unlock()
-	for earlier := r.history.nextUnstored(); earlier != nil; earlier = r.history.nextUnstored() {
-		if err := r.storeRow(earlier, rowExtras{}); err != nil {
-			return err
-		}
+// patience says how much longer a run stays in which only waits remain, and whether it must look again then.
+func (r *taskRun) patience(hasQuestion bool, silence time.Duration) (rest time.Duration, isBusy bool) {
+	var isOver, isSequential bool
+	r.locked(func() { isOver, isSequential = r.isHalted() || r.isReleased, r.branches.isSequential() })
+	if isOver {
+		return 0, false
 	}
-	return nil
-}
-
-func (r *taskRun) storeRow(added *row, extras rowExtras) error {
-	r.storing.RLock()
-	defer r.storing.RUnlock()
-	if r.task.hasEnded.Load() {
-		return ErrSuspended
+	var outside outsideCalls
+	if !isSequential {
+		outside = r.lookOutside()
 	}
-	if err := r.task.loadError(); err != nil {
-		return err
+	if outside.main == busy && !hasQuestion && !r.isDry || outside.most() == busy && silence < busyTimeMax {
+		return min(silence, lingerTime), true
 	}
-	number, dueMs, err := r.store.add(r.task.ctx, added, extras)
-	r.history.locked(func() { added.Number, added.DueMs = number, dueMs })
-	return r.task.noted(err)
-}
-
-// --- Waits ----------------------------------------------------------------------------------------------------------
-
-// sleepUntil returns when the clock of the broker has reached this time.
-func (r *taskRun) sleepUntil(ctx context.Context, name string, dueMs int64) error {
-	remainingMs := dueMs - r.store.nowMs()
-	if remainingMs <= 0 {
-		return nil
+	if outside.most() == blocked && (hasQuestion || r.isDry || r.task.isDraining() || r.task.hasBacklog()) {
+		return 0, false
 	}
-	if err := r.beginNewWork(ctx); err != nil {
-		return err
-	}
-	remaining := time.Duration(remainingMs) * time.Millisecond
-	sleep := func(ctx context.Context) error { return pauseFor(ctx, remaining) }
-	if remaining > r.waits.linger {
-		return r.waits.wait(ctx, &branchWait{untilMs: dueMs, name: name}, sleep)
-	}
-	return r.waits.work(func() error { return sleep(ctx) })
+	return r.task.linger - silence, false
 }
 
 // handOver gives the task back to the broker, with what it waits for. Of several questions, the next runs ask the others.
 func (r *taskRun) handOver(waits []*branchWait, isDurable bool) error {
-	task, body := r.task, fields{}
+	task, body, isPaused, isReleased := r.task, fields{}, false, false
+	r.locked(func() { isPaused, isReleased = r.machine.paused != nil, r.isReleased })
+	if r.isDry || isPaused {
+		return nil // the worker reports a pause or a release when the function has returned
+	}
+	if err := r.flushEvents(); err != nil || isReleased {
+		return err
+	}
 	task.mu.Lock()
-	sends, value := task.sends, task.Snapshot
+	sends := task.sends
 	task.mu.Unlock()
 	if isDurable {
-		if err := r.storeEarlier(); err != nil {
-			return err
-		}
 		sends = r.unsent(sends)
 		rows, err := r.sendRows(sends)
 		if err != nil {
@@ -200,14 +170,99 @@ func (r *taskRun) handOver(waits []*branchWait, isDurable bool) error {
 		body["wait"], body["steps"] = waitField(waits), optionalList(rows)
 	}
 	body["sends"] = sendItems(sends)
-	r.history.locked(func() {
+	r.locked(func() {
 		if asking := firstAsking(waits); asking != nil {
+			if r.store.hasJournal() {
+				asking.question.call = asking.question.asker.began.ID
+			}
 			body["state"], body["event"], body["ask"] = "input-required", asking.question.text, asking.question.ask
-			body["snapshot"] = task.stored.next(value, snapshotChange{first: task.Message, asked: asking.question})
+			body["snapshot"] = task.stored.next(task.stored.value, snapshotChange{first: task.Message, asked: asking.question})
+			if isDurable && task.seal == nil {
+				body["question_key"] = fmt.Sprint(r.store.round, ".", asking.question.call)
+			}
 		} else if task.stored.isRecord { // the next run gets the first message, and no answer
-			body["snapshot"] = task.stored.next(value, snapshotChange{})
+			body["snapshot"] = task.stored.next(task.stored.value, snapshotChange{})
 		}
 	})
 	task.output.flush(task.ctx)
 	return task.noted(task.update(task.ctx, body))
+}
+
+// --- The end of the function ----------------------------------------------------------------------------------------
+
+// finish: the function has ended with this error, or with nil. Running steps have this time. It returns the error of the attempt.
+func (r *taskRun) finish(err error, timeout time.Duration) error {
+	r.waits.close()
+	r.change(func() {}) // ends the calls that wait for their turn
+	r.waits.waitForWork(timeout)
+	var isHalted bool
+	r.locked(func() { err, isHalted = orDefault(r.aborted, err), r.aborted != nil || r.machine.paused != nil })
+	switch {
+	case isHalted || !r.isDurable() || r.waits.endReason() != nil || r.task.client.standIn.crashes():
+		return err
+	case err != nil:
+		return r.onFailed(err)
+	}
+	if r.change(r.machine.complete); r.pauseReason() != nil {
+		return nil
+	}
+	return r.flush()
+}
+
+// onFailed decides which errors of calls the next attempt gets again.
+func (r *taskRun) onFailed(err error) error {
+	var failed []*durableCall
+	var missing *callRecord
+	r.locked(func() { failed, missing = slices.Clone(r.failed), r.machine.missing() })
+	if missing != nil {
+		if detail := r.faultOfCode(err); detail != "" {
+			r.change(func() { r.machine.pause(mismatch{code: mismatchRaised, expected: missing, detail: detail}) })
+		}
+		return err
+	}
+	causes, needsRow := causesOf(err, failed), false
+	var again []*runCall
+	r.locked(func() {
+		again = r.machine.fail(causes)
+		needsRow = slices.ContainsFunc(again, func(call *runCall) bool { return call.record.lastRow().Number != 0 || call.isUnstored })
+	})
+	if needsRow {
+		_ = r.flushEvents() // otherwise the next attempt gets the errors again, and comes here
+	}
+	if len(again) > 0 || errors.As(err, new(*TaskFailed)) {
+		return err
+	}
+	for _, call := range failed {
+		if call.Kind == kindStep && errors.Is(err, call.err) {
+			advice := "the function has continued after this error, so the step cannot run again. Give it Attempts to retry it first"
+			return errors.Join(err, taskFailed("%v: %s", err, advice))
+		}
+	}
+	return err
+}
+
+// faultOfCode explains an error that the first run cannot have had. It is empty if another attempt may succeed.
+func (r *taskRun) faultOfCode(err error) string {
+	var misfit error
+	var isOtherVersion bool
+	r.locked(func() { misfit, isOtherVersion = r.misfit, r.machine.journal.version != r.task.version })
+	isFinal := errors.As(r.task.withFinalFailure(err), new(*TaskFailed))
+	switch text := publicText(r.task, err); {
+	case errors.As(err, new(*replayedError)):
+		return text + " (a comparison with == and a type assertion need RegisterErrors)"
+	case errors.Is(err, errPanic), errors.As(err, new(*panicked)), errors.Is(err, misfit), isFinal && isOtherVersion:
+		return text
+	}
+	return ""
+}
+
+// causesOf returns the calls whose errors have led to that of the function, and those that these have canceled.
+func causesOf(err error, failed []*durableCall) (causes []*runCall) {
+	for _, call := range failed {
+		isCause := errors.Is(err, call.err) || strings.Contains(errorText(err), errorText(call.err)) // also after %v
+		if isCause || len(causes) > 0 && errors.Is(call.err, context.Canceled) {
+			causes = append(causes, &call.runCall)
+		}
+	}
+	return causes
 }

@@ -58,7 +58,7 @@ func (t *RunningTask) emit(value any, sources ...*partSource) error {
 		return context.Cause(t.ctx)
 	}
 	part, err := encodeJSON(value, "part")
-	if run := t.run.Load(); err != nil || t.ID == "" || run != nil && run.isCollecting {
+	if run := t.run.Load(); err != nil || t.ID == "" || run != nil && run.isDry {
 		return err
 	}
 	sent := part

@@ -5,7 +5,8 @@ package mq9
 // After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input. Each call
 // then returns what it has returned before. The other files each have one job:
 //
-//	history.go, step_store.go      the rows of earlier runs
+//	machine.go, calls.go           which call gets which outcome, and when
+//	row_writer.go, step_store.go   the rows
 //	steps.go, sleeps.go, task_signals.go, asking.go, subtasks.go, sends.go, cleanup.go      one kind of call each
 //	waits.go                       when a run ends
 //	snapshots.go, task_link.go     the snapshot, and the requests
@@ -14,7 +15,9 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"reflect"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -54,7 +57,12 @@ type taskWorker struct {
 	lease       func() *lease // returns nil if the lease of the current message has ended
 	giveUpPlace func()        // provides another worker, for example for a subtask in the same mailbox
 	yieldsPlace bool          // a parent gives up its place when its subtasks are blocked
+	version     string        // as the program has configured it
+	isStrict    bool
+	draining    *event // nil without a consumer
 }
+
+func (w *taskWorker) isDraining() bool { return w.draining != nil && w.draining.happened() }
 
 // taskState is what the function and its steps share.
 type taskState struct {
@@ -69,6 +77,7 @@ type taskState struct {
 	limitEnd    time.Time               // of the time limit of the attempt; zero without one
 	output      runOutput
 	stored      storedSnapshot
+	goroutine   string // of the function
 	isLoaded    bool
 	isReplaced  bool                    // see replaceLoop
 	run         atomic.Pointer[taskRun] // most functions need none
@@ -117,33 +126,7 @@ func (t *RunningTask) Save(ctx context.Context, snapshot any) error {
 	t.Snapshot, t.root.Snapshot = nullable(data), nullable(data)
 	t.mu.Unlock()
 	run := t.openRun()
-	return t.noted(run.waits.work(func() error { return t.save(ctx, run, data) }))
-}
-
-func (t *RunningTask) save(ctx context.Context, run *taskRun, value json.RawMessage) error {
-	if err := run.flush(); err != nil {
-		return err
-	}
-	body, change := fields{"sends": t.takeSends()}, snapshotChange{isSaving: true}
-	if t.Message != t.current {
-		change.first = t.Message
-	}
-	run.history.locked(func() {
-		change.floor = run.history.floorForSnapshot()
-		body["snapshot"] = t.stored.next(value, change)
-	})
-	if run.isCollecting {
-		run.history.locked(func() { run.history.onSaved(change.floor) })
-		return nil
-	}
-	if err := t.update(ctx, body); err != nil {
-		return err
-	}
-	run.history.locked(func() {
-		t.stored.onSaved(change.floor)
-		run.history.onSaved(change.floor)
-	})
-	return nil
+	return t.noted(run.waits.work(func() error { return run.save(ctx, data) }))
 }
 
 // Progress tells everyone who watches the task how far it is. The value is anything that JSON can represent.
@@ -167,7 +150,9 @@ func (t *RunningTask) Progress(ctx context.Context, value any) error {
 
 func (t *RunningTask) openRun() *taskRun {
 	if t.run.Load() == nil {
-		t.run.CompareAndSwap(nil, newTaskRun(t.root, newStepStore(t.root, t.name()), newHistory(nil, 0, t.Message.SealedID)))
+		run := newTaskRun(t.root, newStepStore(t.root, t.name()), nil, 0)
+		run.branches.all[t.goroutine] = run.branches.main
+		t.run.CompareAndSwap(nil, run)
 	}
 	return t.run.Load()
 }
@@ -180,7 +165,7 @@ func (t *RunningTask) checkRunning(ctx context.Context, call string) error {
 	case t.hasEnded.Load():
 		return invalidRequest("%s was called after the function had ended; the function must wait for everything that it starts", call)
 	}
-	return ctx.Err()
+	return t.ctx.Err()
 }
 
 // beginWait returns an error if the function cannot wait here.
@@ -273,12 +258,10 @@ func (t *RunningTask) load(ctx context.Context) (err error) {
 	stored.answered = slices.DeleteFunc(stored.answered, func(question *askedQuestion) bool {
 		return slices.ContainsFunc(rows, func(each *row) bool { return each.Kind == kindAnswer && each.Ref == question.row.Ref })
 	})
-	isDurable := len(rows) > 0
-	for _, question := range stored.answered {
-		rows = append(rows, question.row)
-	}
-	run := newTaskRun(t, store, newHistory(rows, stored.floor, t.Message.SealedID))
-	run.waits.isDurable.Store(isDurable)
+	run := newTaskRun(t, store, rows, stored.floor)
+	stored.usesSaved = mayStartFromTop(slices.Concat(run.machine.journal.records, stored.newAnswers()))
+	run.machine.matcher.startsFromTop = stored.usesSaved
+	run.waits.isDurable.Store(len(rows) > 0)
 	t.run.Store(run)
 	return nil
 }
@@ -291,34 +274,60 @@ func (t *RunningTask) functionContext() (ctx context.Context) {
 
 // execute runs the function, or the clean-up of its task.
 func (t *RunningTask) execute(function WorkFunc) (result any, err error) {
-	defer func() { t.finish(err) }()
+	err = errGoexit
+	defer func() { err = t.finish(err) }()
 	if t.cleanupOf != "" {
-		return nil, t.cleanUp(function)
+		return t.callFunction(func(context.Context, *RunningTask) (any, error) { return nil, t.cleanUp(function) })
+	}
+	return t.callFunction(function)
+}
+
+// callFunction returns a panic as an error.
+func (t *RunningTask) callFunction(function WorkFunc) (result any, err error) {
+	defer func() {
+		if t.client.standIn != nil { // it must fail the test
+			return
+		}
+		if reason := recover(); reason != nil && t.seal != nil {
+			err = errPanic
+			t.client.logger.Error("mq9: the function has panicked", "reason", publicText(t, reason), "stack", places())
+		} else if reason != nil {
+			err = &panicked{fmt.Sprintf("panic: %v", reason), places()}
+			t.client.logger.Error("mq9: the function has panicked", "reason", reason, "stack", string(debug.Stack()))
+		}
+	}()
+	if t.ID != "" {
+		t.goroutine = currentGoroutine()
+	}
+	if run := t.run.Load(); run != nil {
+		run.locked(func() { run.branches.all[t.goroutine] = run.branches.main })
 	}
 	return function(t.functionContext(), t)
 }
 
-// finish: the function has ended with this error, or with nil.
-func (t *RunningTask) finish(err error) {
+// finish: the function has ended with this error, or with nil. It returns the error of the attempt.
+func (t *RunningTask) finish(err error) error {
 	run := t.run.Load()
 	if run == nil {
 		t.hasEnded.Store(true)
-		return
+		return err
 	}
 	t.mu.Lock()
-	needsSteps := len(t.cleanups) > 0 || !errors.As(err, new(*TaskFailed))
+	hasCleanup := len(t.cleanups) > 0
 	t.mu.Unlock()
-	timeout := time.Duration(0)
-	if err != nil && needsSteps && run.isDurable() {
+	var timeout time.Duration
+	switch {
+	case err == nil || !run.isDurable():
+	case hasCleanup: // it must not overtake the step that it undoes
+		timeout = sleepMax
+	case !errors.As(err, new(*TaskFailed)):
 		timeout = finishTime
 	}
-	run.waits.finish(timeout)
+	err = run.finish(err, timeout)
 	run.storing.Lock() // the broker accepts no row after the result
+	defer run.storing.Unlock()
 	t.hasEnded.Store(true)
-	run.storing.Unlock()
-	if answers := run.history.unused(kindAnswer); err == nil && run.isDurable() && !t.isSuspended() && len(answers) > 0 {
-		t.client.logger.Warn("mq9: a task ends without using all of its answers: its questions have changed", "unused", len(answers))
-	}
+	return err
 }
 
 // complete reports the result. It returns false if the message still needs an ordinary acknowledgement.

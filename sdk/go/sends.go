@@ -17,7 +17,7 @@ type pendingSend struct {
 	item     SendItem
 	to       string // as the program has written it
 	isSealed bool
-	row      *row // from unsent
+	call     *runCall // from unsent
 }
 
 // Send sends a message together with the running step, or else with the result, the next wait or the next Save. The broker stores
@@ -87,31 +87,43 @@ func (s *pendingSend) input() []byte {
 	return data
 }
 
-// unsent returns the messages that no earlier run has sent, each with its new row. Equal payloads find their rows first.
-func (r *taskRun) unsent(sends []*pendingSend) (fresh []*pendingSend) {
-	calls := make([]callID, len(sends))
-	for index, send := range sends {
-		if send.row == nil {
-			input := append([]byte(selectionOf(send.to)), send.input()...)
-			calls[index] = r.history.callWithPlace(kindSend, recipientName(send.to), input)
-			send.row = r.history.takeEqual(kindSend, calls[index])
+// sentMessages has the rows of messages after this floor. They are no calls, so only key and place count.
+func sentMessages(rows []*row, floor int64) *matcher {
+	sent := &journal{}
+	for _, each := range rows {
+		if each.Kind == kindSend && each.Number > floor {
+			began := orderEvent{callTraits: callTraits{Kind: kindSend, callID: each.callID}}
+			sent.records = append(sent.records, &callRecord{began: began, isByName: true})
 		}
 	}
-	for index, send := range sends {
-		if send.row == nil {
-			send.row = orDefault(r.history.take(kindSend, calls[index]), calls[index].newRow(kindSend, rowValue{}))
-		}
-		if send.row.own != nil {
-			fresh = append(fresh, send)
+	return newMatcher(sent, nil)
+}
+
+// unsent returns the messages that no earlier run has sent. Equal payloads find their rows first.
+func (r *taskRun) unsent(sends []*pendingSend) []*pendingSend {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, send := range sends {
+		if send.call == nil {
+			send.call = &runCall{Input: hashOf(r.secret+selectionOf(send.to), send.input())[:16], Placed: true}
+			send.call.Kind, send.call.Name = kindSend, storedName(r.secret, recipientName(send.to))
+			r.sent.count(send.call)
 		}
 	}
-	return fresh
+	for _, key := range []func(*runCall) recordKey{(*runCall).byKey, (*runCall).byPlace} {
+		for _, send := range sends {
+			if send.call.record = orDefault(send.call.record, r.sent.first(key(send.call))); send.call.record != nil {
+				r.sent.remove(send.call.record)
+			}
+		}
+	}
+	return filter(sends, func(send *pendingSend) bool { return send.call.record == nil })
 }
 
 // sendRows returns the field `steps` for the result of unsent.
 func (r *taskRun) sendRows(sends []*pendingSend) (items []rowItem, err error) {
 	for _, send := range sends {
-		item, err := r.store.item(send.row)
+		item, err := r.store.item(send.call.newRow(kindSend, rowValue{}))
 		if err != nil {
 			return nil, err
 		}

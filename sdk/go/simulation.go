@@ -45,6 +45,8 @@ type Outcome struct {
 	Runs             int
 	// Elapsed is how long the task has waited. This time passes at once.
 	Elapsed time.Duration
+	// Warnings say where a replay has differed from the first run, or can differ.
+	Warnings []string
 }
 
 // SimulatedMessage is a message or a subtask of a simulated function.
@@ -55,7 +57,8 @@ type SimulatedMessage struct {
 
 // Simulate runs a function for one task until it has ended, without a broker.
 //
-// It returns an ordinary error of the function, and an error for a question, a subtask or a wait that the script does not end.
+// It returns an ordinary error of the function, and an error for a question, a subtask or a wait that the script does not end. If a
+// replay would pause the task, the error is a *ReplayDifference.
 func Simulate(ctx context.Context, function WorkFunc, payload any, script Script) (*Outcome, error) {
 	s := newSimulation(function, payload, script)
 	task := &standInTask{}
@@ -83,6 +86,8 @@ func Simulate(ctx context.Context, function WorkFunc, payload any, script Script
 	for _, each := range slices.Concat(task.rows, cleanup.rows) {
 		if each.Kind == kindStep {
 			outcome.Steps = append(outcome.Steps, each.Name)
+		} else if each.Kind == kindWarning {
+			outcome.Warnings = append(outcome.Warnings, each.Error)
 		}
 	}
 	for _, item := range s.broker.sends {
@@ -166,6 +171,9 @@ func (s *simulation) runOnce(ctx context.Context, message *Message) error {
 	}
 	result, err := task.execute(s.function)
 	task.output.flush(ctx)
+	if reason := task.openRun().pauseReason(); reason != nil {
+		return reason
+	}
 	if task.isSuspended() || broker.crashes() {
 		return ctx.Err()
 	}

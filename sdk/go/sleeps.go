@@ -4,6 +4,7 @@ package mq9
 
 import (
 	"context"
+	"fmt"
 	"time"
 )
 
@@ -32,25 +33,56 @@ func (t *RunningTask) sleep(ctx context.Context, name string, end time.Time, due
 	if err != nil {
 		return err
 	}
-	call := run.history.call(kindSleep, name, nil)
-	stored, err := run.find(ctx, kindSleep, call)
-	if stored == nil && err == nil {
-		if stored = call.newRow(kindSleep, rowValue{}); t.seal != nil {
-			stored.own.EndMs = max(1, end.UnixMilli())
+	call := run.newCall(ctx, kindSleep, name, nil)
+	call.Hint = hashOf(run.secret, fmt.Append(nil, setting(due.DelayMs), due.AtMs))[:8]
+	_, err = call.perform(func() error {
+		dueMs, err := call.beginSleep(end, due)
+		if err == nil {
+			err = call.sleepUntil(dueMs)
 		}
-		err = run.recordNew(ctx, stored, due)
-	}
-	if err != nil {
-		return err
-	}
-	dueMs := stored.DueMs
-	if t.seal != nil { // the broker must not be able to shorten the sleep
-		value, err := run.value(ctx, stored)
+		if err == nil {
+			err = call.inTurn(dueMs)
+		}
 		if err != nil {
 			return err
 		}
-		remainingMs := value.EndMs - time.Now().UnixMilli()
-		dueMs = max(dueMs, run.store.nowMs()+remainingMs-clockErrorMs)
+		return call.end(callsRow(), rowExtras{})
+	})
+	return err
+}
+
+// beginSleep returns its end by the clock of the broker.
+func (c *durableCall) beginSleep(end time.Time, due rowExtras) (dueMs int64, err error) {
+	run, stored := c.run, c.rowOf(kindSleep)
+	if stored == nil {
+		if stored = c.newRow(kindSleep, rowValue{}); run.task.seal != nil {
+			stored.own.EndMs = max(1, end.UnixMilli())
+		}
+		if err = c.beginNewWork(); err == nil {
+			err = c.write(stored, due)
+		}
 	}
-	return run.sleepUntil(ctx, call.Name, dueMs)
+	if err != nil || run.task.seal == nil {
+		return stored.DueMs, err
+	}
+	value, err := run.store.value(c.ctx, stored) // the broker must not be able to shorten the sleep
+	remainingMs := value.EndMs - time.Now().UnixMilli()
+	return max(stored.DueMs, run.store.nowMs()+remainingMs-clockErrorMs), err
+}
+
+// sleepUntil returns when the clock of the broker has reached this time.
+func (c *durableCall) sleepUntil(dueMs int64) error {
+	remaining := time.Duration(dueMs-c.run.store.nowMs()) * time.Millisecond
+	if remaining <= 0 {
+		return nil
+	}
+	if err := c.beginNewWork(); err != nil {
+		return err
+	}
+	c.stopLooking()
+	sleep := func(ctx context.Context) error { return pauseFor(ctx, remaining) }
+	if remaining > c.run.task.linger {
+		return c.run.waits.wait(c.ctx, &branchWait{untilMs: dueMs, name: c.Name}, sleep)
+	}
+	return sleep(c.ctx)
 }

@@ -33,6 +33,7 @@ type questionMarks struct {
 	callID
 	Ref     int64 `json:"ref,omitempty"`      // that of its row; by default its position in the record, from 1
 	UntilMs int64 `json:"until_ms,omitempty"` // its deadline
+	Call    int64 `json:"call,omitempty"`     // its id in the journal
 	IsSaved bool  `json:"saved,omitempty"`
 }
 
@@ -41,7 +42,14 @@ type askedQuestion struct {
 	text    json.RawMessage
 	row     *row
 	untilMs int64
-	ask     any // the field of the TASK.UPDATE, if this run asks it
+	call    int64 // its id in the journal, or 0
+	isSaved bool  // a run has used the answer before it saved the snapshot
+	isUsed  bool  // by this run
+
+	// If this run asks it:
+	ask    any // the field of the TASK.UPDATE
+	asker  *callRecord
+	isOpen bool // the previous run has asked it too
 }
 
 // entry returns its element of Questions.
@@ -58,7 +66,7 @@ func (q *askedQuestion) entry() []json.RawMessage {
 }
 
 func (q *askedQuestion) marks(position int, isSaving bool) questionMarks {
-	marks := questionMarks{UntilMs: q.untilMs, IsSaved: q.row.isSaved || isSaving && q.row.isUsed}
+	marks := questionMarks{Call: q.call, UntilMs: q.untilMs, IsSaved: q.isSaved || isSaving && q.isUsed}
 	if q.row.Place != 0 {
 		marks.callID = q.row.callID
 	}
@@ -68,8 +76,10 @@ func (q *askedQuestion) marks(position int, isSaving bool) questionMarks {
 	return marks
 }
 
-// storedSnapshot is what the broker has for a task, beside the value of the function. The lock of the history protects it.
+// storedSnapshot is what the broker has for a task. The lock of the run protects it.
 type storedSnapshot struct {
+	value       json.RawMessage // of the function
+	usesSaved   bool            // see mayStartFromTop
 	floor       int64
 	answered    []*askedQuestion
 	interrupted *askedQuestion // another wait has ended before the answer has come
@@ -90,7 +100,7 @@ type snapshotChange struct {
 func (s *storedSnapshot) next(value json.RawMessage, change snapshotChange) any {
 	// An answer is not needed if it has a row in the broker, or the function has skipped its question.
 	kept := slices.DeleteFunc(slices.Clone(s.answered), func(q *askedQuestion) bool {
-		return q.row.Number != 0 || q.row.isSaved && !q.row.isUsed
+		return q.row.Number != 0 || q.isSaved && !q.isUsed
 	})
 	if change.asked != nil {
 		kept = append(kept, change.asked)
@@ -113,18 +123,42 @@ func (s *storedSnapshot) next(value json.RawMessage, change snapshotChange) any 
 }
 
 // onSaved: the broker has the result of next for this floor.
-func (s *storedSnapshot) onSaved(floor int64) {
-	s.floor = floor
+func (s *storedSnapshot) onSaved(value json.RawMessage, floor int64) {
+	s.value, s.floor = value, max(s.floor, floor)
 	for _, question := range s.answered {
-		question.row.isSaved = question.row.isSaved || question.row.isUsed
+		question.isSaved = question.isSaved || question.isUsed
 	}
+}
+
+// take returns the first unused answer that belongs to a call, or nil.
+func (s *storedSnapshot) take(belongs func(*askedQuestion) bool) *askedQuestion {
+	for _, q := range s.answered {
+		if !q.isUsed && (s.usesSaved || !q.isSaved) && belongs(q) {
+			q.isUsed, s.usesSaved = true, s.usesSaved && q.isSaved
+			return q
+		}
+	}
+	return nil
+}
+
+// newAnswers returns, as records, those that no journal knows.
+func (s *storedSnapshot) newAnswers() (records []*callRecord) {
+	for _, q := range s.answered {
+		if q.call == 0 {
+			records = append(records, &callRecord{began: orderEvent{callTraits: callTraits{Kind: kindAnswer, callID: q.row.callID}}, isSaved: q.isSaved})
+		}
+	}
+	return records
 }
 
 // loadSnapshot also sets the seal and the first message. The error has the code NOT_SEALED if the message and the snapshot do not
 // belong together.
 func (t *RunningTask) loadSnapshot(ctx context.Context) error {
 	if t.ID != "" && t.current.Attempt != 1 {
-		if err := t.readSnapshot(ctx); err != nil {
+		get := func(into any) error {
+			return t.command(ctx, 0, nil, fields{"limit": 0, "objects": true}, into, "TASK.GET")
+		}
+		if err := t.readSnapshot(ctx, get); err != nil {
 			return err
 		}
 	}
@@ -132,6 +166,28 @@ func (t *RunningTask) loadSnapshot(ctx context.Context) error {
 	if isContinued {
 		deleteHeaders(t.current.Headers, continuedHeader)
 	}
+	return t.useSnapshot(isContinued)
+}
+
+// loadForCheck does the same without a lease, for the first message.
+func (t *RunningTask) loadForCheck(ctx context.Context) error {
+	get := func(into any) error {
+		var reply map[string]json.RawMessage
+		err := t.read(ctx, "TASK.STEPS", t.name(), fields{"snapshot": true}, &reply)
+		if delete(reply, "steps"); err == nil && reply["journal"] == nil {
+			err = needsUpgrade("cannot give a replay its snapshot")
+		}
+		data, _ := json.Marshal(reply) // it comes from JSON
+		return orDefault(err, json.Unmarshal(data, into))
+	}
+	if err := t.readSnapshot(ctx, get); err != nil {
+		return err
+	}
+	return t.useSnapshot(true)
+}
+
+func (t *RunningTask) useSnapshot(isContinued bool) error {
+	defer func() { t.stored.value = t.Snapshot }()
 	if t.current.head != nil {
 		if err := t.openSnapshot(t.current.head, isContinued); err != nil {
 			return err
@@ -146,14 +202,14 @@ func (t *RunningTask) loadSnapshot(ctx context.Context) error {
 	return nil
 }
 
-func (t *RunningTask) readSnapshot(ctx context.Context) (err error) {
+func (t *RunningTask) readSnapshot(ctx context.Context, get func(into any) error) (err error) {
 	var reply struct {
 		Snapshot json.RawMessage `json:"snapshot"`
 		IsObject bool            `json:"snapshot_object"`
 		Steps    int             `json:"steps"`
 		IsShared bool            `json:"shared_keys"`
 	}
-	if err = t.command(ctx, 0, nil, fields{"limit": 0, "objects": true}, &reply, "TASK.GET"); err == nil && reply.IsObject {
+	if err = get(&reply); err == nil && reply.IsObject {
 		reply.Snapshot, err = t.downloadJSON(ctx, reply.Snapshot)
 	}
 	t.Snapshot, t.stored.stepCount = nullable(reply.Snapshot), reply.Steps
@@ -205,7 +261,7 @@ func (r *taskRecord) isAsking() bool {
 	return len(r.Questions) > 0 && len(r.Questions[len(r.Questions)-1]) == 1
 }
 
-// questions returns those of a record. secret is that of the history.
+// questions returns those of a record. secret is that of the run.
 func (r *taskRecord) questions(secret string) (all []*askedQuestion) {
 	for index, entry := range r.Questions {
 		var marks questionMarks
@@ -215,14 +271,14 @@ func (r *taskRecord) questions(secret string) (all []*askedQuestion) {
 		if marks.Name == "" {
 			marks.callID = unnamedQuestion(secret, entry[0])
 		}
-		answer := &row{Kind: kindAnswer, callID: marks.callID, Ref: orDefault(marks.Ref, int64(index+1)), isSaved: marks.IsSaved}
+		answer := &row{Kind: kindAnswer, callID: marks.callID, Ref: orDefault(marks.Ref, int64(index+1))}
 		if len(entry) > 1 {
 			answer.own = &rowValue{Result: entry[1]}
 		}
 		if len(entry) > 2 {
 			answer.own.IsBytes, answer.own.IsDefault = string(entry[2]) == isBase64, string(entry[2]) == isDefault
 		}
-		all = append(all, &askedQuestion{text: entry[0], row: answer, untilMs: marks.UntilMs})
+		all = append(all, &askedQuestion{text: entry[0], row: answer, untilMs: marks.UntilMs, call: marks.Call, isSaved: marks.IsSaved})
 	}
 	return all
 }

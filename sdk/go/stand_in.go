@@ -93,7 +93,7 @@ func (s *standIn) request(ctx context.Context, subject string, payload []byte, h
 	if reply == nil {
 		return ErrSuspended
 	}
-	reply["now_ms"] = s.nowMs()
+	reply["now_ms"], reply["journal"] = s.nowMs(), journalFormat
 	data, err := reply.body()
 	return orDefault(err, json.Unmarshal(data, into))
 }
@@ -127,7 +127,7 @@ func (s *standIn) execute(command, name string, body standInRequest, hasObject b
 }
 
 func (s *standIn) update(task *standInTask, body standInRequest, hasObject bool) fields {
-	endsStep := len(body.Steps) > 0 && (body.Steps[0].Kind == kindStep || body.Steps[0].Kind == kindFailure)
+	endsStep := len(body.Steps) > 0 && body.State == "" && body.Wait == nil // the other running steps are stored too
 	if s.isCrashDue && !endsStep {
 		return nil
 	}

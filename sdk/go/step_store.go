@@ -6,11 +6,15 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"reflect"
 	"sync/atomic"
 	"time"
 )
 
-const inlineValueBytesMax = 128 * 1024 // each later run loads all rows, and a larger value only if it needs it
+const (
+	inlineValueBytesMax = 128 * 1024 // each later run loads all rows, and a larger value only if it needs it
+	requestRowsMax      = 100        // the limit of the broker
+)
 
 // rowExtras are what the broker gets together with a row.
 type rowExtras struct {
@@ -30,8 +34,9 @@ type rowItem struct {
 type stepStore struct {
 	task      *RunningTask
 	name      string
-	round     int64 // how often a retry has dropped rows
-	retriedAt int64 // the number of the last row before the latest retry
+	round     int64        // how often a retry has dropped rows
+	retriedAt int64        // the number of the last row before the latest retry
+	format    atomic.Int64 // of the journals of the broker; 0 before its first reply
 	start     time.Time
 	startMs   atomic.Int64 // the same moment by the clock of the broker
 }
@@ -52,10 +57,10 @@ func (s *stepStore) onReply(nowMs int64) { s.startMs.Store(nowMs - time.Since(s.
 func (s *stepStore) load(ctx context.Context) (rows []*row, err error) {
 	for after := int64(0); ; {
 		var reply struct {
-			Steps       []*row
-			Next, Round int64
-			RetriedAt   int64 `json:"retried_at"`
-			NowMs       int64 `json:"now_ms"`
+			Steps                []*row
+			Next, Round, Journal int64
+			RetriedAt            int64 `json:"retried_at"`
+			NowMs                int64 `json:"now_ms"`
 		}
 		if err := s.task.read(ctx, "TASK.STEPS", s.name, fields{"after": optional(after), "values": true}, &reply); err != nil {
 			return nil, err
@@ -64,9 +69,29 @@ func (s *stepStore) load(ctx context.Context) (rows []*row, err error) {
 		if after = reply.Next; after == 0 {
 			s.round, s.retriedAt = reply.Round, reply.RetriedAt
 			s.onReply(reply.NowMs)
-			return rows, nil
+			s.format.Store(max(1, reply.Journal))
+			return rows, s.checkOrder(ctx, rows)
 		}
 	}
+}
+
+func (s *stepStore) hasJournal() bool { return s.format.Load() >= journalFormat }
+
+// checkOrder: the broker must not decide which call of a sealed task gets an outcome.
+func (s *stepStore) checkOrder(ctx context.Context, rows []*row) error {
+	for _, each := range rows {
+		if s.task.seal == nil || each.Order == nil {
+			continue
+		}
+		value, err := s.value(ctx, each)
+		if err != nil {
+			return err
+		}
+		if each.own = &value; !reflect.DeepEqual(value.Order, each.Order) {
+			return notSealed("the order of a step has changed")
+		}
+	}
+	return nil
 }
 
 // value returns the value of a row. The error has the code NOT_SEALED if this agent has not sealed it for this row.
@@ -95,42 +120,75 @@ func (s *stepStore) value(ctx context.Context, stored *row) (value rowValue, err
 	return value, nil
 }
 
-// add stores a row, in one commit with its messages. It returns the number of the row, and its time if it has one.
-func (s *stepStore) add(ctx context.Context, added *row, extras rowExtras) (number, dueMs int64, err error) {
-	item, err := s.item(added)
+// add stores as many of the rows as fit one request, in one commit with their messages. It returns their number, also after an error.
+func (s *stepStore) add(ctx context.Context, rows []*queuedRow, onStored func(stored *queuedRow, number, dueMs int64)) (int, error) {
+	isNewKind := rows[0].Kind == kindCalls || rows[0].Kind == kindWarning
+	if isNewKind && s.format.Load() == 1 {
+		onStored(rows[0], 0, 0)
+		return 1, nil
+	}
+	if !s.hasJournal() {
+		rows = rows[:1]
+	}
+	items, headers, err := s.items(ctx, rows)
 	if err != nil {
-		return 0, 0, err
+		return len(items) + 1, err
 	}
-	item.rowExtras = extras
-	headers := map[string]string{}
-	if len(item.Value) > min(inlineValueBytesMax, s.task.client.inlineBytesMax()) {
-		object, err := s.task.upload(ctx, bytes.NewReader(item.Value), "json", false) // it is sealed already
-		if err != nil {
-			return 0, 0, err
-		}
-		headers = object.headers()
-		item.Value, _ = json.Marshal(object.value()) // it has only texts and numbers
-	}
-	reply, err := s.task.sendUpdate(ctx, fields{"steps": []rowItem{item}, "sends": sendItems(extras.sends)}, headers)
-	if err != nil {
-		return 0, 0, err
-	}
-	if reply.LastStep == 0 {
-		return 0, 0, taskFailed("the broker cannot store steps: upgrade it, and then retry the task")
+	reply, err := s.task.sendUpdate(ctx, fields{"steps": items, "sends": sendItems(items[0].sends)}, headers)
+	switch {
+	case isNewKind && withCode(err, "INVALID_REQUEST") != nil && s.format.CompareAndSwap(0, 1):
+		return 0, nil
+	case err != nil:
+		return len(items), err
+	case reply.LastStep == 0:
+		return 1, taskFailed("the broker cannot store steps: upgrade it, and then retry the task")
 	}
 	s.onReply(reply.NowMs)
-	if extras.DelayMs != nil {
-		return reply.LastStep, reply.NowMs + *extras.DelayMs, nil
+	s.format.CompareAndSwap(0, max(1, reply.Journal))
+	for index, item := range items {
+		dueMs := item.AtMs
+		if item.DelayMs != nil {
+			dueMs = reply.NowMs + *item.DelayMs
+		}
+		onStored(rows[index], reply.LastStep-int64(len(items)-1-index), dueMs)
 	}
-	return reply.LastStep, extras.AtMs, nil
+	return len(items), nil
+}
+
+// items returns the rows for one request. Only its first row can have messages, and a row with an object is alone.
+func (s *stepStore) items(ctx context.Context, rows []*queuedRow) (items []rowItem, headers map[string]string, err error) {
+	room := min(inlineValueBytesMax, s.task.client.inlineBytesMax())
+	for _, each := range rows[:min(len(rows), requestRowsMax)] {
+		item, err := s.item(each.row)
+		if err != nil {
+			return items, nil, err
+		}
+		item.rowExtras = each.extras
+		if room -= len(item.Value); len(items) > 0 && (room < 0 || len(item.sends) > 0) {
+			break
+		}
+		if room < 0 {
+			object, err := s.task.upload(ctx, bytes.NewReader(item.Value), "json", false) // it is sealed already
+			if err != nil {
+				return nil, nil, err
+			}
+			item.Value, _ = json.Marshal(object.value()) // it has only texts and numbers
+			return []rowItem{item}, object.headers(), nil
+		}
+		items = append(items, item)
+	}
+	return items, map[string]string{}, nil
 }
 
 // item returns a row of this run as the broker gets it.
 func (s *stepStore) item(added *row) (item rowItem, err error) {
-	item.row = row{Kind: added.Kind, callID: added.callID, Ref: added.Ref, Error: added.Error}
+	item.row = row{Kind: added.Kind, callID: added.callID, Ref: added.Ref, Error: added.Error, Order: added.Order}
+	if s.format.Load() == 1 {
+		item.Order = nil
+	}
 	value, seal, keys := *added.own, s.task.seal, s.task.client.keys
 	if seal != nil {
-		value.Row = added.signedFields()
+		value.Row, value.Order = added.signedFields(), item.Order
 	}
 	if item.Value, err = encodeJSON(value, "step"); string(item.Value) == "{}" {
 		item.Value = nil

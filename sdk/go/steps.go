@@ -6,13 +6,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 )
 
-const lastTry = 1 // Ref of a failure
+const (
+	lastTry    = 1 // Ref of a failure
+	shapeDepth = 4 // a type can contain itself
+)
 
 // StepFunc is the function of a step. It must use the context and the task that it gets: they know the step.
 //
@@ -21,12 +25,13 @@ const lastTry = 1 // Ref of a failure
 //	returns a *TaskFailed               stores and returns this error, also in later runs
 //	returns a *RetryLater or *RetryAt   returns this error
 //	returns another error               with Attempts: tries again after a pause, and at last returns a *TaskFailed.
-//	                                    Without: returns this error, and the next run tries again
+//	                                    Without: returns this error. If the caller handles it, a replay gets it too.
+//	                                    If it ends the attempt, the next one tries again
 type StepFunc[T any] func(ctx context.Context, task *RunningTask) (T, error)
 
 // StepOptions are the options of StepWith and RunningTask.OnAbort.
 type StepOptions struct {
-	// Input is what the step works on. Goroutines have no order, so their steps need different names or inputs.
+	// Input is what the step works on. It tells the steps of different goroutines apart, as Branch does.
 	Input any
 	// Attempts is the number of tries, also those of earlier runs.
 	Attempts int
@@ -59,7 +64,7 @@ func StepWith[T any](ctx context.Context, name string, function StepFunc[T], opt
 		return result, err
 	}
 	if err := value.decode(&result); err != nil {
-		return result, taskFailed("the result of the step %s does not have its declared type: %v", name, err)
+		return result, plan.call.doesNotFit(fmt.Errorf("the result of the step %s does not have its declared type: %w", name, err))
 	}
 	return result, nil
 }
@@ -79,6 +84,7 @@ type stepPlan struct {
 	name     string
 	input    []byte
 	function StepFunc[any]
+	call     *durableCall // nil if it has no rows
 }
 
 func planStep(call, name string, options StepOptions) (plan *stepPlan, err error) {
@@ -145,7 +151,6 @@ type runningStep struct {
 	*stepPlan
 	task *RunningTask
 	run  *taskRun
-	call callID
 
 	sharesKey bool // see storedTry
 }
@@ -164,60 +169,61 @@ func (t *RunningTask) runStep(ctx context.Context, plan *stepPlan) (rowValue, er
 		return step.tryWithoutRows(ctx, outer)
 	}
 	run.waits.becomeDurable()
-	step.call = run.history.call(kindStep, plan.name, plan.input)
-	stored, err := run.find(ctx, kindStep, step.call)
-	if err != nil {
-		return rowValue{}, err
+	step.call = plan.newCall(ctx, run, kindStep)
+	step.call.prepare = step.repeatOutput
+	return step.call.perform(step.tryUntilEnded)
+}
+
+func (p *stepPlan) newCall(ctx context.Context, run *taskRun, kind string) *durableCall {
+	call := run.newCall(ctx, kind, p.name, p.input)
+	if names := fieldNames(reflect.TypeOf(p.Input), shapeDepth); names != nil {
+		call.Shape = hashOf(run.secret, names)[:8]
 	}
-	failures := run.history.takeAll(kindFailure, step.call, stored)
-	if stored == nil && len(failures) > 0 {
-		first, err := run.value(ctx, failures[0])
-		if err != nil {
-			return rowValue{}, err
-		}
-		step.sharesKey = !first.HasNestedKeys
-	}
-	if stored == nil {
-		return step.tryUntilStored(ctx, slices.DeleteFunc(failures, func(each *row) bool { return each.Number <= run.store.retriedAt }))
-	}
-	value, err := run.value(ctx, stored)
+	return call
+}
+
+func (s *runningStep) repeatOutput(value rowValue) (err error) {
 	for _, part := range value.Parts {
-		err = orDefault(err, t.emit(part))
+		if !s.call.isExecuted {
+			err = orDefault(err, s.task.emit(part))
+		}
 	}
-	return value, err
+	return err
 }
 
-func (s *runningStep) tryUntilStored(ctx context.Context, failures []*row) (rowValue, error) {
-	last := &row{}
+func (s *runningStep) tryUntilEnded() error {
+	call := s.call
+	failures := filter(call.record.rows, func(each *row) bool { return each.Kind == kindFailure })
 	if len(failures) > 0 {
-		last = failures[len(failures)-1]
-	}
-	if last.Ref == lastTry {
-		value, err := s.run.value(ctx, last)
-		return rowValue{}, orDefault(err, value.failure())
-	}
-	for number := len(failures) + 1; last.Kind != kindStep; number++ {
-		if err := s.run.sleepUntil(ctx, s.call.Name, last.DueMs); err != nil {
-			return rowValue{}, err
-		}
-		if err := s.run.beginNewWork(ctx); err != nil {
-			return rowValue{}, err
-		}
-		err := s.run.waits.work(func() (err error) {
-			last, err = s.try(ctx, number)
-			return err
-		})
+		first, err := s.run.store.value(s.task.ctx, failures[0])
 		if err != nil {
-			return rowValue{}, err
+			return s.run.abort(err)
+		}
+		s.sharesKey = !first.HasNestedKeys
+	}
+	failures = filter(failures, func(each *row) bool { return each.Number > s.run.store.retriedAt })
+	for number := len(failures) + 1; call.record.ended == nil; number++ {
+		if number > 1 {
+			if err := call.sleepUntil(call.record.lastRow().DueMs); err != nil {
+				return err
+			}
+		}
+		if err := call.beginNewWork(); err != nil {
+			return err
+		}
+		if err := s.try(call.ctx, number); err != nil {
+			return err
 		}
 	}
-	return *last.own, nil
+	return nil
 }
 
-// try calls the function once, and stores its row. It returns the error of the function unless there is a further try.
-func (s *runningStep) try(ctx context.Context, number int) (*row, error) {
-	scope, started := &storedTry{key: s.run.stableKey(s.call), sharesKey: s.sharesKey}, time.Now()
+// try calls the function once, and stores its row. It returns the errors that are no failed try.
+func (s *runningStep) try(ctx context.Context, number int) error {
+	scope, started := &storedTry{key: s.run.stableKey(s.call.record.began.callID), sharesKey: s.sharesKey}, time.Now()
+	endRunning := s.run.showRunning(s.call.Name)
 	value, err := s.callFunction(ctx, scope.withKey(scope.key))
+	endRunning()
 	s.task.mu.Lock()
 	scope.hasEnded = true
 	s.task.mu.Unlock()
@@ -225,33 +231,35 @@ func (s *runningStep) try(ctx context.Context, number int) (*row, error) {
 	if err != nil {
 		s.task.output.withdraw(&scope.source)
 		if isRetryLater(err) || ctx.Err() != nil {
-			return nil, err
+			return err
 		}
 		return s.onFailure(err, number, extras)
 	}
 	value.Parts, extras.sends = s.task.output.partsOf(&scope.source), scope.sends
-	added := s.call.newRow(kindStep, value)
-	return added, s.run.record(added, extras)
+	return s.call.end(s.call.newRow(kindStep, value), extras)
 }
 
-func (s *runningStep) onFailure(failure error, number int, extras rowExtras) (*row, error) {
+func (s *runningStep) onFailure(failure error, number int, extras rowExtras) error {
 	added := s.call.newRow(kindFailure, rowValue{HasNestedKeys: !s.sharesKey})
 	added.Error = shortReason(publicText(s.task, failure))
 	final := s.finalFailure(failure, number)
 	if final == nil && s.Attempts > 0 {
 		s.task.client.logger.Warn("mq9: a try of a step has failed", "step", added.Name, "try", number, "error", added.Error)
 		extras.DelayMs = Ptr(s.delay(number).Milliseconds())
-		return added, s.run.record(added, extras)
+		return s.call.write(added, extras)
 	}
-	if final != nil { // later runs know only this error, so the first one gets no more
+	if final != nil {
 		added.Ref, *added.own, failure = lastTry, failureValue(final), final
 		added.own.HasNestedKeys = !s.sharesKey
 	}
-	return nil, orDefault(s.run.record(added, extras), failure)
+	return s.call.endWithError(failure, added, extras)
 }
 
 // tryWithoutRows is for a step inside another step, and for a message that belongs to no task.
 func (s *runningStep) tryWithoutRows(ctx context.Context, outer *stepScope) (rowValue, error) {
+	if err := ctx.Err(); err != nil {
+		return rowValue{}, err
+	}
 	scope, key := outer, s.nestedKey(outer)
 	for number := 1; ; number++ {
 		if key != "" {

@@ -4,6 +4,7 @@ package mq9
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"sync/atomic"
@@ -11,57 +12,58 @@ import (
 
 // subtask is what a run knows of a child.
 type subtask struct {
-	run        *taskRun
-	call       callID    // for the row of its result; empty inside a step
-	node       string    // empty: this run has not submitted the child
-	isKnown    bool      // an earlier run has started the child
-	outcome    *rowValue // the value of that row
-	isRecorded atomic.Bool
+	run     *taskRun
+	call    callID // of its result; empty inside a step
+	round   int64  // after a retry from a step, a child is new unless the task has kept the row of its submission
+	node    string // empty: this run has not submitted the child
+	isKnown bool   // an earlier run has started the child
+	outcome atomic.Pointer[childOutcome]
 }
 
-// stored returns the child if an earlier run has seen its end. After a retry, one without a result runs again.
-func (s *subtask) stored(ctx context.Context) (*Task, error) {
-	run := s.run
-	for found := run.history.takeEqual(kindResult, s.call); found != nil; found = run.history.takeEqual(kindResult, s.call) {
-		if found.Error != "" && found.Number <= run.store.retriedAt {
-			continue
-		}
-		outcome, err := run.value(ctx, found)
-		if err != nil {
-			return nil, err
-		}
-		if outcome.Reason != nil && found.Error == noAgent {
-			return nil, s.refusal(outcome)
-		}
-		s.outcome = &outcome
-		return newTask(run.task.client, *orDefault(outcome.ID, new(string)))
-	}
-	return nil, nil
+// childOutcome is the end of a child, as the function has received it.
+type childOutcome struct {
+	status *TaskStatus
+	err    error
 }
 
-// roundOf: after a retry from a step, a child is new unless the task has kept the row of its submission.
-func (s *subtask) roundOf(key string) int64 {
-	round := s.run.store.round
-	if round == 0 {
-		return 0
-	}
-	s.run.history.locked(func() {
-		for _, each := range s.run.history.rows {
-			if each.Round != nil && key == fmt.Sprintf("%s.%d", each.Name, each.Ref) {
-				round = *each.Round
+// stored returns the child if an earlier run has seen its end.
+func (s *subtask) stored(submission *callRecord) (*Task, error) {
+	run, result := s.run, callTraits{Kind: kindResult, callID: s.call}
+	var found *row
+	run.locked(func() {
+		key := result.byKey()
+		if submission.isSaved {
+			key = result.by("saved", s.call.Key, 0)
+		}
+		for _, record := range run.machine.matcher.all(key) {
+			if found == nil && record.ended != nil && record.lastRow().Kind == kindResult {
+				found = record.lastRow()
 			}
 		}
 	})
-	return round
+	if found == nil {
+		return nil, nil
+	}
+	outcome, err := run.store.value(run.task.ctx, found)
+	if err != nil {
+		return nil, run.abort(err)
+	}
+	if outcome.Reason != nil && found.Error == noAgent { // in format 1
+		failure := errorFromReply(noAgent, *outcome.Reason)
+		failure.candidates = &outcome.Candidates
+		run.task.makeFinal(failure)
+		return nil, failure
+	}
+	return newTask(run.task.client, *orDefault(outcome.ID, new(string)))
 }
 
 func (s *subtask) start(ctx context.Context, address, key string, payload any, options SendOptions) (*Task, error) {
 	run, parent := s.run, s.run.task
-	if run.isCollecting { // the function may need nothing but the object
+	if run.isDry { // the function may need nothing but the object
 		return newTask(parent.client, publicAddress(parent.holderFor(address))+"/unknown")
 	}
-	if round := s.roundOf(key); round != 0 {
-		key = fmt.Sprintf("%s.r%d", key, round)
+	if s.round != 0 {
+		key = fmt.Sprintf("%s.r%d", key, s.round)
 	}
 	if len(key) > keyBytesMax && key != options.MsgID {
 		key = hashOf(key, nil)
@@ -78,7 +80,7 @@ func (s *subtask) start(ctx context.Context, address, key string, payload any, o
 	delete(item.Headers, "mq9-msg-id")
 	reply := &sentReply{sentTo: address, sealedID: envelopeID(options.MsgID)}
 	if err := parent.command(ctx, 0, nil, fields{"key": key, "sends": []SendItem{item}}, reply, "TASK.SUBMIT"); err != nil {
-		return nil, s.recordRefusal(err)
+		return nil, err
 	}
 	if isOwn || reply.MailAddress == parent.address() {
 		parent.giveUpPlace()
@@ -89,89 +91,95 @@ func (s *subtask) start(ctx context.Context, address, key string, payload any, o
 	return parent.client.submitted(reply, options.SealFor)
 }
 
-// recordRefusal stores NO_AGENT outside a step. It returns the error for the function.
-func (s *subtask) recordRefusal(err error) error {
-	failure := withCode(err, noAgent)
-	if failure == nil || s.call.Name == "" {
-		return err
-	}
-	outcome := rowValue{ID: Ptr(""), State: "failed", Reason: &failure.Text, Candidates: failure.Candidates()}
-	added := s.call.newRow(kindResult, outcome)
-	added.Error = noAgent
-	return orDefault(s.run.record(added, rowExtras{}), s.refusal(outcome))
-}
-
-func (s *subtask) refusal(outcome rowValue) error {
-	failure := errorFromReply(noAgent, *outcome.Reason)
-	failure.candidates = &outcome.Candidates
-	s.run.task.makeFinal(failure)
-	return failure
-}
-
 // completed is Task.waitForResult for a child.
-func (s *subtask) completed(ctx context.Context, task *Task) (*TaskStatus, error) {
-	if s.outcome != nil && (s.outcome.Result != nil || s.outcome.Reason != nil) {
-		return &TaskStatus{Result: nullable(s.outcome.Result)}, s.outcome.failure()
-	}
-	if s.run.task.hasEnded.Load() {
-		return task.followToResult(ctx)
-	}
-	status, err := s.waitForEnd(ctx, task)
-	var value rowValue
-	switch failed := (*TaskFailed)(nil); {
-	case errors.Is(err, ErrSuspended) && !s.run.isDurable() && !s.run.waits.isSuspended.Load():
-		return task.followToResult(ctx) // a function without steps can follow its child beyond its own end
-	case errors.As(err, &failed):
-		value = failureValue(failed)
-	case err != nil:
-		return nil, err
-	case !status.hasFiles && !status.ResultObject: // others stay with the child
-		value.Result = orNull(status.Result)
-	}
-	return status, orDefault(s.record(task, value), err)
-}
-
-func (s *subtask) waitForEnd(ctx context.Context, task *Task) (status *TaskStatus, err error) {
+func (s *subtask) completed(ctx context.Context, task *Task) (status *TaskStatus, err error) {
 	run := s.run
-	if s.outcome == nil && run.isCollecting {
-		return nil, run.halt(ctx)
+	if known := s.outcome.Load(); known != nil {
+		return known.status, known.err
 	}
 	step, err := run.task.stepOf(ctx, "the result of a subtask")
 	if err != nil {
 		return nil, err
 	}
-	follow := func(ctx context.Context) (err error) {
-		status, err = task.followToResult(ctx)
+	if step != nil || s.call.Name == "" || run.task.hasEnded.Load() {
+		return task.followToResult(ctx)
+	}
+	call := run.newCall(ctx, kindResult, "", nil)
+	call.Name, call.Input, call.Keyed, call.Blind = s.call.Name, s.call.Key, true, false
+	call.prepare = func(value rowValue) (err error) {
+		if status == nil && value.Result != nil {
+			status = &TaskStatus{Result: nullable(value.Result)}
+		} else if status == nil { // files and sealed values stay with the child
+			status, err = task.followToResult(run.task.ctx)
+		}
 		return err
 	}
-	_, hasDeadline := ctx.Deadline()
-	err = run.waits.work(func() (err error) {
-		if hasDeadline || step != nil || s.call.Name == "" || s.node == "" {
-			return follow(ctx)
-		}
-		if s.isKnown && run.isDurable() { // on a slow connection, each run would otherwise end before it has the reply
-			status, err = task.resultNow(ctx)
-		}
+	_, err = call.perform(func() (err error) {
+		status, err = s.waitAndRecord(call, task)
 		return err
 	})
-	if status == nil && err == nil {
-		err = run.waits.wait(ctx, &branchWait{child: s.node}, follow)
+	if errors.Is(err, ErrSuspended) && !run.isDurable() && !run.waits.isSuspended.Load() {
+		return task.followToResult(ctx) // a function without steps can follow its child beyond its own end
+	}
+	if err == nil || errors.As(err, new(*TaskFailed)) {
+		s.outcome.Store(&childOutcome{status, err})
 	}
 	return status, err
 }
 
-func (s *subtask) record(task *Task, value rowValue) error {
-	if s.outcome != nil || s.call.Name == "" || s.isRecorded.Swap(true) {
-		return nil
+func (s *subtask) waitAndRecord(call *durableCall, task *Task) (*TaskStatus, error) {
+	status, err := s.waitForEnd(call, task)
+	if status == nil {
+		return nil, err
 	}
-	state := value.State
+	if err := call.inTurn(status.Updated.UnixMilli()); err != nil {
+		return nil, err
+	}
+	var value rowValue
+	if failed := (*TaskFailed)(nil); errors.As(err, &failed) {
+		value, call.err = failureValue(failed), err
+	} else if !status.hasFiles && !status.ResultObject {
+		value.Result = orNull(status.Result)
+	}
 	if task.seal != nil && s.run.task.seal == nil { // the rows of a plain parent are plain
-		value = rowValue{}
+		value.Result, value.Reason = nil, nil
 	}
-	value.ID = &task.ID
-	added := s.call.newRow(kindResult, value)
-	added.Error = state
-	return s.run.record(added, rowExtras{})
+	value.ID, value.Node = &task.ID, s.node
+	added := call.newRow(kindResult, value)
+	added.Error = value.State
+	return status, call.end(added, rowExtras{})
+}
+
+// waitForEnd returns a status if the child has ended, also with a *TaskFailed.
+func (s *subtask) waitForEnd(call *durableCall, task *Task) (status *TaskStatus, err error) {
+	if err := call.beginNewWork(); err != nil {
+		return nil, err
+	}
+	if s.isKnown { // on a slow connection, each run would otherwise end before it has the reply
+		if status, err = task.resultNow(call.ctx); status != nil || err != nil {
+			return status, err
+		}
+	}
+	call.stopLooking()
+	if _, hasDeadline := call.ctx.Deadline(); hasDeadline || s.node == "" {
+		return task.followToResult(call.ctx)
+	}
+	err = s.run.waits.wait(call.ctx, &branchWait{child: s.node}, func(ctx context.Context) (err error) {
+		status, err = task.followToResult(ctx)
+		return err
+	})
+	if err != nil && !errors.As(err, new(*TaskFailed)) {
+		return nil, err
+	}
+	return status, err
+}
+
+// onDecoded returns the error of Task.Result. If it ends a replay, the type has changed.
+func (s *subtask) onDecoded(err error) error {
+	if s != nil && errors.As(err, new(*json.UnmarshalTypeError)) {
+		s.run.locked(func() { s.run.misfit = err })
+	}
+	return err
 }
 
 // asWork calls a function that reads from a task. If this is a child, the run of its parent does not end meanwhile.

@@ -7,17 +7,18 @@ package mq9
 //	MsgID           this text
 //	neither         a hash of the payload, with a count of equal calls
 //
-// The description of a Capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
+// The description of a Capability stands for the address. An error such as NO_AGENT is an outcome, so a replay takes the same branch.
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -28,9 +29,16 @@ const (
 
 // runSubtasks is what one run knows of all its children.
 type runSubtasks struct {
-	keys       sync.Map // see freeKey
-	lastNumber atomic.Int64
-	watcher    sync.Once
+	keys    sync.Map // see freeKey
+	watcher sync.Once
+	// The lock of the run protects these:
+	lastNumber int64
+	refusals   map[recordKey]int
+}
+
+func (s *runSubtasks) onSaved() {
+	s.keys.Clear()
+	clear(s.refusals)
 }
 
 // Submit starts a subtask. The end of this task cancels it. Any goroutine can call it.
@@ -93,7 +101,8 @@ type submission struct {
 
 	run   *taskRun
 	step  *stepScope
-	named callID // for the result of a child with a name. Its key is the number of the child
+	call  *durableCall // nil inside a step
+	child *Task
 	// These name the payload in the key of the child, and in the row of its result.
 	digest, rowDigest string
 }
@@ -105,26 +114,24 @@ func (t *RunningTask) submit(ctx context.Context, s *submission) (child *Task, e
 	if s.step, err = t.stepOf(ctx, "a subtask"); err != nil {
 		return nil, err
 	}
-	if s.run = t.openRun(); s.name != "" && s.step == nil {
-		if err := s.reserve(ctx); err != nil {
-			return nil, t.noted(err)
-		}
-	}
-	err = s.run.waits.work(func() error {
-		if err := s.storeFiles(ctx); err != nil {
-			return err
-		}
-		if s.run.isCollecting && t.client.names.isUnknown(s.to) { // no request would tell this run that the text is a name
-			if _, err := t.client.lookUp(ctx, s.to); err != nil {
-				return err
+	s.run = t.openRun()
+	err = s.run.waits.work(func() error { return s.describe(ctx) })
+	switch {
+	case err != nil:
+	case s.call == nil:
+		err = s.findOrStart(ctx)
+	default:
+		_, err = s.call.perform(s.execute)
+		s.run.locked(func() {
+			if err != nil {
+				s.run.subtasks.refusals[s.call.byInput(s.call.Input)]++
 			}
-		}
-		return t.client.atAddresses(ctx, s.to, s.options.Session, func(address, session string) (err error) {
-			child, err = s.findOrStart(ctx, address, session)
-			return err
 		})
-	})
-	return child, t.noted(err)
+	}
+	if err != nil {
+		return nil, t.noted(err)
+	}
+	return s.child, nil
 }
 
 // checkSubtask returns the errors that need no broker, so that they cost no upload.
@@ -143,32 +150,72 @@ func (t *RunningTask) checkSubtask(s *submission) error {
 	return t.loadError()
 }
 
-// reserve finds or stores the number of a child with a name.
-func (s *submission) reserve(ctx context.Context) error {
-	run, payload := s.run, s.payload
-	if s.options.SealFor != "" { // a hash would let the broker guess a sealed payload
-		payload = nil
+// describe makes the call. Without a name, it needs the address and the digests of the files.
+func (s *submission) describe(ctx context.Context) error {
+	run, client, payload := s.run, s.run.task.client, s.payload
+	if client.names.isUnknown(s.to) {
+		if err := run.task.repeat(run.task.ctx, func(*lease) error { _, err := client.lookUp(run.task.ctx, s.to); return err }); err != nil {
+			return err
+		}
 	}
-	address, _ := encodeJSON(recipientName(s.to)+selectionOf(s.to), "address") // a text always has a form in JSON
-	input, err := inputJSON(payload, "payload")
+	if err := s.storeFiles(ctx); err != nil || s.step != nil {
+		return err
+	}
+	name, input := recipientName(client.names.known(s.to)), []byte(orDefault(s.options.MsgID, s.rowDigest)+selectionOf(s.to))
+	if s.name != "" {
+		if s.options.SealFor != "" { // a hash would let the broker guess a sealed payload
+			payload = nil
+		}
+		address, _ := encodeJSON(recipientName(s.to)+selectionOf(s.to), "address") // a text always has a form in JSON
+		value, err := inputJSON(payload, "payload")
+		if err != nil {
+			return err
+		}
+		name, input = s.name, slices.Concat(address, []byte(","), value)
+		run.waits.becomeDurable()
+	}
+	s.call = run.newCall(ctx, kindSubtask, name, input)
+	s.call.Placed, s.call.Exact = s.name != "", s.name == ""
+	s.call.Blind = s.name != "" && (s.options.SealFor != "" || bytes.HasSuffix(input, []byte(fileInput)))
+	s.call.prepare = func(rowValue) error { return s.findOrStart(run.task.ctx) }
+	return nil
+}
+
+// execute starts the child. One with a name first gets its number.
+func (s *submission) execute() error {
+	run, call := s.run, s.call
+	if s.name != "" && call.rowOf(kindSubtask) == nil {
+		if err := call.beginNewWork(); err != nil {
+			return err
+		}
+		added := call.newRow(kindSubtask, rowValue{})
+		run.locked(func() {
+			added.Ref = max(run.subtasks.lastNumber+1, call.record.began.ID)
+			run.subtasks.lastNumber = added.Ref
+		})
+		if err := call.write(added, rowExtras{}); err != nil {
+			return err
+		}
+	}
+	err := s.findOrStart(call.ctx)
+	if failure := withCode(err, noAgent); failure != nil {
+		added := s.resultID().newRow(kindResult, rowValue{ID: Ptr(""), State: "failed", Reason: &failure.Text, Candidates: failure.Candidates()})
+		added.Error = noAgent
+		run.task.makeFinal(failure)
+		return call.endWithError(err, added, rowExtras{})
+	}
 	if err != nil {
 		return err
 	}
-	run.waits.becomeDurable()
-	call := run.history.callWithPlace(kindSubtask, s.name, slices.Concat(address, []byte(","), input))
-	stored, err := run.find(ctx, kindSubtask, call)
-	if err != nil {
-		return err
+	return call.end(nil, rowExtras{})
+}
+
+// resultID names the call for the result.
+func (s *submission) resultID() callID {
+	if reserved := s.call.rowOf(kindSubtask); reserved != nil {
+		return callID{Name: reserved.Name, Key: strconv.FormatInt(reserved.Ref, 10)}
 	}
-	if stored != nil {
-		_, err = run.value(ctx, stored) // checks the seal
-	} else {
-		stored = call.newRow(kindSubtask, rowValue{})
-		stored.Ref = run.subtasks.lastNumber.Add(1)
-		err = run.recordNew(ctx, stored, rowExtras{})
-	}
-	s.named = callID{Name: call.Name, Key: strconv.FormatInt(stored.Ref, 10)}
-	return err
+	return s.call.record.began.callID
 }
 
 // storeFiles uploads the files of the payload, and sets the digests.
@@ -202,48 +249,57 @@ func (t *RunningTask) holderFor(to string) string {
 	return to
 }
 
-func (s *submission) findOrStart(ctx context.Context, address, session string) (*Task, error) {
-	run, child := s.run, &subtask{run: s.run}
-	used, key := &run.subtasks.keys, s.options.MsgID
-	recipient := address
-	if isCapability(address) {
-		recipient = recipientName(address)
+// findOrStart sets child.
+func (s *submission) findOrStart(ctx context.Context) (err error) {
+	if s.child != nil {
+		return nil
 	}
-	switch {
-	case s.step != nil:
+	run, child := s.run, &subtask{run: s.run, round: s.run.store.round}
+	used, key, recipient := &run.subtasks.keys, s.options.MsgID, recipientName(run.task.client.names.known(s.to))
+	if s.step != nil {
 		used = &s.step.subtaskKeys
-	case s.name != "":
-		child.call, key = s.named, s.named.Name+"."+s.named.Key
-	default:
-		child.call = run.history.call(kindResult, recipientName(address), []byte(orDefault(key, s.rowDigest)+selectionOf(address)))
+	} else if child.call = s.resultID(); s.name != "" {
+		key, child.round = child.call.Name+"."+child.call.Key, *orDefault(s.call.rowOf(kindSubtask).Round, &child.round)
 	}
 	if key == "" {
 		key = s.freeKey(used, recipient)
 	}
-	task, err := child.stored(ctx)
-	if task == nil && err == nil {
-		options := s.options
-		options.Session = session
-		task, err = child.start(ctx, address, key, s.payload, options)
+	if s.call != nil {
+		s.child, err = child.stored(s.call.record)
+	}
+	if s.child == nil && err == nil {
+		err = run.task.client.atAddresses(ctx, s.to, s.options.Session, func(address, session string) (err error) {
+			options := s.options
+			options.Session = session
+			s.child, err = child.start(ctx, address, key, s.payload, options)
+			return err
+		})
 	}
 	if err != nil {
 		used.Delete([2]string{recipient, key}) // the same call must have the same key
-		return nil, err
+		return err
 	}
-	task.child = child
-	return task, nil
+	s.child.child = child
+	return nil
 }
 
 // freeKey counts the calls that have the same address and payload. A step that is skipped must not change the counts of other
-// calls. Neither must a snapshot.
+// calls. Neither must a snapshot, a refusal, or the order of goroutines.
 func (s *submission) freeKey(used *sync.Map, address string) string {
-	stem := orDefault(s.name, s.digest) + selectionOf(s.to)
-	if floor := s.run.history.currentFloor(); s.step != nil {
+	stem, first := orDefault(s.name, s.digest)+selectionOf(s.to), 1
+	if floor := s.run.keyFloor.Load(); s.step != nil {
 		stem = s.step.key + "." + stem
 	} else if floor != 0 {
 		stem = fmt.Sprintf("%s.%d", stem, floor)
 	}
-	for number := 1; ; number++ {
+	if call := s.call; call != nil {
+		_, count, _ := strings.Cut(call.record.began.Key, ".")
+		s.run.locked(func() { first = max(1, int(integer(count))-s.run.subtasks.refusals[call.byInput(call.Input)]) })
+		if call.scope.path != "" {
+			stem += "." + call.Input
+		}
+	}
+	for number := first; ; number++ {
 		key := fmt.Sprintf("%s.%d", stem, number)
 		if _, isUsed := used.LoadOrStore([2]string{address, key}, true); !isUsed {
 			return key

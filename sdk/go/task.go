@@ -297,7 +297,7 @@ func (t *Task) Result(ctx context.Context, into any) error {
 	if err != nil {
 		return err
 	}
-	return decode(into)
+	return t.child.onDecoded(decode(into))
 }
 
 func (t *Task) waitForResult(ctx context.Context) (*TaskStatus, error) {
@@ -316,11 +316,11 @@ func (t *Task) resultNow(ctx context.Context) (*TaskStatus, error) {
 	return t.outcome(reply)
 }
 
-// outcome returns the status of a completed task, and a *TaskFailed for another one that has ended.
+// outcome returns the status of a task that has ended, with a *TaskFailed unless it is completed.
 func (t *Task) outcome(reply *wireTask) (*TaskStatus, error) {
 	status, err := t.status(reply)
 	if err == nil && status.State != "completed" {
-		return nil, &TaskFailed{status.Reason, status.State}
+		return status, &TaskFailed{status.Reason, status.State}
 	}
 	return status, err
 }

@@ -32,7 +32,7 @@ type wireAttempt struct {
 type StoredStep struct {
 	Number int64
 	// Kind is "step", "failure" (of one try), "sleep", "wait" (for a signal), "signal", "answer", "subtask", "result" (of a
-	// subtask), "send" or "cleanup".
+	// subtask), "send", "cleanup" or "warning".
 	Kind     string
 	Name     string
 	Time     time.Time
@@ -46,6 +46,7 @@ type StoredStep struct {
 
 type wireStep struct {
 	row
+	Order      json.RawMessage `json:"order"` // a worker without an mq9 client can store any value
 	Attempt    int
 	TimeMs     int64 `json:"time_ms"`
 	DurationMs int64 `json:"duration_ms"`
@@ -149,7 +150,9 @@ func (t *Task) Steps(ctx context.Context, after int64) (steps []StoredStep, err 
 			return nil, err
 		}
 		for _, each := range reply.Steps {
-			steps = append(steps, each.step())
+			if each.Kind != kindCalls {
+				steps = append(steps, each.step())
+			}
 		}
 		if after = reply.Next; after == 0 {
 			return steps, nil

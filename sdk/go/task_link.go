@@ -67,6 +67,7 @@ func (t *RunningTask) updateByReference(ctx context.Context, body fields, tooLar
 type updateReply struct {
 	LastStep int64 `json:"last_step"`
 	NowMs    int64 `json:"now_ms"`
+	Journal  int64 `json:"journal"`
 }
 
 func (t *RunningTask) sendUpdate(ctx context.Context, body fields, headers map[string]string) (reply updateReply, err error) {

@@ -5,6 +5,7 @@ package mq9
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"reflect"
 	"slices"
 	"sync"
@@ -69,86 +70,74 @@ func (t *RunningTask) WaitFor(ctx context.Context, name string, into any, option
 	if err != nil {
 		return false, err
 	}
-	wait := signalWait{run: run, call: run.history.call(kindSignal, name, nil), into: into, timeout: options.Timeout}
-	number, err := wait.number(ctx)
-	if err != nil || number == noSignal {
+	wait := &signalWait{durableCall: run.newCall(ctx, kindSignal, name, nil), into: into, timeout: options.Timeout}
+	wait.prepare = wait.loadValue
+	if _, err := wait.perform(wait.take); err != nil || wait.value == nil {
 		return false, err
 	}
-	if run.signals.valueOf(number) == nil {
-		if err := run.readSignals(ctx); err != nil {
-			return false, err
-		}
-	}
-	value := run.signals.valueOf(number)
-	if value == nil || into != nil && decodeInto(value, into) != nil {
-		return false, taskFailed("the signal %s of an earlier run is missing, or has another type than the variable", name)
+	if into != nil && decodeInto(wait.value, into) != nil {
+		return false, wait.doesNotFit(fmt.Errorf("the signal %s is no %T", name, into))
 	}
 	return true, nil
 }
 
 // signalWait is one call of WaitFor.
 type signalWait struct {
-	run     *taskRun
-	call    callID
+	*durableCall
 	into    any
 	timeout time.Duration
+	value   json.RawMessage // nil after the deadline
 }
 
-// number returns that of the signal for this call.
-func (w signalWait) number(ctx context.Context) (int64, error) {
-	run := w.run
-	stored, err := run.find(ctx, kindSignal, w.call)
-	if err != nil {
-		return noSignal, err
-	}
-	var begun *row
-	for _, each := range run.history.takeAll(kindWait, w.call, stored) {
-		begun = each
-	}
-	if stored != nil {
-		_, err := run.value(ctx, stored) // checks the seal
-		return stored.Ref, err
-	}
-	if err := run.beginNewWork(ctx); err != nil {
-		return noSignal, err
-	}
-	added := w.call.newRow(kindSignal, rowValue{})
-	if added.Ref, err = w.take(ctx, begun); err != nil {
-		return noSignal, err
-	}
-	return added.Ref, run.record(added, rowExtras{})
-}
-
-// take waits for a new signal. begun is the row with the deadline, or nil if no run has begun this wait.
-func (w signalWait) take(ctx context.Context, begun *row) (int64, error) {
-	run := w.run
-	err := run.readSignals(ctx)
-	for err == nil {
-		dueMs := int64(0)
-		if begun != nil {
-			dueMs = begun.DueMs
+func (w *signalWait) loadValue(rowValue) error {
+	run, number := w.run, w.record.lastRow().Ref
+	if number > run.signals.newest() {
+		if err := run.readSignals(run.task.ctx); err != nil {
+			return run.abort(err)
 		}
-		number, last := run.signals.take(w.call.Name, dueMs, w.fits)
+	}
+	if w.value = run.signals.valueOf(number); w.value == nil && number != noSignal {
+		return taskFailed("the signal %s of an earlier run is missing", w.Name)
+	}
+	return nil
+}
+
+// take waits for a new signal, or for the deadline.
+func (w *signalWait) take() error {
+	run, begun := w.run, w.rowOf(kindWait)
+	if err := w.beginNewWork(); err != nil {
+		return err
+	}
+	err := run.readSignals(w.ctx)
+	for err == nil {
+		dueMs := orDefault(begun, &row{}).DueMs
+		signal, last := run.signals.oldest(w.Name, dueMs, w.fits)
 		isOver := begun == nil && w.timeout < 0 || dueMs != 0 && dueMs <= run.store.nowMs()
 		switch {
-		case number != noSignal || isOver:
-			return number, nil
+		case signal != nil || isOver:
+			signal = orDefault(signal, &taskSignal{Number: noSignal, TimeMs: dueMs})
+			if err = w.inTurn(signal.TimeMs); err == nil && run.signals.take(signal) {
+				added := w.newRow(kindSignal, rowValue{})
+				added.Ref = signal.Number
+				return w.end(added, rowExtras{})
+			}
 		case begun == nil:
 			var extras rowExtras
-			if begun = w.call.newRow(kindWait, rowValue{}); w.timeout > 0 {
+			if begun = w.newRow(kindWait, rowValue{}); w.timeout > 0 {
 				extras.DelayMs = Ptr(wholeMs(w.timeout).Milliseconds())
 			}
-			err = run.record(begun, extras)
+			err = w.write(begun, extras)
 		default:
-			wait := &branchWait{untilMs: dueMs, signal: w.call.Name}
+			w.stopLooking()
+			wait := &branchWait{untilMs: dueMs, signal: w.Name}
 			wait.signalsAfter.Store(last)
-			err = run.waits.wait(ctx, wait, func(ctx context.Context) error { return run.waitForSignal(ctx, wait) })
+			err = run.waits.wait(w.ctx, wait, func(ctx context.Context) error { return run.waitForSignal(ctx, wait) })
 		}
 	}
-	return noSignal, err
+	return err
 }
 
-func (w signalWait) fits(signal *taskSignal) bool {
+func (w *signalWait) fits(signal *taskSignal) bool {
 	if w.into == nil || decodeInto(signal.Value, reflect.New(reflect.TypeOf(w.into).Elem()).Interface()) == nil {
 		return true
 	}
@@ -222,20 +211,36 @@ func (s *runSignals) valueOf(number int64) json.RawMessage {
 	return s.values[number]
 }
 
-// take returns the numbers of the oldest signal that has arrived in time and fits, and of the newest one of any name.
-func (s *runSignals) take(name string, dueMs int64, fits func(*taskSignal) bool) (number, last int64) {
+// oldest returns the first signal that has arrived in time and fits, or nil; and the number of the newest one of any name.
+func (s *runSignals) oldest(name string, dueMs int64, fits func(*taskSignal) bool) (signal *taskSignal, last int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for position, signal := range s.untaken[name] {
-		if dueMs != 0 && signal.TimeMs > dueMs {
-			break
-		}
-		if fits(signal) {
-			s.untaken[name] = slices.Delete(s.untaken[name], position, position+1)
-			return signal.Number, s.last
+	for _, signal := range s.untaken[name] {
+		if (dueMs == 0 || signal.TimeMs <= dueMs) && fits(signal) {
+			return signal, s.last
 		}
 	}
-	return noSignal, s.last
+	return nil, s.last
+}
+
+// take returns false if another call has taken the signal.
+func (s *runSignals) take(signal *taskSignal) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	isFree := slices.Contains(s.untaken[signal.Name], signal)
+	if isFree {
+		s.untaken[signal.Name] = without(s.untaken[signal.Name], signal)
+	}
+	return isFree || signal.Number == noSignal
+}
+
+// forget: a snapshot has replaced these signals.
+func (s *runSignals) forget(numbers []int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, number := range numbers {
+		delete(s.values, number)
+	}
 }
 
 // hasNews reports whether there is a signal that this wait has not seen. If not, the wait has seen all.

@@ -2,8 +2,8 @@ package mq9
 
 // Ends a run when only waits remain, so that the task continues in the broker and needs no worker.
 //
-// A function can have branches that run at the same time. Each one either works, for example in a step, or waits. What a branch
-// does between these calls is invisible. So the run ends only after a pause in which no work or wait has begun or ended.
+// A function can have branches that run at the same time. Each one either works, for example in a step, or waits. The run ends
+// after a pause in which no work or wait has begun or ended, unless a branch is busy between its calls.
 
 import (
 	"context"
@@ -17,7 +17,6 @@ import (
 
 const (
 	settleTime = 20 * time.Millisecond // enough for a branch to get from one step to the next
-	pausesMax  = 3000                  // a minute for other branches. Their steps could wait for the branch that lets them pass
 	lingerTime = time.Second           // a worker waits so long for a task, because that is cheaper than a new run
 )
 
@@ -27,12 +26,13 @@ var ErrSuspended = errors.New("mq9: the run has ended; the function runs again w
 
 // branchWait is what one branch waits for.
 type branchWait struct {
-	untilMs      int64
-	name         string // of the sleep
-	child        string // its node
-	signal       string
-	signalsAfter atomic.Int64 // no signal up to this number is the right one
-	question     *askedQuestion
+	untilMs       int64
+	name          string // of the sleep
+	child         string // its node
+	signal        string
+	signalsAfter  atomic.Int64 // no signal up to this number is the right one
+	question      *askedQuestion
+	isForBranches bool // the broker cannot end it
 
 	order int
 	end   context.CancelCauseFunc
@@ -41,8 +41,7 @@ type branchWait struct {
 // runWaits knows whether the branches of a run work or wait.
 type runWaits struct {
 	ctx         context.Context // ends when the program must stop its work
-	linger      time.Duration
-	isInAHurry  func() bool // whether the run cannot linger
+	patience    func(hasQuestion bool, silence time.Duration) (rest time.Duration, isBusy bool)
 	handOver    func(waits []*branchWait, isDurable bool) error
 	onSuspended func() // a durable run has ended
 
@@ -50,15 +49,13 @@ type runWaits struct {
 	isSuspended atomic.Bool
 	isClosed    atomic.Bool // the function has ended
 
-	mu           sync.Mutex
-	workCount    int
-	patientCount int           // the part of this work that is in letOthersPass
-	quietCount   int           // how often only such work was left
-	hasNoWork    chan struct{} // while finish waits
-	waits        map[*branchWait]struct{}
-	newsCount    int
-	timer        *time.Timer   // measures the pause
-	ending       chan struct{} // while the broker is getting the waits
+	mu        sync.Mutex
+	workCount int
+	hasNoWork chan struct{} // during waitForWork
+	waits     map[*branchWait]struct{}
+	newsCount int
+	timer     *time.Timer   // measures the pause
+	ending    chan struct{} // while the broker is getting the waits
 }
 
 // canEnd reports whether the run ends unless something happens soon.
@@ -69,7 +66,12 @@ func (w *runWaits) canEnd() bool {
 }
 
 func (w *runWaits) onlyWaits() bool {
-	return w.isDurable.Load() && len(w.waits) > 0 && w.workCount == 0
+	for wait := range w.waits {
+		if !wait.isForBranches {
+			return w.isDurable.Load() && w.workCount == 0
+		}
+	}
+	return false
 }
 
 // --- For the branches -----------------------------------------------------------------------------------------------
@@ -131,37 +133,7 @@ func (w *runWaits) endWork() {
 	w.onNews()
 }
 
-// letOthersPass waits until the other branches have had no work for a pause. All branches that do this continue together.
-// The caller is inside work.
-func (w *runWaits) letOthersPass(ctx context.Context, isNeeded func() bool) error {
-	w.mu.Lock()
-	quietCount, wasQuiet := w.quietCount, false
-	w.patientCount++
-	w.mu.Unlock()
-	defer func() {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		w.patientCount--
-	}()
-	mayContinue := func() bool {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		isQuiet := w.workCount == w.patientCount
-		if isQuiet && wasQuiet && quietCount == w.quietCount {
-			w.quietCount++
-		}
-		wasQuiet = isQuiet
-		return quietCount != w.quietCount
-	}
-	for pauses := 0; pauses < pausesMax && isNeeded() && !mayContinue(); pauses++ {
-		if err := pauseFor(ctx, settleTime); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// wait returns the error of outcome if it returns while the run lasts.
+// wait returns the error of outcome if it returns while the run lasts. The caller is inside work, which pauses meanwhile.
 func (w *runWaits) wait(ctx context.Context, wait *branchWait, outcome func(context.Context) error) error {
 	waiting, end := context.WithCancelCause(ctx)
 	defer end(nil)
@@ -170,6 +142,7 @@ func (w *runWaits) wait(ctx context.Context, wait *branchWait, outcome func(cont
 	if err := w.add(wait); err != nil {
 		return err
 	}
+	w.endWork()
 	err := outcome(waiting)
 	if err != nil && waiting.Err() != nil && ctx.Err() == nil {
 		err = context.Cause(waiting)
@@ -177,6 +150,7 @@ func (w *runWaits) wait(ctx context.Context, wait *branchWait, outcome func(cont
 	w.lockAfterEnding()
 	defer w.mu.Unlock()
 	delete(w.waits, wait)
+	w.workCount++
 	w.onNews()
 	return orDefault(w.endReason(), err)
 }
@@ -223,23 +197,22 @@ func (w *runWaits) onNews() {
 		w.timer.Stop()
 	}
 	isOver := w.ending != nil || w.isSuspended.Load() || w.isClosed.Load()
-	if newsCount := w.newsCount; w.onlyWaits() && !isOver {
-		w.timer = time.AfterFunc(settleTime, func() { w.onSettled(newsCount) })
+	if newsCount, now := w.newsCount, time.Now(); w.onlyWaits() && !isOver {
+		w.timer = time.AfterFunc(settleTime, func() { w.onSettled(newsCount, now) })
 	}
 }
 
-func (w *runWaits) onSettled(newsCount int) {
+func (w *runWaits) onSettled(newsCount int, since time.Time) {
 	hasQuestion := false
-	if !w.unlessNews(newsCount, func() { hasQuestion = firstAsking(w.inOrder()) != nil }) {
+	if w.ctx.Err() != nil || !w.unlessNews(newsCount, func() { hasQuestion = firstAsking(w.inOrder()) != nil }) {
 		return
 	}
-	rest := time.Duration(0)
-	if !hasQuestion && !w.isInAHurry() {
-		rest = w.linger - settleTime
+	rest, isBusy := w.patience(hasQuestion, time.Since(since))
+	then := func() { w.unlessNews(newsCount, w.beginEnd) }
+	if isBusy {
+		then = func() { w.onSettled(newsCount, since) }
 	}
-	w.unlessNews(newsCount, func() {
-		w.timer = time.AfterFunc(rest, func() { w.unlessNews(newsCount, w.beginEnd) })
-	})
+	w.unlessNews(newsCount, func() { w.timer = time.AfterFunc(rest, then) })
 }
 
 // unlessNews calls a function with the lock if the pause still lasts.
@@ -282,14 +255,20 @@ func (w *runWaits) end(waits []*branchWait, isDurable bool) {
 	w.onNews()
 }
 
-// finish: the function has ended. Nothing new begins, and the steps that still run have this time to end.
-func (w *runWaits) finish(timeout time.Duration) {
+// close: the function has ended, and nothing new begins.
+func (w *runWaits) close() {
 	w.lockAfterEnding()
+	defer w.mu.Unlock()
 	w.isClosed.Store(true)
 	w.onNews()
 	for wait := range w.waits {
 		wait.end(ErrSuspended)
 	}
+}
+
+// waitForWork gives the steps that still run this time to end.
+func (w *runWaits) waitForWork(timeout time.Duration) {
+	w.mu.Lock()
 	hasNoWork := make(chan struct{})
 	if w.hasNoWork = hasNoWork; w.workCount == 0 {
 		timeout = 0
@@ -304,11 +283,10 @@ func (w *runWaits) finish(timeout time.Duration) {
 	}
 }
 
+// firstAsking prefers the question that is open already.
 func firstAsking(waits []*branchWait) *branchWait {
-	if position := slices.IndexFunc(waits, func(wait *branchWait) bool { return wait.question != nil }); position >= 0 {
-		return waits[position]
-	}
-	return nil
+	asking := filter(waits, func(wait *branchWait) bool { return wait.question != nil })
+	return orDefault(firstOf(filter(asking, func(wait *branchWait) bool { return wait.question.isOpen })), firstOf(asking))
 }
 
 // wireWait is the field `wait` of a TASK.UPDATE.

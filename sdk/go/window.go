@@ -49,7 +49,7 @@ func newWindow(c *Consumer, length time.Duration) *window {
 		consumer: c, sizeMax: min(c.inflight.workers+beyondWorkers, fetchMessagesMax), changed: newEvent(), ended: newEvent(),
 		options: FetchOptions{
 			StartOptions: c.options.StartOptions, GroupName: c.options.GroupName, MaxWait: c.options.MaxWait, AckWait: length,
-			Hold: true, Fence: true, worker: c.worker,
+			Hold: true, Fence: true, worker: c.worker, version: c.version,
 		},
 		address: c.client.names.known(c.mailAddress),
 	}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"runtime"
-	"runtime/debug"
 	"strings"
 	"sync"
 	"time"
@@ -14,7 +13,10 @@ import (
 
 const watchAfter = 500 * time.Millisecond // a cancellation would not stop a shorter run earlier
 
-var errPanic = errors.New("panic")
+var (
+	errPanic  = errors.New("panic")
+	errGoexit = errors.New("the function has called runtime.Goexit")
+)
 
 // WorkFunc processes a message. The result is a value that JSON can represent, or a File. The consumer reports the outcome:
 //
@@ -126,9 +128,15 @@ func (w *workers) process(message *Message) (isReplaced bool) {
 		lease:       func() *lease { return consumer.leaseOf(message) },
 		giveUpPlace: func() { w.replaceLoop(task) },
 		yieldsPlace: consumer.options.Concurrency == 0, // only a number of the program is a limit
+		version:     consumer.options.Version, isStrict: consumer.options.Strict, draining: consumer.isStopping,
 	}, message)
 	ctx := task.ctx
 	defer task.stop(nil)
+	if task.ID != "" {
+		if held := task.lease(); held != nil {
+			context.AfterFunc(ctx, func() { task.holdCleanUp(held, message.Fence) })
+		}
+	}
 	w.mu.Lock()
 	w.running[task] = struct{}{}
 	w.mu.Unlock()
@@ -190,19 +198,9 @@ func (w *workers) beginLimit(task *RunningTask) (end func()) {
 // runFunction calls the function in a goroutine of its own. So a panic or runtime.Goexit ends only this attempt.
 func (w *workers) runFunction(ctx context.Context, task *RunningTask) (any, error) {
 	ended := make(chan struct{})
-	result, err := any(nil), errors.New("the function has called runtime.Goexit")
+	result, err := any(nil), errGoexit
 	go func() {
 		defer close(ended)
-		defer func() {
-			reason := recover()
-			if reason != nil && task.seal != nil {
-				err = errPanic
-				w.consumer.client.logger.Error("mq9: the function has panicked", "reason", publicText(task, reason), "stack", places())
-			} else if reason != nil {
-				err = &panicked{fmt.Sprintf("panic: %v", reason), places()}
-				w.consumer.client.logger.Error("mq9: the function has panicked", "reason", reason, "stack", string(debug.Stack()))
-			}
-		}()
 		result, err = task.execute(w.function)
 	}()
 	if !w.waitForFunction(task, ended) {
@@ -280,17 +278,20 @@ func releaseOptions(task *RunningTask, err error) (AckOptions, bool) {
 // report tells the broker what the function has returned.
 func (w *workers) report(ctx context.Context, task *RunningTask, message *Message, result any, err error) {
 	logger := w.consumer.client.logger
-	isReported := true
-	if err == nil && !task.isSuspended() && !w.consumer.options.ManualAck && task.lease() != nil {
+	isReported, isSuspended := true, task.isSuspended()
+	if isInterrupted, release := task.interrupt(ctx); isInterrupted {
+		isSuspended, err = release == nil, release
+	}
+	if err == nil && !isSuspended && !w.consumer.options.ManualAck && task.lease() != nil {
 		isReported, err = task.complete(ctx, result)
-	} else if err == nil && !task.isSuspended() {
+	} else if err == nil && !isSuspended {
 		isReported = false // the function acknowledges its messages itself
 	}
 	failed := (*TaskFailed)(nil)
 	release, isLater := releaseOptions(task, err)
 	err = task.withFinalFailure(err)
 	switch {
-	case task.isSuspended():
+	case isSuspended:
 		err = nil
 	case !task.isLoaded && withCode(err, "NOT_SEALED") != nil:
 		w.consumer.refuse(ctx, message, "NOT_SEALED: "+err.Error())

@@ -1,0 +1,207 @@
+package mq9
+
+// New code for open tasks: patch markers, the pause of a task that does not fit, and a check that finds it before a deployment.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+)
+
+const pauseDelay = time.Minute // an older broker cannot pause a task, so it gets the message back for this time
+
+var mismatchTexts = map[string]string{
+	mismatchAdded:     "the function makes another call than in its first run",
+	mismatchMissing:   "the function does not make a recorded call",
+	mismatchChanged:   "the input of a call has changed",
+	mismatchAmbiguous: "concurrent calls cannot be told apart: give each one a Branch or a stable Input",
+	mismatchTaken:     "a call with another input has got the outcome of this one",
+	mismatchCanceled:  "the function cancels other calls than in its first run",
+	mismatchPatch:     "the function does not reach a recorded patch marker",
+	mismatchType:      "a recorded value does not fit its type",
+	mismatchRaised:    "the function fails before the end of its journal",
+}
+
+// Patched marks a deliberate change of the code. It returns false if the task has passed this point without the marker:
+//
+//	if task.Patched("fraud check") { ...the new path... }
+func (t *RunningTask) Patched(name string) (isNew bool) {
+	if t.ID == "" || t.step != nil { // no replay runs this code
+		return true
+	}
+	run := t.openRun()
+	run.locked(func() { isNew = run.machine.patched(storedName(run.secret, name)) })
+	return isNew
+}
+
+// ReplayDifference is a place where a function does not match the journal of a task.
+type ReplayDifference struct {
+	// Task is its ID.
+	Task string
+	// Expected is the recorded call, and Actual that of the function. Both can be empty.
+	Reason, Expected, Actual string
+	// Pauses is false for a warning, with which the task would continue.
+	Pauses bool
+}
+
+// Error returns the reason, with both calls.
+func (d *ReplayDifference) Error() string {
+	return fmt.Sprintf("%s (expected: %s; actual: %s)", d.Reason, orDefault(d.Expected, "no call"), orDefault(d.Actual, "no call"))
+}
+
+func (r *taskRun) describe(m *mismatch) *ReplayDifference {
+	d := &ReplayDifference{Task: r.task.ID, Reason: mismatchTexts[m.code], Pauses: m == r.machine.paused}
+	if m.detail != "" {
+		d.Reason += ": " + m.detail
+	}
+	if m.expected != nil {
+		d.Expected = fmt.Sprintf("%s %q with input %.8s", m.expected.began.Kind, m.expected.began.Name, m.expected.input())
+	}
+	if m.actual != nil {
+		d.Actual = fmt.Sprintf("%s %q with input %.8s", m.actual.Kind, m.actual.Name, m.actual.Input)
+	}
+	return d
+}
+
+// pauseReason returns nil unless the task must pause.
+func (r *taskRun) pauseReason() (reason *ReplayDifference) {
+	r.locked(func() {
+		if r.machine.paused != nil {
+			reason = r.describe(r.machine.paused)
+		}
+	})
+	return reason
+}
+
+// keepWarnings makes rows of the new warnings, which leave with the next write. The caller holds the lock.
+func (r *taskRun) keepWarnings() {
+	if r.isDry {
+		return
+	}
+	for _, warning := range r.machine.warnings {
+		added := callID{Name: warning.code}.newRow(kindWarning, rowValue{})
+		if call := warning.actual; call != nil { // without the inputs, which can differ in each run
+			added.Error = fmt.Sprintf("%s: %s %q", mismatchTexts[warning.code], call.Kind, call.Name)
+		} else {
+			added.Error = r.describe(&warning).Error()
+		}
+		if !r.warned[added.Error] {
+			r.warned[added.Error], r.queue = true, append(r.queue, &queuedRow{row: added})
+			r.task.client.logger.Warn("mq9: a replay may differ from the first run", "difference", r.describe(&warning))
+		}
+	}
+	r.machine.warnings = nil
+}
+
+// interrupt reports a pause. It returns a *RetryLater if the worker must return the message, and false if the run was not interrupted.
+func (t *RunningTask) interrupt(ctx context.Context) (isInterrupted bool, err error) {
+	run := t.run.Load()
+	if run == nil {
+		return false, nil
+	}
+	reason := run.pauseReason()
+	if reason == nil {
+		run.locked(func() { isInterrupted = run.isReleased && t.isSuspended() })
+		return isInterrupted, &RetryLater{Delay: Now, Reason: "the worker stops"}
+	}
+	t.client.logger.Error("mq9: a task pauses", "msg_id", t.current.MsgID, "difference", reason)
+	pause := fields{"reason": shortReason(reason.Reason), "expected": reason.Expected, "actual": reason.Actual}
+	if reply, err := t.sendUpdate(ctx, fields{"pause": pause}, map[string]string{}); err != nil || reply.Journal < journalFormat {
+		return true, &RetryLater{Delay: pauseDelay, Reason: reason.Error()}
+	}
+	return true, nil
+}
+
+// CheckOptions are the options of CheckReplay.
+type CheckOptions struct {
+	// Strict is that of ConsumeOptions.
+	Strict bool
+}
+
+// CheckReplay replays the open tasks of a mailbox with this function, and returns the differences. It executes no step, and changes
+// no task. Code outside steps does run.
+func (c *Client) CheckReplay(ctx context.Context, mailAddress string, function WorkFunc, options CheckOptions) ([]*ReplayDifference, error) {
+	var differences []*ReplayDifference
+	for list := (TaskListOptions{State: []string{"open"}}); ; {
+		page, err := c.TaskList(ctx, mailAddress, list)
+		if err != nil {
+			return nil, err
+		}
+		held := &lease{mailAddress: c.names.known(mailAddress)}
+		worker := taskWorker{client: &c.commands, mailAddress: held.mailAddress, isStrict: options.Strict, lease: func() *lease { return held }}
+		for _, status := range page.Tasks {
+			found, err := worker.check(ctx, status.ID, function)
+			if err != nil && withCode(err, "TASK_NOT_FOUND") == nil { // it can have ended meanwhile
+				return nil, fmt.Errorf("the task %s: %w", status.ID, err)
+			}
+			differences = append(differences, found...)
+		}
+		if list.After = page.Next; page.Next == "" {
+			return differences, nil
+		}
+	}
+}
+
+func (w taskWorker) check(ctx context.Context, id string, function WorkFunc) (differences []*ReplayDifference, err error) {
+	message, err := w.firstMessage(ctx, id)
+	if message == nil {
+		return nil, err
+	}
+	task := newRunningTask(w, message)
+	defer task.stop(nil)
+	defer context.AfterFunc(ctx, func() { task.stop(ctx.Err()) })()
+	if task.cleanupOf != "" {
+		return nil, nil
+	}
+	store := newStepStore(task, task.name())
+	if err := task.loadForCheck(ctx); err != nil {
+		return nil, err
+	}
+	rows, err := store.load(ctx)
+	if err != nil {
+		return nil, err
+	}
+	run := newTaskRun(task, store, rows, task.stored.floor)
+	err = task.runDry(run, function)
+	run.locked(func() {
+		if missing := run.machine.missing(); missing != nil && err != nil && !errors.Is(err, ErrSuspended) {
+			run.machine.pause(mismatch{code: mismatchRaised, expected: missing, detail: publicText(task, err)})
+		}
+		for _, warning := range run.machine.warnings {
+			differences = append(differences, run.describe(&warning))
+		}
+	})
+	if reason := run.pauseReason(); reason != nil {
+		differences = append(differences, reason)
+	}
+	return differences, ctx.Err()
+}
+
+// firstMessage returns nil for a task without a journal.
+func (w taskWorker) firstMessage(ctx context.Context, id string) (*Message, error) {
+	var reply struct {
+		Task  string
+		Steps int
+		Input *wireMessage
+	}
+	parts, _ := splitID(id, "", w.client.keys) // TaskList has made it
+	if err := w.client.call(ctx, 0, "", fields{"limit": 0, "details": true}, &reply, "TASK.GET", w.mailAddress, parts.name); err != nil {
+		return nil, err
+	}
+	if reply.Steps == 0 {
+		return nil, nil
+	}
+	if reply.Input == nil {
+		return nil, errors.New("the broker does not have its input")
+	}
+	message, err := reply.Input.message()
+	if err != nil {
+		return nil, err
+	}
+	message.Task = parts.name
+	if w.client.received([]*Message{message}, w.mailAddress, false); refusal(message, false) != "" {
+		return nil, errors.New(refusal(message, false))
+	}
+	return message, nil
+}
