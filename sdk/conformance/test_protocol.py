@@ -39,6 +39,7 @@ WITHOUT_VECTOR = {
     "post",
     "next_id",
     "send_run",
+    "check_replay",  # test_replay.py
     "agent_route",  # test_routing.py
     # Interfaces between the layers of the Python client, which send no request.
     "on_loop",
@@ -46,9 +47,9 @@ WITHOUT_VECTOR = {
 }
 # `stream` selects the form of a reply, which only the Python client needs to know (python_driver.py).
 # With `seal_for`, the request is random: see test_sealed.py.
-# In the other clients, only `work` sends `worker` and `traceback`: see test_first_steps.py.
+# In the other clients, only `work` sends `worker`, `version` and `traceback`: see test_first_steps.py.
 # `on_progress` is a function: see test_task_search.py.
-WITHOUT_OPTION = {"on_progress", "timeout_s", "wait_s", "msg_id", "stream", "seal_for", "worker", "traceback"}
+WITHOUT_OPTION = {"on_progress", "timeout_s", "wait_s", "msg_id", "stream", "seal_for", "worker", "version", "traceback"}
 
 
 @pytest.fixture

@@ -89,11 +89,17 @@ func (c *durableCall) enter() {
 		if isDistinct := r.branches.describe(c, goroutine); !isDistinct {
 			r.machine.warn(mismatch{code: mismatchAmbiguous, actual: &c.runCall})
 		}
-		r.calls[&c.runCall] = c
+		r.calls[&c.runCall], c.Exact = c, c.Exact || c.isOtherItem()
 		if r.machine.call(&c.runCall); r.reacting != nil && r.reacting.branch == c.branch {
 			r.reacting = nil
 		}
 	})
+}
+
+// isOtherItem: an Input is explicit, so another value of the same type is another step. A loop over a map has no order.
+func (c *durableCall) isOtherItem() bool {
+	recorded := c.run.machine.matcher.first(c.byName())
+	return c.Kind == kindStep && c.Shape != "" && recorded != nil && recorded.began.Shape == c.Shape
 }
 
 // next waits for an instruction. It returns an error if the run ends.
@@ -258,6 +264,7 @@ func (r *taskRun) dispatch() (isStuck bool) {
 	if r.isHalted() || r.isSaving || r.receiver != nil {
 		return false
 	}
+	r.machine.claimInSequence()
 	for _, next := range r.machine.toExecute() {
 		if call := r.instruct(next, doWork); call != nil && call.isWait() {
 			r.looking = append(r.looking, call)
@@ -293,7 +300,7 @@ func (r *taskRun) onSilence(newsCount int) {
 	r.change(func() {
 		isBusy := outside.most() == busy || r.runningTries.Load() > 0
 		if r.newsCount == newsCount && (!isBusy || time.Since(r.branches.lastReceived) > busyTimeMax) {
-			r.machine.stall(Ptr(len(outside.others) > 0))
+			r.machine.stall(Ptr(len(outside.others) > 0 || outside.main == sending))
 		}
 	})
 }

@@ -119,10 +119,15 @@ func (c *Client) Submit(ctx context.Context, mailAddress string, payload any, op
 
 // submitted returns the task in a reply. The id of a sealed one says what its values must belong to.
 func (c *commands) submitted(reply *sentReply, sealFor string) (*Task, error) {
+	id := publicAddress(orDefault(reply.MailAddress, reply.sentTo)) + "/" + reply.Task
 	if sealFor != "" {
-		return newTask(c, publicAddress(reply.sentTo)+"/"+reply.Task+"."+c.keys.byName[sealFor].id+"."+reply.sealedID)
+		id = publicAddress(reply.sentTo) + "/" + reply.Task + "." + c.keys.byName[sealFor].id + "." + reply.sealedID
 	}
-	return newTask(c, publicAddress(orDefault(reply.MailAddress, reply.sentTo))+"/"+reply.Task)
+	task, err := newTask(c, id)
+	if err == nil {
+		task.givenAddress = reply.sentTo
+	}
+	return task, err
 }
 
 // Task returns the task with this id, for example one that another process has submitted.

@@ -3,7 +3,6 @@ package mq9
 // What the goroutines of a function do between their calls. Only the stack dumps of the runtime show this.
 
 import (
-	"reflect"
 	"runtime"
 	"slices"
 	"strings"
@@ -16,10 +15,14 @@ const dumpShare = 50 // a dump stops the program, so dumps get one part in so ma
 // A goroutine that waits for a channel in one of these packages waits for IO.
 var ioFrames = []string{"\nnet.", "\nnet/http.", "\ndatabase/sql.", "\nos/exec.", "\ngoogle.golang.org/grpc", "(*connection).request("}
 
+// These parts of the client start goroutines from that of a function.
+var ownCreators = []string{"(*subtask).", "(*partSender).", "(*workers).", "(*Consumer).", "(*connection)."}
+
 type activity int
 
 const (
-	blocked   activity = iota // by a lock, a wait group or a full channel
+	blocked   activity = iota // by a lock or a wait group
+	sending                   // to a full channel, such as a semaphore
 	receiving                 // from a channel: of another branch, or of a timer
 	busy
 )
@@ -79,7 +82,9 @@ func parseGoroutine(stack string) (g goroutine) {
 		g.activity = busy
 	case isIn("chan receive", "select"):
 		g.activity = receiving
-	case !isIn("chan send", "semacquire", "sync."):
+	case isIn("chan send"):
+		g.activity = sending
+	case !isIn("semacquire", "sync."):
 		g.activity = busy
 	}
 	if isOfLibrary(stack) {
@@ -91,6 +96,6 @@ func parseGoroutine(stack string) (g goroutine) {
 // isOfLibrary reports whether this client or a package for IO has started a goroutine for its own work.
 func isOfLibrary(stack string) bool {
 	_, creator, _ := strings.Cut(stack, "\ncreated by ")
-	isOwn := strings.HasPrefix(creator, reflect.TypeFor[Client]().PkgPath()+".(")
-	return isOwn || slices.ContainsFunc(ioFrames, func(name string) bool { return strings.HasPrefix("\n"+creator, name) })
+	creator, _, _ = strings.Cut(creator, "\n")
+	return slices.ContainsFunc(slices.Concat(ownCreators, ioFrames), func(name string) bool { return strings.Contains("\n"+creator, name) })
 }

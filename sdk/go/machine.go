@@ -198,9 +198,7 @@ func (m *machine) toExecute() (calls []*runCall) {
 
 // toDeliver returns the call that gets its outcome now, or nil. The function must have reacted to the previous one.
 func (m *machine) toDeliver() *runCall {
-	for _, call := range filter(m.held, func(call *runCall) bool { return call.Main }) {
-		m.claim(call, m.matcher.inSequence(call))
-	}
+	m.claimInSequence()
 	call := firstOf(m.outcomes)
 	if m.paused != nil || call == nil || call.isUnstored || m.isBlocked(m.nextOutcome()) {
 		return nil
@@ -211,6 +209,12 @@ func (m *machine) toDeliver() *runCall {
 		m.errors = append(m.errors, seenError{call, len(m.calls)})
 	}
 	return call
+}
+
+func (m *machine) claimInSequence() {
+	for _, call := range filter(m.held, func(call *runCall) bool { return call.Main }) {
+		m.claim(call, m.matcher.inSequence(call))
+	}
 }
 
 // patienceMs returns the silence after which the client calls stall, if there is nothing to execute or deliver. 0 means never.

@@ -110,6 +110,7 @@ func (t *RunningTask) interrupt(ctx context.Context) (isInterrupted bool, err er
 	if reply, err := t.sendUpdate(ctx, fields{"pause": pause}, map[string]string{}); err != nil || reply.Journal < journalFormat {
 		return true, &RetryLater{Delay: pauseDelay, Reason: reason.Error()}
 	}
+	t.stop(nil) // the same message can come again
 	return true, nil
 }
 
@@ -159,7 +160,7 @@ func (w taskWorker) check(ctx context.Context, id string, function WorkFunc) (di
 		return nil, err
 	}
 	rows, err := store.load(ctx)
-	if err != nil {
+	if err != nil || len(rows) == 0 { // a function without steps would do its work
 		return nil, err
 	}
 	run := newTaskRun(task, store, rows, task.stored.floor)
@@ -178,18 +179,17 @@ func (w taskWorker) check(ctx context.Context, id string, function WorkFunc) (di
 	return differences, ctx.Err()
 }
 
-// firstMessage returns nil for a task without a journal.
+// firstMessage returns nil for a task that has not begun.
 func (w taskWorker) firstMessage(ctx context.Context, id string) (*Message, error) {
 	var reply struct {
-		Task  string
-		Steps int
-		Input *wireMessage
+		Attempt int
+		Input   *wireMessage
 	}
 	parts, _ := splitID(id, "", w.client.keys) // TaskList has made it
 	if err := w.client.call(ctx, 0, "", fields{"limit": 0, "details": true}, &reply, "TASK.GET", w.mailAddress, parts.name); err != nil {
 		return nil, err
 	}
-	if reply.Steps == 0 {
+	if reply.Attempt == 0 {
 		return nil, nil
 	}
 	if reply.Input == nil {

@@ -258,3 +258,19 @@ func TestNewFieldRepeatsNoPayment(t *testing.T) {
 		t.Fatal(outcome, err)
 	}
 }
+
+func TestLoopOverAMap(t *testing.T) {
+	names := map[string]string{"ann": "ann", "bob": "bob", "cy": "cy", "dan": "dan", "eve": "eve"}
+	results := replayed(t, Script{CrashAfterEachStep: true}, func(ctx context.Context, _ *RunningTask) (_ any, err error) {
+		results := map[string]string{}
+		for name := range names {
+			if results[name], err = StepWith(ctx, "charge", returning(name, nil), StepOptions{Input: name}); err != nil {
+				return nil, err
+			}
+		}
+		return results, nil
+	})
+	if !reflect.DeepEqual(results, names) {
+		t.Fatal(results)
+	}
+}

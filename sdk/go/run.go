@@ -142,7 +142,7 @@ func (r *taskRun) patience(hasQuestion bool, silence time.Duration) (rest time.D
 	if outside.main == busy && !hasQuestion && !r.isDry || outside.most() == busy && silence < busyTimeMax {
 		return min(silence, lingerTime), true
 	}
-	if outside.most() == blocked && (hasQuestion || r.isDry || r.task.isDraining() || r.task.hasBacklog()) {
+	if outside.most() < receiving && (hasQuestion || r.isDry || r.task.isDraining() || r.task.hasBacklog()) {
 		return 0, false
 	}
 	return r.task.linger - silence, false

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"reflect"
 	"slices"
 	"strings"
@@ -176,7 +177,11 @@ func (t *RunningTask) runStep(ctx context.Context, plan *stepPlan) (rowValue, er
 
 func (p *stepPlan) newCall(ctx context.Context, run *taskRun, kind string) *durableCall {
 	call := run.newCall(ctx, kind, p.name, p.input)
-	if names := fieldNames(reflect.TypeOf(p.Input), shapeDepth); names != nil {
+	names := fieldNames(reflect.TypeOf(p.Input), shapeDepth)
+	if object, isObject := p.Input.(map[string]any); isObject {
+		names = fmt.Append(nil, slices.Sorted(maps.Keys(object)))
+	}
+	if p.Input != nil {
 		call.Shape = hashOf(run.secret, names)[:8]
 	}
 	return call

@@ -163,6 +163,7 @@ type Task struct {
 	Question any
 
 	client           *commands
+	givenAddress     string // it can have the owner token, which the ID lacks
 	firstAddress     string
 	address          string // changes when the broker moves the task to another agent
 	task             string
@@ -571,7 +572,14 @@ func (t *Task) Resume(ctx context.Context) (bool, error) {
 
 // Delete deletes a task that has ended, with its subtasks, steps, files, dead letters and copies in its session.
 func (t *Task) Delete(ctx context.Context) error {
-	return t.command(ctx, t.client.ids.next(), nil, &struct{}{}, "TASK.DELETE")
+	if _, err := t.get(ctx, 0, fields{"limit": 0}); err != nil {
+		return err
+	}
+	address := t.address
+	if publicAddress(t.givenAddress) == address {
+		address = t.givenAddress
+	}
+	return t.client.call(ctx, 0, t.client.ids.next(), nil, &struct{}{}, "TASK.DELETE", address, t.task)
 }
 
 func (t *Task) storedName(name string) string {

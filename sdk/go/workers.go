@@ -280,7 +280,9 @@ func (w *workers) report(ctx context.Context, task *RunningTask, message *Messag
 	logger := w.consumer.client.logger
 	isReported, isSuspended := true, task.isSuspended()
 	if isInterrupted, release := task.interrupt(ctx); isInterrupted {
-		isSuspended, err = release == nil, release
+		if isSuspended, err = false, release; release == nil {
+			return
+		}
 	}
 	if err == nil && !isSuspended && !w.consumer.options.ManualAck && task.lease() != nil {
 		isReported, err = task.complete(ctx, result)

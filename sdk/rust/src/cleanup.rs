@@ -3,18 +3,27 @@
 //! Its worker first runs the function with the rows of the first task, and lets it do nothing new. So it learns what the function
 //! has passed to `on_abort`. Then it runs these functions as steps of the second task, the last one first.
 
+use std::collections::HashSet;
 use std::mem::take;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use crate::errors::{Error, Failure};
-use crate::history::CLEANUP;
-use crate::run::Run;
+use crate::replay::matching::Call;
+use crate::rows::{CLEANUP, Row};
+use crate::run::{Run, State};
 use crate::running_task::RunningTask;
 use crate::scope::Scope;
-use crate::step_store::Extras;
+use crate::snapshots::Snapshot;
+use crate::step_store::StepStore;
 use crate::steps::{Pending, Plan, Step, begin_step};
+use crate::task_link::Link;
+use crate::waits::SETTLE;
+use crate::wire::integer;
 use crate::workers::{Function, call_function};
 
 pub(crate) const CLEANUP_OF: &str = "mq9-cleanup"; // the header that names the first task
@@ -27,34 +36,79 @@ impl RunningTask {
     pub fn on_abort<T, E, F>(&self, name: &str, function: impl FnMut() -> F + Send + 'static) -> Step<'static, ()>
     where
         F: Future<Output = Result<T, E>> + Send + 'static,
-        T: Serialize,
+        T: Serialize + 'static,
         E: Into<Failure>,
     {
-        Step { scope: self.scope(), plan: Plan::new(name, function), begin: begin_on_abort }
+        Step { scope: self.scope(), plan: Plan::new(name, function, |_, _| true), begin: begin_on_abort }
     }
 }
 
 /// The row tells the broker that the task needs a clean-up.
 fn begin_on_abort(scope: Scope, plan: Plan<'static>) -> Pending<'static, ()> {
     let run = scope.run.clone();
-    let call = run.link.own_call(plan.check("on_abort")).and_then(|()| scope.check_wait("on_abort")).map(|()| {
-        run.waits.become_durable();
-        let mut state = run.state();
-        let call = state.history.call_with_place(CLEANUP, &plan.name, &plan.input);
-        state.has_cleanup = true;
-        if run.is_collecting && !run.waits.is_closed() {
-            state.cleanups.push(plan);
-        }
-        call
-    });
-    Box::pin(async move {
-        let call = call?;
-        if run.find(CLEANUP, &call).await?.is_none() && !run.is_collecting {
-            let _work = run.begin_new_work().await?;
-            run.record(call.row(CLEANUP), Extras::default()).await?;
-        }
+    if let Err(failure) = run.link.own_call(plan.check("on_abort")).and_then(|()| scope.check_wait("on_abort")) {
+        return Box::pin(async { Err(failure) });
+    }
+    run.waits.become_durable();
+    let call = Call { placed: true, blind: false, ..plan.call(&scope, CLEANUP) }; // it has no value that could reach another branch
+    if run.is_dry && !run.link.is_for_check && !run.waits.is_closed() {
+        run.state().cleanups.push(plan);
+    }
+    let recording = run.perform(call, None, |call| async move {
+        let value = call.run.state().base_of_cleanup().into();
+        call.end_with(Row { value, ..call.row(CLEANUP) });
         Ok(())
-    })
+    });
+    Box::pin(async move { recording.await.map(drop) })
+}
+
+impl State {
+    /// A task that has freed rows cannot replay from its start. So its next clean-up has the snapshot from which a replay reaches it.
+    fn base_of_cleanup(&self) -> Option<Value> {
+        let has_freed = self.snapshot.floor != 0 && self.rows.last()?.number > self.rows.len() as i64;
+        let is_first = self.rows_after_read().iter().all(|row| row.kind != CLEANUP);
+        (has_freed && is_first).then(|| json!({"base": {"snapshot": self.snapshot.value, "steps": self.snapshot.floor}}))
+    }
+
+    /// Each run from a snapshot can record a clean-up again, with the same key.
+    fn unreached_cleanups(&self) -> Vec<String> {
+        let records = || self.machine.journal().records.values().filter(|record| record.row_of(CLEANUP).is_some());
+        let reached: HashSet<_> = records().filter(|record| record.is_claimed).map(|record| record.began.by_key()).collect();
+        records().filter(|record| !reached.contains(&record.began.by_key())).map(|record| record.began.name.clone()).collect()
+    }
+}
+
+/// Delay the clean-up of a task that has ended under this run, until no spawned task or thread works for one of its steps.
+pub(crate) async fn hold_cleanup(run: Arc<Run>, lease: Duration) {
+    let link = &run.link;
+    let tokens = [link.consumer.mail_address(), &link.task];
+    // After an error, the clean-up waits for one lease.
+    let report =
+        |stopping| link.client().call("TASK.UPDATE", &tokens, json!({"fence": link.current.fence, "stopping": stopping}));
+    let mut due = Instant::now();
+    while !run.state().writer.running_names().is_empty() {
+        if due <= Instant::now() {
+            due += lease / 3;
+            let _ = report(true).await;
+        }
+        sleep(SETTLE).await;
+    }
+    let _ = report(false).await;
+}
+
+/// The run that collects the clean-up of another task in the same mailbox.
+async fn load_for_cleanup(link: &Arc<Link>, name: &str) -> Result<Arc<Run>, Error> {
+    let (mut store, mut snapshot) = (StepStore::new(link, name), Snapshot::default());
+    let rows = store.load().await?;
+    for row in &rows {
+        if row.kind == CLEANUP && snapshot.floor == 0 {
+            let value = store.value(row).await?;
+            (snapshot.value, snapshot.floor) = (value["base"]["snapshot"].clone(), integer(&value["base"]["steps"]));
+        }
+    }
+    let run = Run::new(link, store, rows, snapshot, true);
+    run.state().machine.is_strict = false;
+    Ok(run)
 }
 
 /// Drops the plans of a run, also if the worker is dropped. Their closures can own this run, which would never be freed.
@@ -74,10 +128,15 @@ impl Drop for Collecting {
 
 /// Run the steps for the task `name`. One that has failed for good does not stop the others.
 pub(crate) async fn clean_up(run: &Arc<Run>, function: &Function, name: &str) -> Result<(), Failure> {
-    let collecting = Collecting(Run::load_for_cleanup(&run.link, name).await?);
+    let collecting = Collecting(load_for_cleanup(&run.link, name).await?);
     let collected = &collecting.0;
     let ending = collected.execute(call_function(collected, function)).await;
-    let missing = Vec::from_iter(collected.state().history.unused(CLEANUP).map(|row| row.name.clone()));
+    let missing = collected.state().unreached_cleanups();
+    if let Some(mismatch) = collected.state().paused.clone().filter(|_| !missing.is_empty()) {
+        run.waits.become_durable();
+        run.state().paused = Some(mismatch);
+        return Ok(());
+    }
     if let Some(Err(failure)) = ending
         && !missing.is_empty()
         && !run.ends_task(&failure)

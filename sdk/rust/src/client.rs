@@ -164,13 +164,15 @@ impl Client {
 
     /// The task that a reply names.
     pub(crate) fn submitted(&self, address: &str, reply: &Value, seal: Option<MessageSeal>) -> Result<Task, Error> {
-        if let Some(MessageSeal { recipient, head }) = seal {
+        let name = text(&reply["task"]);
+        let id = match seal {
             // The id says what the values of the task must belong to.
-            let key = self.core.sealer.recipient(&recipient)?;
-            return self.task(&format!("{}/{}.{}.{}", public_address(address), text(&reply["task"]), key.id, head.id));
-        }
-        let chosen = optional_text(&reply["mail_address"]);
-        self.task(&[public_address(chosen.as_deref().unwrap_or(address)), "/", &text(&reply["task"])].concat())
+            Some(MessageSeal { recipient, head }) => {
+                format!("{}/{name}.{}.{}", public_address(address), self.core.sealer.recipient(&recipient)?.id, head.id)
+            }
+            None => [public_address(optional_text(&reply["mail_address"]).as_deref().unwrap_or(address)), "/", &name].concat(),
+        };
+        Ok(self.task(&id)?.with_given_address(address))
     }
 
     /// The task with this id, for example one that another process has submitted.

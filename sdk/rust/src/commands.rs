@@ -24,6 +24,7 @@ use crate::options::{
     Ack, AckOptions, CreateMailbox, Discover, Fetch, FetchOptions, Headers, ListMailboxes, MailboxOptions, MailboxSettings,
     Nack, Query, Reply, SendMessage, SendOptions, Unregister, UpdateMailbox,
 };
+use crate::replay::journal::FORMAT;
 use crate::retry::{Backoff, either, is_late};
 use crate::sealing::MessageSeal;
 use crate::times::{duration_s, seconds, seconds_list, unix_s};
@@ -586,6 +587,7 @@ pub(crate) fn fetch_fields(options: &FetchOptions, is_lost: bool) -> Value {
     }
     if let Some(worker) = &options.worker {
         config["worker"] = worker.as_str().into();
+        (config["version"], config["journal"]) = (json!(options.version), FORMAT.into());
     }
     if options.fence == Some(true) {
         config["fence"] = true.into();

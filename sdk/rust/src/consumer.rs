@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use crate::acks::AckSender;
 use crate::client::Client;
 use crate::commands::FETCH_WAIT;
-use crate::environment::WORKER;
+use crate::environment::{WORKER, variable};
 use crate::errors::Error;
 use crate::inflight::{Handled, InflightMessages, Report, Returned};
 use crate::leases::{Lease, keep};
@@ -27,6 +27,7 @@ use crate::message::{Message, Source, public_address};
 use crate::options::{AckOptions, ConsumeOptions, FetchOptions};
 use crate::pattern::{Pattern, Turns, is_pattern};
 use crate::retry::{Backoff, Event, either};
+use crate::sealing::new_id;
 use crate::sealing::refusal;
 use crate::time_limits::must_not_wait;
 use crate::window::{End, is_readable};
@@ -61,6 +62,7 @@ pub(crate) struct Consumer {
     arrivals: Notify,        // wakes one worker for each message, and all of them at the end
     pub has_room: Event,     // also set at the end
     pub has_returned: Event, // a message, since the window was opened
+    version: String,         // a random one lets each new worker try a paused task once
     pub is_stopping: Event,
     is_canceled: Event,
     pub ended: Event,
@@ -86,12 +88,16 @@ impl Consumer {
         Self::start_with(&self.client, address, self.options.clone(), workers, self.turns.clone())
     }
 
-    fn start_with(
-        client: &Client, mail_address: &str, options: ConsumeOptions, workers: Option<Workers>, turns: Option<Arc<Turns>>,
+    /// One that reads nothing yet.
+    pub fn new(
+        client: &Client, mail_address: &str, mut options: ConsumeOptions, workers: Option<Workers>, turns: Option<Arc<Turns>>,
     ) -> Arc<Self> {
         let limit = options.num_msgs.unwrap_or(FETCH_AHEAD).min(FETCH_MESSAGES_MAX);
         let inflight = InflightMessages::new(limit, options.concurrency.unwrap_or(1).max(1), Instant::now());
-        let consumer = Arc::new_cyclic(|this| Self {
+        let version = options.version.take().or_else(|| variable("MQ9_WORKER_VERSION"));
+        options.version = version.map(|version| version.trim().to_owned()).filter(|version| !version.is_empty());
+        Arc::new_cyclic(|this| Self {
+            version: options.version.clone().unwrap_or_else(new_id),
             client: client.clone(),
             given_address: mail_address.into(),
             found_address: OnceLock::new(),
@@ -114,7 +120,13 @@ impl Consumer {
             ended: Event::new(),
             is_closing: Event::new(),
             fetched: Event::new(),
-        });
+        })
+    }
+
+    fn start_with(
+        client: &Client, mail_address: &str, options: ConsumeOptions, workers: Option<Workers>, turns: Option<Arc<Turns>>,
+    ) -> Arc<Self> {
+        let consumer = Self::new(client, mail_address, options, workers, turns);
         client.core.on_consumer_started(&consumer);
         if is_pattern(mail_address) {
             tokio::spawn(consumer.clone().follow());
@@ -339,6 +351,7 @@ impl Consumer {
             hold: Some(true),
             fence: Some(true),
             worker: self.workers.as_ref().map(|_| WORKER.clone()),
+            version: Some(self.version.clone()),
         }
     }
 

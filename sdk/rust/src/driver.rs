@@ -13,9 +13,9 @@ use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use tokio::runtime::Builder;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 
-use self::runs::start_worker;
+use self::runs::{start_check, start_worker};
 use crate::agent_key::own_key;
 use crate::agent_names::{address_of, owner_token};
 use crate::file::{Origin, replace_parts};
@@ -44,6 +44,7 @@ enum Object {
     Group(TaskGroup),
     Worker(Arc<Worker>),
     Task(Task),
+    Check(Arc<tokio::sync::Mutex<JoinHandle<Result<Value, Error>>>>),
     Agent(Arc<Agent>),
     Run(mpsc::UnboundedSender<Request>),
 }
@@ -146,7 +147,8 @@ macro_rules! with_options {
     }};
 }
 
-mod runs; // here, because it uses the macros above
+mod runs;
+mod scenarios; // here, because it uses the macros above
 
 impl Request {
     /// An argument that is text, or a capability.
@@ -224,6 +226,7 @@ async fn execute(mut request: Request, target: Option<Object>) -> Result<Value, 
         Some(Object::Tasks(tasks)) => {
             Ok(tasks.lock().await.next().await.transpose()?.map_or(Value::Null, |task| keep_task(&request, task)))
         }
+        Some(Object::Check(check)) => (&mut *check.lock().await).await.unwrap(),
         Some(Object::Group(group)) => call_group(&request, group).await,
         Some(Object::Worker(worker)) => {
             match request.call.as_str() {
@@ -268,6 +271,7 @@ async fn start(request: &Request) -> Result<Value, Error> {
             Ok((0..request.args[0].as_u64().unwrap()).map(|_| pauses.next(random).as_secs_f64()).collect())
         }
         "read_file" => Ok(bytes(&kept_file(&request.args[0]).bytes().await?)),
+        "replay_scenario" => Ok(scenarios::play(&request.args[0])),
         "inflight" => Ok(replay(&request.args)),
         "agent_address" => Ok(address_of(&request.text(0)).into()),
         "agent_key" => own_key().map(Value::from),
@@ -402,6 +406,7 @@ async fn call_for_search(mut request: Request, client: &Client, address: &str) -
             let task = with_options!(request, client.signal_or_submit(address, request.payload(1), &signal, &value)).await?;
             Ok(keep_task(&request, task))
         }
+        "replay_check" => Ok(start_check(&request, client, address)),
         "task_count" => {
             let count = with_options!(request, client.task_count(address)).await?;
             Ok(

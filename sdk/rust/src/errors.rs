@@ -4,9 +4,10 @@ use std::time::{Duration, SystemTime};
 use std::{error, fmt};
 
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::routing::RoutingCandidate;
+use crate::routing::{NO_AGENT, RoutingCandidate};
+use crate::wire::{milliseconds, text, time_ms, unix_ms};
 
 /// Any error of the program.
 pub(crate) type Failure = Box<dyn error::Error + Send + Sync>;
@@ -56,8 +57,8 @@ pub enum Error {
     },
     /// The function of a worker cannot work now: [`retry_later`](Self::retry_later) and [`retry_at`](Self::retry_at).
     RetryLater(Later),
-    /// The function of a step has returned an error of another type, has panicked, or has reached its time limit. The next run
-    /// of the task tries the step again.
+    /// The function of a step has returned an error of another type, has panicked, or has reached its time limit. If the function
+    /// handles this error, a replay gets it too. If it ends the attempt, the next one tries the step again.
     StepFailed(Details),
 }
 
@@ -224,6 +225,41 @@ impl Error {
     pub(crate) fn canceled(reason: impl fmt::Display) -> Self {
         let text = format!("unavailable: {reason}");
         Self::Canceled(Details::new("UNAVAILABLE", text))
+    }
+
+    /// The field `exception` of a row.
+    pub(crate) fn stored(&self) -> Value {
+        let fields = match self {
+            Self::TaskFailed { state, .. } => json!({"state": state}),
+            Self::RetryLater(later) => json!({"delay_ms": milliseconds(later.pause), "at_ms": later.at.map(unix_ms)}),
+            _ => self
+                .details()
+                .and_then(|details| details.candidates.as_ref())
+                .map_or(json!({}), |list| json!({"candidates": list})),
+        };
+        json!({"type": if matches!(self, Self::Canceled(_)) { "CANCELED" } else { self.code() }, "message": self.text(), "fields": fields})
+    }
+
+    /// The error in the value of a row.
+    pub(crate) fn restored(value: &Value) -> Option<Self> {
+        let Some(stored) = value.get("exception") else {
+            let reason = text(value.get("reason")?);
+            if value["id"] == "" {
+                return Some(Self::new(NO_AGENT, reason).with_candidates(value));
+            }
+            return Some(Self::TaskFailed { reason, state: text(&value["state"]) });
+        };
+        let (reason, fields) = (text(&stored["message"]), &stored["fields"]);
+        Some(match stored["type"].as_str().unwrap_or_default() {
+            "TASK_FAILED" => Self::TaskFailed { reason, state: text(&fields["state"]) },
+            "RETRY_LATER" => {
+                let pause = Duration::from_millis(fields["delay_ms"].as_u64().unwrap_or_default());
+                Self::RetryLater(Later { pause, at: fields["at_ms"].is_number().then(|| time_ms(&fields["at_ms"])), reason })
+            }
+            "STEP_FAILED" => Self::step_failed(reason),
+            "CANCELED" => Self::Canceled(Details::new("UNAVAILABLE", reason)),
+            code => Self::new(code, reason).with_candidates(fields),
+        })
     }
 
     /// The same error with the `candidates` of a reply or a row.

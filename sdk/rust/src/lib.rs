@@ -27,6 +27,8 @@ mod agent_key;
 mod agent_mailbox;
 mod agent_names;
 mod asking;
+mod branches;
+mod calls;
 mod cleanup;
 mod client;
 mod commands;
@@ -37,6 +39,7 @@ mod context;
 mod credentials;
 mod delays;
 mod dialer;
+mod dispatcher;
 #[cfg(test)]
 mod driver;
 mod envelope;
@@ -44,7 +47,6 @@ mod environment;
 mod errors;
 mod file;
 mod finite;
-mod history;
 mod inflight;
 mod keys;
 mod leases;
@@ -61,11 +63,16 @@ mod probe;
 mod questions;
 mod receive;
 mod reference;
+mod releases;
+mod replay;
 mod retry;
 mod routing;
+mod row_writer;
+mod rows;
 mod run;
 mod run_output;
 mod running_task;
+mod saves;
 mod schedules;
 mod scope;
 mod sealing;
@@ -107,12 +114,13 @@ pub use file::File;
 pub use live_output::Part;
 pub use message::{Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, json};
 pub use options::{
-    Ack, ChangeTasks, Connect, Consume, CountTasks, CreateMailbox, Discover, Fetch, FindTask, ListMailboxes, ListTasks, Move,
-    Nack, Query, ReadStream, Receive, Reply, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook,
-    StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,
+    Ack, ChangeTasks, CheckReplay, Connect, Consume, CountTasks, CreateMailbox, Discover, Fetch, FindTask, ListMailboxes,
+    ListTasks, Move, Nack, Query, ReadStream, Receive, Reply, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule,
+    SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,
 };
 pub use paths::AnnouncedServers;
 pub use questions::{Ask, Question};
+pub use releases::ReplayDifference;
 pub use routing::{AgentFilter, Routing, RoutingCandidate, capability, capability_with};
 pub use running_task::{RunningTask, current_task};
 pub use schedules::{Schedule, When};

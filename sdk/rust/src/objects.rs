@@ -32,6 +32,8 @@ const OBJECT_BYTES_MAX: u64 = 4 << 30; // the limit of the broker
 const FILES_MAX: usize = 32; // in one value; the limit of the broker
 const PART_BYTES_MAX: usize = 512 * 1024; // in base64, it still fits into a reply of the usual size
 pub(crate) const PARTS_IN_FLIGHT: usize = 4; // they share a commit
+/// In the place of a task: the caller needs only the digest of a file.
+pub(crate) const DRY_RUN: &str = "dry run";
 const PART_TIMEOUT: Duration = Duration::from_secs(30); // at least: a failure loses the whole upload
 const SLOW_PART: Duration = Duration::from_millis(250); // several slower parts would delay a PING until the client reconnects
 
@@ -214,6 +216,9 @@ impl Client {
     pub(crate) async fn put_part(
         &self, address: &str, part: &[u8], mut headers: Headers, task: Option<&str>,
     ) -> Result<(), Error> {
+        if task == Some(DRY_RUN) {
+            return Ok(());
+        }
         headers.extend(task.map(|task| ("mq9-for-task".into(), task.into())));
         let request = Request { headers, ..Request::new(subject("OBJECT.PUT", &[address])?) };
         match self.for_parts().exchange(&request, |_| part.to_vec(), reply_fields).await.0 {

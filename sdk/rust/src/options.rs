@@ -41,11 +41,11 @@ macro_rules! converted {
 /// Defines a call with options, and one setter for each option. An option that is not set has its default. Only the client
 /// sets a text after `+`.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident, $options:ident $(+ $inner:ident)? {
+    ($($(#[$doc:meta])* $name:ident, $options:ident $(+ $inner:ident)* {
         $($(#[$option_doc:meta])* $option:ident: $kind:ident,)*
     })*) => {$(
         #[derive(Clone, Default, PartialEq)]
-        pub(crate) struct $options { $(pub $option: Option<stored!($kind)>,)* $(pub $inner: Option<String>,)? }
+        pub(crate) struct $options { $(pub $option: Option<stored!($kind)>,)* $(pub $inner: Option<String>,)* }
 
         $(#[$doc])*
         #[must_use = "a call does nothing until it is awaited or started"]
@@ -324,7 +324,7 @@ calls! {
         secret: String,
     }
     /// Fetches messages: [`Client::fetch`](crate::Client::fetch).
-    Fetch, FetchOptions + worker {
+    Fetch, FetchOptions + worker + version {
         /// The broker leases the messages to this group. Without it, the broker records nothing.
         group_name: String,
         /// The maximum number of messages: 100.
@@ -469,6 +469,15 @@ calls! {
         /// Messages that are not sealed become dead letters, like those that the client cannot open. Without a key, the loop
         /// or the worker ends with `NO_KEY`.
         sealed_only: bool,
+        /// Names the code of a worker: `MQ9_WORKER_VERSION`. A paused task continues when a worker of another version connects.
+        version: String,
+        /// A task pauses at each difference from its journal, also at one that is otherwise a warning.
+        strict: bool,
+    }
+    /// Replays open tasks: [`Client::check_replay`](crate::Client::check_replay).
+    CheckReplay, CheckOptions {
+        /// See [`Consume::strict`].
+        strict: bool,
     }
     /// Reads all messages of a mailbox: [`Client::watch`](crate::Client::watch).
     Watch, WatchOptions {

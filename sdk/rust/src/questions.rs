@@ -157,7 +157,7 @@ impl<T: DeserializeOwned + 'static> IntoFuture for Ask<T> {
 
     fn into_future(self) -> Reply<T> {
         Box::pin(async move {
-            self.task.decode_answer(&self.task.answer_to(self.question, self.name.as_deref(), &self.rules).await?)
+            self.task.decode_answer(self.task.answer_to(self.question, self.name.as_deref(), &self.rules).await?).await
         })
     }
 }

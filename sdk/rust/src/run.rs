@@ -1,33 +1,41 @@
-//! One run of a function: what its steps, sleeps, signals, questions and subtasks share, and how it begins and ends.
+//! One run of a function: what its calls share, and how it begins and ends.
 //!
 //! A run is *durable* if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
 //! and ends when it only waits. docs/decisions/0094 has the reasons.
 
 use std::collections::HashSet;
+use std::convert::Infallible;
 use std::future::pending;
-use std::mem::take;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use serde_json::{Value, json};
-use tracing::warn;
+use serde_json::json;
+use tokio::sync::Notify;
 
+use crate::branches::{Branches, FunctionWaker};
+use crate::dispatcher::{Dispatcher, Sight};
 use crate::errors::{Error, Failure, verdict};
-use crate::history::{ANSWER, CLEANUP, Call, History, Row};
 use crate::keys::hex_digest;
-use crate::panics::caught;
+use crate::panics::{Panic, caught};
+use crate::replay::journal::{Began, Journal};
+use crate::replay::machine::Machine;
+use crate::replay::matching::{Difference, Matcher, Mismatch, may_start_from_top};
 use crate::retry::either;
-use crate::sends::{Outgoing, send_items};
-use crate::snapshots::{Occasion, Snapshot, load_snapshot, stored_snapshot};
-use crate::step_store::{Extras, StepStore};
+use crate::row_writer::Writer;
+use crate::rows::{CLEANUP, Row, STEP, WARNING};
+use crate::saves::{Saves, is_save};
+use crate::sends::{Outgoing, send_items, sent_messages};
+use crate::snapshots::{Occasion, Snapshot, load_snapshot};
+use crate::step_store::StepStore;
 use crate::steps::Plan;
 use crate::subtasks::Children;
 use crate::task_link::{Link, Stopped};
 use crate::task_signals::Signals;
-use crate::waits::{Wait, Waits, Work, wait_fields};
+use crate::waits::{Wait, Waits, first_question, wait_fields};
 
 const FINISH: Duration = Duration::from_secs(60); // after an error in one branch, for the steps of the others
+const BUSY: Duration = Duration::from_secs(10); // for IO outside steps, while another branch listens for a signal
 
 pub(crate) struct Run {
     pub link: Arc<Link>,
@@ -35,201 +43,216 @@ pub(crate) struct Run {
     pub id: String,
     pub store: StepStore,
     pub waits: Arc<Waits>,
-    /// The run does nothing new: it only finds the clean-up of a task that has ended.
-    pub is_collecting: bool,
+    /// The run executes and stores nothing. It collects a clean-up, or checks a replay.
+    pub is_dry: bool,
+    pub waker: Arc<FunctionWaker>,
+    /// For the dispatcher.
+    pub changed: Notify,
+    /// For the request with rows.
+    pub storing: tokio::sync::Mutex<()>,
+    pub saving: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 pub(crate) struct State {
-    pub history: History,
+    pub machine: Machine,
+    pub dispatcher: Dispatcher,
+    pub branches: Branches,
+    pub writer: Writer,
+    /// Those that the broker has.
+    pub rows: Vec<Arc<Row>>,
     pub snapshot: Snapshot,
+    pub saves: Saves,
     pub sends: Vec<Outgoing>,
-    pub signals: Option<Signals>,
+    pub sent: Matcher,
+    pub signals: Signals,
     pub children: Children,
-    pub has_cleanup: bool,
     /// Only a run that collects keeps them.
     pub cleanups: Vec<Plan<'static>>,
+    pub warned: HashSet<String>,
+    pub paused: Option<Box<Mismatch>>,
+    /// The journal cannot be written, so the attempt fails.
+    pub aborted: Option<Error>,
+    /// The worker drains, so another one continues.
+    pub is_released: bool,
+}
+
+impl State {
+    pub fn has_cleanup(&self) -> bool {
+        self.rows.iter().any(|row| row.kind == CLEANUP)
+    }
 }
 
 /// Ends a run, also if the worker is dropped.
-struct Closing<'a>(&'a Waits);
+struct Closing<'a>(&'a Arc<Run>);
 
 impl Drop for Closing<'_> {
     fn drop(&mut self) {
-        self.0.close();
+        self.0.waits.close();
+        self.0.on_closed();
     }
 }
 
 impl Run {
     /// Get what earlier runs have stored. The error is NOT_SEALED if the message and the snapshot do not belong together.
     pub async fn load(link: &Arc<Link>) -> Result<Arc<Self>, Error> {
-        let (mut store, mut state) = (StepStore::new(link, &link.task), State::default());
+        let (mut store, mut snapshot) = (StepStore::new(link, &link.task), Snapshot::default());
         if link.head().is_some() || (!link.task.is_empty() && link.current.attempt != 1) {
-            state = Box::pin(load_state(link, &mut store)).await?; // in a box, because each run moves this future
+            snapshot = Box::pin(load_snapshot(link)).await?; // in a box, because each run moves this future
         }
-        let waits = Arc::new(Waits::default());
-        if state.history.rows.iter().any(|row| row.number > 0) {
-            waits.become_durable();
-        }
-        let (link, id) = (link.clone(), link.current.task.clone());
-        Ok(Arc::new(Self { link, id, store, waits, is_collecting: false, state: Mutex::new(state) }))
+        let rows = if snapshot.has_rows { Box::pin(store.load()).await? } else { Vec::new() };
+        Ok(Self::new(link, store, rows, snapshot, false))
     }
 
-    /// The run that collects the clean-up of another task in the same mailbox.
-    pub async fn load_for_cleanup(link: &Arc<Link>, name: &str) -> Result<Arc<Self>, Error> {
-        let (mut store, waits) = (StepStore::new(link, name), Arc::new(Waits::default()));
-        let history = History::new(store.load().await?, 0, &link.first().sealed_id);
-        waits.become_durable();
-        let (id, state) = (format!("{}/{name}", link.address()), Mutex::new(State { history, ..State::default() }));
-        Ok(Arc::new(Self { link: link.clone(), id, store, waits, is_collecting: true, state }))
+    pub fn new(link: &Arc<Link>, store: StepStore, rows: Vec<Arc<Row>>, mut snapshot: Snapshot, is_dry: bool) -> Arc<Self> {
+        let (options, waits) = (&link.consumer.options, Arc::new(Waits::default()));
+        if is_dry || !rows.is_empty() {
+            waits.become_durable();
+        }
+        // The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again.
+        rows.iter().for_each(|row| snapshot.on_stored(row));
+        let journal = Journal::new(&rows, snapshot.floor, store.retried_at);
+        let mut machine = Machine::new(journal, options.strict == Some(true), options.version.as_deref().unwrap_or_default());
+        machine.matcher.starts_from_top = may_start_from_top(machine.journal().records.values().chain(&snapshot.new_answers()));
+        let state = State {
+            signals: Signals::new(&rows, machine.journal()),
+            sent: sent_messages(&rows, snapshot.floor),
+            saves: Saves::new(rows.iter().rfind(|row| is_save(row)).map_or(0, |row| row.number).max(snapshot.floor)),
+            warned: rows.iter().filter(|row| row.kind == WARNING).map(|row| row.error.clone()).collect(),
+            machine,
+            rows,
+            snapshot,
+            ..State::default()
+        };
+        let id = if is_dry { format!("{}/{}", link.address(), store.name) } else { link.current.task.clone() };
+        let (waker, changed, storing, saving) = Default::default();
+        Arc::new(Self {
+            link: link.clone(),
+            id,
+            store,
+            waits,
+            is_dry,
+            waker,
+            changed,
+            storing,
+            saving,
+            state: Mutex::new(state),
+        })
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
 
+    /// Hides the names and inputs of a sealed task.
+    pub fn secret(&self) -> &str {
+        &self.link.first().sealed_id
+    }
+
+    /// What the broker and the log may know of an error.
+    pub fn public_text<'a>(&self, text: &'a str) -> &'a str {
+        if self.link.head().is_some() { "no text, because the message is sealed" } else { text }
+    }
+
     /// Whether the function passes code that an earlier run has passed, and whose progress is known.
     pub fn is_repeating(&self) -> bool {
-        self.is_collecting || (self.waits.is_durable() && self.state().history.is_replaying)
+        self.is_dry || (self.waits.is_durable() && self.state().machine.is_behind())
     }
 
     /// Names a call for other systems: the same text in each run, and another one for each call.
-    pub fn stable_key(&self, call: &Call) -> String {
-        let (task, round, floor) = (&self.link.current.task, self.store.round, self.state().history.floor);
+    pub fn stable_key(&self, call: &Began) -> String {
+        let (task, round, floor) = (&self.link.current.task, self.store.round, self.state().saves.key_floor);
         hex_digest(format!("{task}\n{round}\n{floor}\n{}\n{}", call.name, call.key).as_bytes(), 32)
     }
 
-    // --- Rows -------------------------------------------------------------------------------------------------------
-
-    /// `History::take` for a call that any branch can make. A branch with the same input as the row goes first.
-    pub async fn find(&self, kind: &str, call: &Call) -> Result<Option<Row>, Error> {
-        let _work = self.waits.enter().await?;
-        {
-            let history = &mut self.state().history;
-            let row = history.take_equal(kind, call);
-            if row.is_some() || history.at_place(kind, call).is_none() {
-                return Ok(row);
-            }
-        }
-        self.waits.let_others_pass(|| self.state().history.at_place(kind, call).is_some()).await;
-        Ok(self.state().history.take(kind, call))
-    }
-
-    /// The value of a row.
-    pub async fn value(&self, row: &Row) -> Result<Value, Error> {
-        let _work = row.is_object.then(|| self.waits.work());
-        self.store.value(row).await
-    }
-
-    /// The caller has no row. This does not return if the run may do nothing new.
-    pub async fn begin_new_work(&self) -> Result<Work, Error> {
-        if self.is_collecting {
-            return self.halt().await;
-        }
-        let work = self.waits.enter().await?;
-        self.state().history.is_replaying = false;
-        Ok(work)
-    }
-
     /// Wait for the end of the run.
-    pub async fn halt<T>(&self) -> Result<T, Error> {
-        self.waits.wait(Wait::default(), pending()).await
+    pub async fn halt(&self) -> Error {
+        let Err(reason) = self.waits.wait::<Infallible>(Wait::default(), pending()).await;
+        reason
     }
 
-    /// Store a row, or keep it until the run becomes durable. Returns it with its `due_ms`.
-    pub async fn record(self: &Arc<Self>, mut row: Row, extras: Extras) -> Result<Row, Error> {
-        if !self.waits.is_durable() {
-            self.state().history.keep(row.clone());
-            return Ok(row);
-        }
-        let run = self.clone();
-        let storing = async move {
-            run.store_earlier().await?;
-            run.link.own_call(run.store.add(&mut row, extras).await)?;
-            run.state().history.on_stored(None, row.number);
-            Ok(row)
-        };
-        self.complete(storing).await
-    }
+    // --- The end of the function ------------------------------------------------------------------------------------
 
-    /// A durable run stores the answers and results that only its snapshot or its memory has.
-    pub async fn flush(self: &Arc<Self>) -> Result<(), Error> {
-        if !self.waits.is_durable() || !self.state().history.has_unstored() {
-            return Ok(());
-        }
-        let run = self.clone();
-        self.complete(async move { run.store_earlier().await }).await
-    }
-
-    async fn store_earlier(&self) -> Result<(), Error> {
-        loop {
-            let Some((index, mut row)) = self.state().history.take_unstored() else { return Ok(()) };
-            Box::pin(self.store.add(&mut row, Extras::default())).await?;
-            self.state().history.on_stored(Some(index), row.number);
-        }
-    }
-
-    /// Do this work to its end, also if the function drops the future of its call.
-    async fn complete<T: Send + 'static>(
-        &self, future: impl Future<Output = Result<T, Error>> + Send + 'static,
-    ) -> Result<T, Error> {
-        let work = self.waits.work();
-        let completing = tokio::spawn(async move { (future.await, work) });
-        completing.await.map_err(|_| Error::canceled("the runtime has ended"))?.0
-    }
-
-    /// See `RunningTask::save`.
-    pub async fn save(self: &Arc<Self>, value: Value) -> Result<(), Error> {
-        if self.id.is_empty() {
-            self.state().snapshot.value = value;
-            return Ok(());
-        }
-        let _work = self.waits.enter().await?;
-        self.flush().await?;
-        let sends = send_items(&self.take_sends());
-        let (floor, snapshot) = {
-            let state = self.state();
-            let (floor, first) = (state.history.floor_for_snapshot(), state.snapshot.has_message.then(|| self.link.first()));
-            (floor, stored_snapshot(&value, &state.history, first, Occasion::Save { floor }))
-        };
-        if !self.is_collecting {
-            self.link.update(json!({"snapshot": snapshot, "sends": sends})).await?;
-        }
-        let mut state = self.state();
-        state.snapshot.value = value;
-        state.history.on_saved(floor);
-        state.history.rows.iter_mut().filter(|row| row.question.is_some()).for_each(|row| row.is_saved |= row.is_used);
-        Ok(())
-    }
-
-    // --- The end ----------------------------------------------------------------------------------------------------
-
-    /// Run the function until it ends. `None` means that only waits have remained, and that its future is dropped.
+    /// Run the function until it ends. `None` means that the broker has the task back, and that the future is dropped.
     pub async fn execute<T>(
         self: &Arc<Self>, function: impl Future<Output = Result<T, Failure>>,
     ) -> Option<Result<T, Failure>> {
-        let _closing = Closing(&self.waits);
+        let _closing = Closing(self);
         let mut ending = pin!(self.end_when_idle());
-        let result = either(function, &mut ending).await?;
-        let is_durable = self.waits.is_durable();
-        let limit = match &result {
-            Err(failure) if is_durable && self.needs_running_steps(failure) => FINISH,
-            _ => Duration::ZERO,
+        let dispatching = async {
+            let failure = self.dispatch().await;
+            self.state().aborted.get_or_insert(failure);
         };
-        either(self.waits.finish(limit), ending).await?;
-        if is_durable && result.is_ok() && !self.is_collecting {
-            let count = self.state().history.unused(ANSWER).count();
-            if count > 0 {
-                warn!("a task ends without using {count} of its answers: its questions have changed");
-            }
+        let mut result = either(either(self.waker.around(function), dispatching), &mut ending).await.flatten();
+        if result.is_some() && either(self.waits.finish(), ending).await.is_none() {
+            result = None;
         }
-        Some(result)
+        if !self.waits.is_durable() && result.is_some() {
+            return result;
+        }
+        Box::pin(self.conclude(result)).await
     }
 
-    /// Whether the next attempt or the clean-up reads the results of the steps that still run.
-    fn needs_running_steps(&self, failure: &Failure) -> bool {
-        !self.ends_task(failure) || self.state().has_cleanup
+    async fn conclude<T>(self: &Arc<Self>, result: Option<Result<T, Failure>>) -> Option<Result<T, Failure>> {
+        self.waits.close();
+        self.on_closed();
+        let result = match result {
+            _ if self.state().paused.is_some() => None,
+            Some(Ok(result)) => self.on_completed().await.map(|()| Ok(result)),
+            Some(Err(failure)) => Some(Err(self.on_failed(failure).await)),
+            None if self.state().is_released => Some(Err(Error::retry_later(Duration::ZERO, "the worker stops").into())),
+            None => None,
+        };
+        if self.state().paused.is_some() && !self.is_dry {
+            return self.pause().await.err().map(|later| Err(later.into()));
+        }
+        self.state().aborted.clone().map(|failure| Err(failure.into())).or(result)
+    }
+
+    async fn on_completed(self: &Arc<Self>) -> Option<()> {
+        {
+            let mut state = self.state();
+            let result = state.machine.complete();
+            state.or_pause(result)?;
+            self.keep_warnings(&mut state);
+        }
+        self.flush().await.ok()
+    }
+
+    /// Decide which errors of calls the next attempt gets again.
+    async fn on_failed(self: &Arc<Self>, failure: Failure) -> Failure {
+        let text = caught(self.link.head().is_some(), || verdict(&*failure).1).unwrap_or_default();
+        let ends_task = self.ends_task(&failure) || self.link.is_invalid_call(&text);
+        if self.state().has_cleanup() {
+            self.waits.wait_for_work(Duration::MAX).await; // it must not overtake the step that it undoes
+        } else if !ends_task {
+            self.waits.wait_for_work(FINISH).await;
+        }
+        let (needs_row, is_handled) = {
+            let State { machine, dispatcher, paused, writer, children, .. } = &mut *self.state();
+            if let Some(missing) = machine.missing() {
+                let is_misfit = children.misfit.as_ref().is_some_and(|misfit| text.contains(misfit));
+                let is_new_failure = self.link.is_for_check || (ends_task && machine.version != machine.journal().version);
+                if failure.is::<Panic>() || is_misfit || is_new_failure {
+                    paused.get_or_insert(Difference::Raised.between(Some(missing), None).because(self.public_text(&text)));
+                }
+                return failure;
+            }
+            // Types like `anyhow::Error` show only the text of their cause.
+            let causes = dispatcher.failed.iter().filter(|(_, error)| text.contains(&error.to_string()));
+            let causes = Vec::from_iter(causes.map(|(call, _)| *call));
+            let again = machine.fail(&causes);
+            let is_of_step = causes.iter().filter_map(|call| machine.record(*call)).any(|record| record.began.kind == STEP);
+            (again.iter().any(|call| !writer.deferred.contains(call)), is_of_step && again.is_empty())
+        };
+        if needs_row {
+            let _ = self.flush_events().await; // `conclude` reports the error
+        }
+        drop(self.storing.lock().await); // the broker accepts no row after the end
+        let advice =
+            "the function has continued after this error, so the step cannot run again. Give it `attempts` to retry it first";
+        if is_handled && !ends_task { Error::task_failed(format!("{text}: {advice}")).into() } else { failure }
     }
 
     /// Whether the error of a function is `TaskFailed`, or contains it.
@@ -237,10 +260,15 @@ impl Run {
         matches!(caught(self.link.head().is_some(), || verdict(&**failure)), Ok((Some(Error::TaskFailed { .. }), _)))
     }
 
+    // --- Suspension -------------------------------------------------------------------------------------------------
+
     async fn end_when_idle(self: &Arc<Self>) {
         loop {
-            let waits = self.waits.begin_end(self.link.client().core.linger, || Box::pin(self.is_in_a_hurry())).await;
-            if self.is_collecting {
+            let waits = self.waits.begin_end(|waits| Box::pin(self.patience(waits))).await;
+            if self.is_dry || self.state().paused.is_some() {
+                return;
+            }
+            if Box::pin(self.flush_events()).await.is_err() || self.state().is_released {
                 return;
             }
             match Box::pin(self.hand_over(&waits)).await {
@@ -250,18 +278,28 @@ impl Run {
         }
     }
 
-    async fn is_in_a_hurry(&self) -> bool {
-        if self.is_collecting {
-            return self.state().history.unused(CLEANUP).next().is_none();
+    /// How long the run stays if only these waits remain.
+    async fn patience(&self, waits: Vec<Wait>) -> Duration {
+        let (linger, asks) = (self.link.client().core.linger, first_question(&waits).is_some());
+        let is_paused = self.state().paused.is_some();
+        if is_paused || self.state().is_released {
+            return Duration::ZERO;
         }
-        self.link.read_queue().await.is_ok_and(|queue| queue["backlog"] == true) // the end of the run reports an error
+        let may_never_end =
+            !asks && waits.iter().all(|wait| wait.child.is_empty()) && waits.iter().any(|wait| !wait.signal.is_empty());
+        match self.sight() {
+            Sight::Other if may_never_end => BUSY,
+            Sight::Other | Sight::Collection => linger,
+            _ if asks || self.is_dry || self.link.consumer.is_stopping.happened() => Duration::ZERO,
+            _ if self.link.read_queue().await.is_ok_and(|queue| queue["backlog"] == true) => Duration::ZERO,
+            _ => linger,
+        }
     }
 
     /// Give the task back to the broker, with what it waits for. Of several questions, the next runs ask the others.
     async fn hand_over(self: &Arc<Self>, waits: &[Wait]) -> Result<(), Error> {
-        self.flush().await?;
         self.link.flush_output().await;
-        let (asked, sends) = (waits.iter().find_map(|wait| wait.question.as_deref()), self.take_sends());
+        let (asked, sends) = (first_question(waits), self.take_sends());
         let mut fields = json!({"sends": send_items(&sends)});
         if self.waits.is_durable() {
             let rows = sends.iter().filter_map(Outgoing::row).map(|row| self.store.item(&row));
@@ -269,26 +307,21 @@ impl Run {
             fields["wait"] = wait_fields(waits, asked.is_some());
         }
         {
-            let State { snapshot, history, .. } = &*self.state();
-            if let Some(asked) = asked {
+            let snapshot = &self.state().snapshot;
+            if let Some(mut asked) = asked.cloned() {
+                if !self.store.has_journal() {
+                    asked.call = 0;
+                } else if self.link.head().is_none() {
+                    fields["question_key"] = format!("{}.{}", self.store.round, asked.call).into();
+                }
                 fields["state"] = "input-required".into();
-                (fields["event"], fields["ask"]) = (json!(asked.row.question), asked.rules.clone());
-                fields["snapshot"] =
-                    stored_snapshot(&snapshot.value, history, Some(self.link.first()), Occasion::Question(asked));
+                (fields["event"], fields["ask"]) = (asked.question.clone(), asked.rules.clone());
+                fields["snapshot"] = snapshot.next(&snapshot.value, Some(self.link.first()), Occasion::Question(&asked));
             } else if snapshot.is_record {
                 // The next run gets the first message, and no answer.
-                fields["snapshot"] = stored_snapshot(&snapshot.value, history, None, Occasion::Wait);
+                fields["snapshot"] = snapshot.next(&snapshot.value, None, Occasion::Wait);
             }
         }
         self.link.update(fields).await.inspect_err(|_| drop(self.state().sends.splice(..0, sends)))
     }
-}
-
-/// The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again.
-async fn load_state(link: &Link, store: &mut StepStore) -> Result<State, Error> {
-    let mut snapshot = load_snapshot(link).await?;
-    let mut rows = if snapshot.has_rows { store.load().await? } else { Vec::new() };
-    let known: HashSet<i64> = rows.iter().filter(|row| row.kind == ANSWER).map(|row| row.reference).collect();
-    rows.extend(take(&mut snapshot.answers).into_iter().filter(|row| !known.contains(&row.reference)));
-    Ok(State { history: History::new(rows, snapshot.floor, &link.first().sealed_id), snapshot, ..State::default() })
 }

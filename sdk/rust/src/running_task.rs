@@ -5,7 +5,8 @@
 //!
 //! | | |
 //! | --- | --- |
-//! | history.rs, step_store.rs | the rows of earlier runs |
+//! | replay/, dispatcher.rs, calls.rs | which call gets which outcome, and when |
+//! | row_writer.rs, step_store.rs | the rows |
 //! | steps.rs, sleeps.rs, task_signals.rs, asking.rs, subtasks.rs, sends.rs, cleanup.rs | one kind of call each |
 //! | run.rs, waits.rs, scope.rs | what these calls share, when a run ends, and in which step a call is |
 //! | snapshots.rs, task_link.rs | the snapshot, and the requests |
@@ -61,11 +62,7 @@ impl RunningTask {
 
     /// What an earlier run has saved. Only a function that reads it can skip the steps and questions before it.
     pub fn snapshot<T: DeserializeOwned>(&self) -> Result<Option<T>, Error> {
-        let value = {
-            let mut state = self.scope.run.state();
-            state.history.may_skip = true;
-            state.snapshot.value.clone()
-        };
+        let value = self.scope.run.state().read_snapshot();
         Json::of_task(value, self.link().head().is_some()).decode()
     }
 
@@ -85,7 +82,7 @@ impl RunningTask {
             return Ok(());
         }
         let _work = run.waits.enter().await?;
-        link.own_call(link.update(json!({"event": event})).await)
+        link.own_call(run.keeping_cause(link.update(json!({"event": event}))).await)
     }
 
     /// Add a part to the live output that [`Task::stream`](crate::Task::stream) returns, for example some words of a model.
@@ -102,7 +99,7 @@ impl RunningTask {
         let Scope { run, step, .. } = self.scope();
         run.link.check_running("emit")?;
         let part = Json::named(value, "part")?.0;
-        if run.id.is_empty() || run.is_collecting {
+        if run.id.is_empty() || run.is_dry {
             return Ok(());
         }
         run.link.emit(part, step.iter().map(|step| &step.output).chain(source))

@@ -19,6 +19,8 @@ pub(crate) struct Scope {
     pub step: Option<Arc<StepScope>>,
     /// Those of the innermost step.
     pub keys: Option<Arc<StepKeys>>,
+    /// The names of its branches, each with a line end.
+    pub path: String,
 }
 
 /// The key of one try of a step, and those of the steps that it calls.
@@ -62,7 +64,7 @@ pub(crate) struct StepScope {
 impl Scope {
     /// Outside all steps.
     pub fn of(run: &Arc<Run>) -> Self {
-        Self { run: run.clone(), step: None, keys: None }
+        Self { run: run.clone(), step: None, keys: None, path: String::new() }
     }
 
     /// That of the future which calls.

@@ -7,18 +7,21 @@
 //! | elsewhere, in a durable run | the same, or the next wait. It gets a row, because the next run calls `send` again |
 
 use std::mem::take;
+use std::sync::Arc;
 
 use serde_json::Value;
 
 use crate::errors::Error;
-use crate::history::{Call, Row, SEND};
 use crate::message::Payload;
 use crate::options::{Reply, SendMessage, SendOptions};
+use crate::replay::journal::{Began, Journal, Record};
+use crate::replay::matching::{Call, Matcher};
 use crate::routing::{recipient_name, selection_of};
+use crate::rows::{Row, SEND, digest};
 use crate::run::{Run, State};
 use crate::running_task::RunningTask;
 use crate::scope::Scope;
-use crate::sealing::MessageSeal;
+use crate::sealing::{MessageSeal, stored_name};
 use crate::wire::SendItem;
 
 /// A message that waits for its commit.
@@ -31,7 +34,7 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     pub fn row(&self) -> Option<Row> {
-        self.call.as_ref().map(|call| call.row(SEND))
+        self.call.as_ref().map(|call| call.began.row(SEND))
     }
 }
 
@@ -44,7 +47,7 @@ impl RunningTask {
         let (scope, address, payload) = (self.scope(), mail_address.to_owned(), payload.into());
         SendMessage::call(move |options| async move {
             scope.run.link.check_running("send")?;
-            scope.run.link.own_call(add_send(&scope, &address, &payload, options).await)
+            scope.run.link.own_call(scope.run.keeping_cause(add_send(&scope, &address, &payload, options)).await)
         })
     }
 }
@@ -69,15 +72,32 @@ impl Run {
     /// Take the messages that no earlier run has sent. Equal payloads find their rows first.
     pub fn take_sends(&self) -> Vec<Outgoing> {
         let is_durable = self.waits.is_durable();
-        let State { sends, history, .. } = &mut *self.state();
+        let State { sends, sent, .. } = &mut *self.state();
         let mut sends = take(sends);
         for send in sends.iter_mut().filter(|send| is_durable && send.call.is_none()) {
-            send.call = Some(history.call_with_place(SEND, &send.recipient, &send.input));
+            let began = Began { kind: SEND.into(), name: stored_name(self.secret(), &send.recipient), ..Began::default() };
+            sent.count(send.call.insert(Call {
+                began,
+                input: digest(self.secret(), &send.input),
+                placed: true,
+                ..Call::default()
+            }));
         }
-        sends.retain(|send| send.call.as_ref().is_none_or(|call| history.take_equal(SEND, call).is_none()));
-        sends.retain(|send| send.call.as_ref().is_none_or(|call| history.take(SEND, call).is_none()));
+        for key_of in [Began::by_key, Began::by_place] {
+            let mut take_row = |call: &Call| sent.first(&[key_of(&call.began)]).map(|id| sent.claim(id));
+            sends.retain(|send| send.call.as_ref().and_then(&mut take_row).is_none());
+        }
         sends
     }
+}
+
+/// The rows of messages after this floor. They are no calls, so only key and place count.
+pub(crate) fn sent_messages(rows: &[Arc<Row>], floor: i64) -> Matcher {
+    let mut journal = Journal::default();
+    for row in rows.iter().filter(|row| row.kind == SEND && row.number > floor) {
+        journal.records.insert(row.number, Record { began: Began::of(SEND, row), is_by_name: true, ..Record::default() });
+    }
+    Matcher::new(journal)
 }
 
 /// The field `sends` of a request.

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 use serde_json::json;
 use tokio::time::sleep;
 
+use crate::calls::Execution;
 use crate::errors::Error;
-use crate::history::{SLEEP, check_name};
-use crate::run::Run;
+use crate::rows::{CALLS, Row, SLEEP, check_name, digest};
 use crate::running_task::RunningTask;
 use crate::scope::Scope;
 use crate::step_store::Extras;
@@ -44,41 +44,50 @@ async fn sleep_for(scope: Scope, name: &str, duration: Duration, at_ms: Option<i
     check_name(name, "sleep")?;
     let delay_ms = delay_ms(duration, "sleep")?;
     scope.check_wait("sleep")?;
-    let (run, is_sealed) = (&scope.run, scope.run.link.head().is_some());
-    run.waits.become_durable();
-    let call = run.state().history.call(SLEEP, name, b"");
-    let row = match run.find(SLEEP, &call).await? {
-        Some(row) => row,
-        None => {
-            let (_work, mut row) = (run.begin_new_work().await?, call.row(SLEEP));
-            if is_sealed {
-                row.value = json!({"end_ms": unix_ms(SystemTime::now()) + delay_ms});
-            }
-            run.record(row, Extras { delay_ms: at_ms.is_none().then_some(delay_ms), at_ms, ..Extras::default() }).await?
-        }
-    };
-    let mut due_ms = row.due_ms;
-    if is_sealed {
-        // The broker must not be able to shorten the sleep.
-        let remaining_ms = integer(&run.value(&row).await?["end_ms"]) - unix_ms(SystemTime::now());
-        due_ms = due_ms.max(run.store.now_ms() + remaining_ms - CLOCK_ERROR_MS);
-    }
-    run.sleep_until(&call.name, due_ms).await
+    scope.run.waits.become_durable();
+    let mut call = scope.call(SLEEP, name, b"");
+    call.began.hint = digest(scope.run.secret(), at_ms.unwrap_or(delay_ms).to_string().as_bytes());
+    let sleeping = scope.run.perform(call, None, move |call| async move {
+        let due_ms = call.begin_sleep(delay_ms, at_ms).await?;
+        call.sleep_until(due_ms).await?;
+        call.in_turn(due_ms).await?;
+        call.end_with(Row::new(CALLS, CALLS));
+        Ok(())
+    });
+    sleeping.await.map(drop)
 }
 
-impl Run {
+impl Execution {
+    /// Returns its end by the clock of the broker.
+    async fn begin_sleep(&self, delay_ms: i64, at_ms: Option<i64>) -> Result<i64, Error> {
+        let (store, is_sealed) = (&self.run.store, self.run.link.head().is_some());
+        let (due_ms, value) = match self.record.row_of(SLEEP) {
+            Some(row) => (row.due_ms, store.value(row).await?),
+            None => {
+                self.begin_new_work().await?;
+                let value = json!(is_sealed.then(|| json!({"end_ms": unix_ms(SystemTime::now()) + delay_ms})));
+                let extras = Extras { delay_ms: at_ms.is_none().then_some(delay_ms), at_ms, ..Extras::default() };
+                (self.write(Row { value: value.clone(), ..self.row(SLEEP) }, extras).await?, value)
+            }
+        };
+        // The broker must not be able to shorten a sealed sleep.
+        let remaining_ms = integer(&value["end_ms"]) - unix_ms(SystemTime::now());
+        Ok(if is_sealed { due_ms.max(store.now_ms() + remaining_ms - CLOCK_ERROR_MS) } else { due_ms })
+    }
+
     /// Return when the clock of the broker has reached this time.
-    pub async fn sleep_until(&self, name: &str, due_ms: i64) -> Result<(), Error> {
-        let Ok(remaining_ms @ 1..) = u64::try_from(due_ms - self.store.now_ms()) else { return Ok(()) };
-        let (remaining, work) = (Duration::from_millis(remaining_ms), self.begin_new_work().await?);
+    pub async fn sleep_until(&self, due_ms: i64) -> Result<(), Error> {
+        let Ok(remaining_ms @ 1..) = u64::try_from(due_ms - self.run.store.now_ms()) else { return Ok(()) };
+        let remaining = Duration::from_millis(remaining_ms);
+        self.begin_new_work().await?;
+        self.stop_looking();
         let sleeping = async {
             sleep(remaining).await;
             Ok(())
         };
-        if remaining <= self.link.client().core.linger {
+        if remaining <= self.run.link.client().core.linger {
             return sleeping.await;
         }
-        drop(work);
-        self.waits.wait(Wait { until_ms: due_ms, name: name.into(), ..Wait::default() }, sleeping).await
+        self.wait(Wait { until_ms: due_ms, name: self.record.began.name.clone(), ..Wait::default() }, sleeping).await
     }
 }

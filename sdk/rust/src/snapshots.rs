@@ -4,18 +4,21 @@
 //! {"$mq9": {"snapshot": ...,
 //!           "message": ...,                      the first message, if the next run gets an answer in its place
 //!           "questions": [[question, answer]],   the last one has no answer while the task asks; a remark can follow
-//!           "marks": [{...}],                    for each question: name, key, place, ref, until_ms, saved
+//!           "marks": [{...}],                    for each question: name, key, place, ref, until_ms, call, saved
 //!           "steps": 7}}                         the snapshot replaces the rows up to this number
 //! ```
 //!
 //! A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::context::take_context;
 use crate::errors::Error;
-use crate::history::{ANSWER, Call, History, Row};
 use crate::message::Message;
+use crate::replay::journal::{Began, Record};
+use crate::rows::{ANSWER, Row};
 use crate::sealing::{TaskSeal, is_sealed_value};
 use crate::step_store::{result_value, without_empty};
 use crate::task_link::{Link, Update};
@@ -27,10 +30,20 @@ const BASE64: &str = "base64"; // marks an answer that is bytes
 const DEFAULT: &str = "default"; // marks an answer that the broker has given at the deadline
 pub(crate) const CONTINUED: &str = "mq9-continued"; // the header of the first message, if the task has waited
 
-/// A question without an answer.
+/// A question of the task.
+#[derive(Clone, Default)]
 pub(crate) struct Asked {
-    /// It has the question, and no value.
+    pub question: Value,
+    /// It has a value if there is an answer.
     pub row: Row,
+    /// The id of its call in the journal, or 0.
+    pub call: i64,
+    /// A run has used the answer before it saved the snapshot.
+    pub is_saved: bool,
+    /// By this run.
+    pub is_used: bool,
+    /// The previous run has asked it too.
+    pub is_open: bool,
     /// The deadline, or 0.
     pub until_ms: i64,
     /// `ask` of the TASK.UPDATE, if this run asks it.
@@ -43,7 +56,7 @@ pub(crate) struct Snapshot {
     pub value: Value,
     pub floor: i64,
     /// Their rows have no number.
-    pub answers: Vec<Row>,
+    pub answers: Vec<Asked>,
     /// Another wait has ended before the answer has come.
     pub interrupted: Option<Asked>,
     pub is_record: bool,
@@ -61,49 +74,66 @@ pub(crate) enum Occasion<'a> {
     Wait,
 }
 
-/// The next snapshot for the broker.
-pub(crate) fn stored_snapshot(value: &Value, history: &History, first: Option<&Message>, occasion: Occasion) -> Value {
-    let mut kept = Vec::from_iter(history.rows.iter().filter(|row| is_needed(row)).map(|row| (row, 0)));
-    let (floor, is_saving) = match occasion {
-        Occasion::Save { floor } => (floor, true),
-        Occasion::Question(asked) => {
-            kept.push((&asked.row, asked.until_ms));
-            (history.floor, false)
+impl Snapshot {
+    /// The next snapshot for the broker.
+    pub fn next(&self, value: &Value, first: Option<&Message>, occasion: Occasion) -> Value {
+        // An answer is not needed if the function has skipped its question.
+        let mut kept = Vec::from_iter(self.answers.iter().filter(|asked| asked.is_used || !asked.is_saved));
+        let (floor, is_saving) = match occasion {
+            Occasion::Save { floor } => (floor, true),
+            Occasion::Question(asked) => {
+                kept.push(asked);
+                (self.floor, false)
+            }
+            Occasion::Wait => (self.floor, false),
+        };
+        if kept.is_empty() && floor == 0 && first.is_none() {
+            return value.clone();
         }
-        Occasion::Wait => (history.floor, false),
-    };
-    if kept.is_empty() && floor == 0 && first.is_none() {
-        return value.clone();
+        let marks_of = |(position, asked): (i64, &&Asked)| {
+            let row = &asked.row;
+            let named = Some(row).filter(|row| row.place != 0);
+            without_empty(json!({
+                "name": named.map(|row| &row.name), "key": named.map(|row| &row.key), "place": row.place,
+                "ref": (row.reference != position).then_some(row.reference), "until_ms": asked.until_ms, "call": asked.call,
+                "saved": asked.is_saved || (is_saving && asked.is_used),
+            }))
+        };
+        let marks = Vec::from_iter((1..).zip(&kept).map(marks_of));
+        let has_marks = marks.iter().any(|each| *each != json!({}));
+        let mut record =
+            without_empty(json!({"message": first.map(message_item), "marks": has_marks.then_some(marks), "steps": floor}));
+        record["questions"] = kept.into_iter().map(entry).collect();
+        record["snapshot"] = value.clone();
+        json!({RECORD: record})
     }
-    let marks_of = |(position, (row, until_ms)): (i64, &(&Row, i64))| {
-        let named = Some(row).filter(|row| row.place != 0);
-        without_empty(json!({
-            "name": named.map(|row| &row.name), "key": named.map(|row| &row.key), "place": row.place,
-            "ref": (row.reference != position).then_some(row.reference), "until_ms": until_ms,
-            "saved": row.is_saved || (is_saving && row.is_used),
-        }))
-    };
-    let marks = Vec::from_iter((1..).zip(&kept).map(marks_of));
-    let has_marks = marks.iter().any(|each| *each != json!({}));
-    let mut record =
-        without_empty(json!({"message": first.map(message_item), "marks": has_marks.then_some(marks), "steps": floor}));
-    record["questions"] = kept.iter().map(|(row, _)| entry(row)).collect();
-    record["snapshot"] = value.clone();
-    json!({RECORD: record})
+
+    /// The broker has this row.
+    pub fn on_stored(&mut self, row: &Row) {
+        self.answers.retain(|asked| row.kind != ANSWER || asked.row.reference != row.reference);
+    }
+
+    /// The broker has the result of `next` for this floor.
+    pub fn on_saved(&mut self, value: Value, floor: i64) {
+        (self.value, self.floor) = (value, floor);
+        self.answers.iter_mut().for_each(|asked| asked.is_saved |= asked.is_used);
+    }
+
+    /// The answers that no journal knows, as records.
+    pub fn new_answers(&self) -> Vec<Record> {
+        let record =
+            |asked: &Asked| Record { began: Began::of(ANSWER, &asked.row), is_saved: asked.is_saved, ..Record::default() };
+        self.answers.iter().filter(|asked| asked.call == 0).map(record).collect()
+    }
 }
 
-/// Not if the answer has a row in the broker, or the function has skipped its question.
-fn is_needed(row: &Row) -> bool {
-    row.question.is_some() && row.number == 0 && (row.is_used || !row.is_saved)
-}
-
-/// The element of `questions` for a row.
-fn entry(row: &Row) -> Value {
+/// Its element of `questions`.
+fn entry(Asked { question, row, .. }: &Asked) -> Value {
     match &row.value {
-        Value::Null => json!([row.question]),
-        value if value["bytes"] == true => json!([row.question, value["result"], BASE64]),
-        value if value["default"] == true => json!([row.question, value["result"], DEFAULT]),
-        value => json!([row.question, value["result"]]),
+        Value::Null => json!([question]),
+        value if value["bytes"] == true => json!([question, value["result"], BASE64]),
+        value if value["default"] == true => json!([question, value["result"], DEFAULT]),
+        value => json!([question, value["result"]]),
     }
 }
 
@@ -115,14 +145,17 @@ pub(crate) fn name_of_question(stored: &Value) -> Option<&str> {
 /// Get the snapshot, and tell the link its first message. The error is NOT_SEALED if they do not belong together.
 pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
     let (current, mut reply) = (&link.current, Value::Null);
-    if !link.task.is_empty() && current.attempt != 1 {
+    if link.is_for_check {
+        reply = link.read("TASK.STEPS", &link.task, json!({"snapshot": true}), Duration::ZERO).await?;
+    } else if !link.task.is_empty() && current.attempt != 1 {
         reply = link.send(Update::task("TASK.GET", json!({"limit": 0, "objects": true}))).await?;
     }
     let mut stored = reply["snapshot"].take();
     if reply["snapshot_object"] == true {
         stored = link.download_json(&stored).await?;
     }
-    let (is_continued, has_rows) = (header(&current.headers, CONTINUED).is_some(), integer(&reply["steps"]) > 0);
+    let (is_continued, has_rows) =
+        (link.is_for_check || header(&current.headers, CONTINUED).is_some(), integer(&reply["steps"]) > 0);
     let has_shared_keys = reply["shared_keys"] == true;
     let (stored, first_id) = open(link, stored, is_continued)?;
     if is_continued {
@@ -147,29 +180,27 @@ pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
             if link.head().is_none() && header(&current.headers, "mq9-default").is_some() {
                 last.row.value["default"] = true.into();
             }
-            questions.push(last);
+            questions.push(Asked { until_ms: 0, ..last });
         }
     }
     let (value, floor) = (record["snapshot"].clone(), integer(&record["steps"]));
-    let answers = questions.into_iter().map(|asked| asked.row).collect();
-    Ok(Snapshot { value, floor, answers, interrupted, is_record: true, has_message, has_rows, has_shared_keys })
+    Ok(Snapshot { value, floor, answers: questions, interrupted, is_record: true, has_message, has_rows, has_shared_keys })
 }
 
 fn questions_in(record: &Value, secret: &str) -> Vec<Asked> {
     let asked = |(index, entry): (usize, &Value)| {
         let marks = &record["marks"][index];
-        let call = match marks["name"].as_str() {
-            Some(name) => Call { name: name.into(), key: text(&marks["key"]), place: integer(&marks["place"]) },
-            None => Call::of_question(secret, &entry[0]),
+        let mut row = match marks["name"].as_str() {
+            Some(name) => Row { key: text(&marks["key"]), place: integer(&marks["place"]), ..Row::new(ANSWER, name) },
+            None => Row::of_question(secret, &entry[0]),
         };
-        let mut row =
-            Row { question: Some(entry[0].clone()), is_used: false, is_saved: marks["saved"] == true, ..call.row(ANSWER) };
         row.reference = marks["ref"].as_i64().unwrap_or(index as i64 + 1);
         if let Some(answer) = entry.get(1) {
             row.value = without_empty(json!({"bytes": entry[2] == BASE64, "default": entry[2] == DEFAULT}));
             row.value["result"] = answer.clone();
         }
-        Asked { row, until_ms: integer(&marks["until_ms"]), rules: Value::Null }
+        let (until_ms, call) = (integer(&marks["until_ms"]), integer(&marks["call"]));
+        Asked { question: entry[0].clone(), row, until_ms, call, is_saved: marks["saved"] == true, ..Asked::default() }
     };
     list(&record["questions"]).iter().enumerate().map(asked).collect()
 }

@@ -1,21 +1,25 @@
 //! Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::errors::Error;
-use crate::history::Row;
 use crate::options::Headers;
 use crate::reference::{OBJECT, damaged};
+use crate::replay::journal::FORMAT;
+use crate::row_writer::Queued;
+use crate::rows::{CALLS, Row, WARNING};
 use crate::sealing::{Head, TaskSeal, new_id};
 use crate::task_link::{Link, Update};
 use crate::values::Decoded;
 use crate::wire::{integer, unix_ms};
 
+const ROWS_MAX: usize = 100; // in one request
 const INLINE_BYTES_MAX: usize = 128 * 1024; // each later run loads all rows, and a larger value only if it needs it
 
 /// What the broker stores with a row, beside its own fields.
@@ -36,12 +40,20 @@ pub(crate) struct StepStore {
     /// The number of the last row before the latest retry.
     pub retried_at: i64,
     link: Arc<Link>,
+    has_journal: OnceLock<bool>,          // the broker, from its first reply on
     clock: Mutex<Option<(Instant, i64)>>, // when the latest reply has arrived, and its time
 }
 
 impl StepStore {
     pub fn new(link: &Arc<Link>, name: &str) -> Self {
-        Self { name: name.into(), round: 0, retried_at: 0, link: link.clone(), clock: Mutex::default() }
+        Self {
+            name: name.into(),
+            round: 0,
+            retried_at: 0,
+            link: link.clone(),
+            has_journal: OnceLock::new(),
+            clock: Mutex::default(),
+        }
     }
 
     /// The time of the broker.
@@ -58,18 +70,21 @@ impl StepStore {
     }
 
     /// All rows, in their order.
-    pub async fn load(&mut self) -> Result<Vec<Row>, Error> {
+    pub async fn load(&mut self) -> Result<Vec<Arc<Row>>, Error> {
         let (mut rows, mut after) = (Vec::new(), 0);
         loop {
             let fields = json!({"after": after, "values": true});
             let mut reply = self.link.read("TASK.STEPS", &self.name, fields, Duration::ZERO).await?;
             let page: Option<Vec<Row>> =
                 serde_json::from_value(reply["steps"].take()).map_err(|_| damaged("a step has an unknown form"))?;
-            rows.extend(page.into_iter().flatten());
+            for row in page.unwrap_or_default() {
+                rows.push(Arc::new(self.checked(row).await?));
+            }
             after = integer(&reply["next"]);
             if after == 0 {
                 (self.round, self.retried_at) = (integer(&reply["round"]), integer(&reply["retried_at"]));
                 self.on_reply(&reply);
+                self.has_journal.get_or_init(|| integer(&reply["journal"]) >= FORMAT);
                 return Ok(rows);
             }
         }
@@ -89,42 +104,94 @@ impl StepStore {
         Ok(content)
     }
 
-    /// Store a row, and set its `number` and `due_ms`.
-    pub async fn add(&self, row: &mut Row, extras: Extras) -> Result<(), Error> {
-        let (mut item, mut objects) = (self.item(row)?, Headers::new());
-        let times =
-            [("duration_ms", json!(extras.duration_ms)), ("delay_ms", json!(extras.delay_ms)), ("at_ms", json!(extras.at_ms))];
-        for (name, time) in times.into_iter().filter(|(_, time)| !time.is_null()) {
-            item[name] = time;
+    /// The broker must not decide which call of a sealed task gets an outcome.
+    async fn checked(&self, row: Row) -> Result<Row, Error> {
+        if self.link.head().is_none() || row.order.is_empty() {
+            return Ok(row);
         }
-        let json = item["value"].to_string();
-        if json.len() > INLINE_BYTES_MAX.min(self.link.client().core.connection.payload_max() / 2) {
-            let reference = Box::pin(self.link.upload_json(json)).await?;
-            item["value"] = reference.to_value();
-            objects.insert(OBJECT.into(), reference.header());
+        let value = self.value(&row).await?;
+        if Vec::deserialize(&value["order"]).ok().as_ref() != Some(&row.order) {
+            return Err(Error::not_sealed("the order of a step has changed"));
         }
-        let reply = self.link.send(Update::Stored { fields: json!({"steps": [item], "sends": extras.sends}), objects }).await?;
+        Ok(Row { value, is_own: true, is_object: false, ..row })
+    }
+
+    pub fn has_journal(&self) -> bool {
+        self.has_journal.get() == Some(&true)
+    }
+
+    fn is_older(&self) -> bool {
+        self.has_journal.get() == Some(&false)
+    }
+
+    /// Store as many of the rows as fit one request, and set their `number` and `due_ms`. Returns how many.
+    pub async fn add(&self, rows: &mut [Queued]) -> Result<usize, Error> {
+        let is_new_kind = [CALLS, WARNING].contains(&&*rows[0].row.kind);
+        if is_new_kind && self.is_older() {
+            return Ok(1);
+        }
+        let (items, objects) = self.items(if self.has_journal() { rows } else { &rows[..1] }).await?;
+        let fields = json!({"steps": items, "sends": rows[0].extras.sends});
+        let reply = match self.link.send(Update::Stored { fields, objects }).await {
+            Err(refusal) if is_new_kind && refusal.code() == "INVALID_REQUEST" && self.has_journal.set(false).is_ok() => {
+                return Ok(1);
+            }
+            reply => reply?,
+        };
         if reply.get("last_step").is_none() {
             return Err(Error::task_failed("the broker cannot store steps: upgrade it, and then retry the task"));
         }
         self.on_reply(&reply);
-        row.number = integer(&reply["last_step"]);
-        row.due_ms = extras.delay_ms.map(|delay_ms| integer(&reply["now_ms"]) + delay_ms).or(extras.at_ms).unwrap_or_default();
-        Ok(())
+        self.has_journal.get_or_init(|| integer(&reply["journal"]) >= FORMAT);
+        for (back, Queued { row, extras, .. }) in (0..).zip(rows[..items.len()].iter_mut().rev()) {
+            row.number = integer(&reply["last_step"]) - back;
+            row.due_ms =
+                extras.delay_ms.map(|delay_ms| integer(&reply["now_ms"]) + delay_ms).or(extras.at_ms).unwrap_or_default();
+        }
+        Ok(items.len())
+    }
+
+    /// The rows for one request. Only its first row can have messages, and a row with an object is alone.
+    async fn items(&self, rows: &[Queued]) -> Result<(Vec<Value>, Headers), Error> {
+        let (mut items, mut room) = (Vec::new(), INLINE_BYTES_MAX.min(self.link.client().core.connection.payload_max() / 2));
+        for Queued { row, extras, .. } in rows.iter().take(ROWS_MAX) {
+            let mut item = self.item(row)?;
+            let times = [
+                ("duration_ms", json!(extras.duration_ms)),
+                ("delay_ms", json!(extras.delay_ms)),
+                ("at_ms", json!(extras.at_ms)),
+            ];
+            for (name, time) in times.into_iter().filter(|(_, time)| !time.is_null()) {
+                item[name] = time;
+            }
+            let json = item["value"].to_string();
+            if !items.is_empty() && (json.len() > room || extras.sends.is_some()) {
+                break;
+            }
+            if json.len() > room {
+                let reference = Box::pin(self.link.upload_json(json)).await?;
+                item["value"] = reference.to_value();
+                return Ok((vec![item], [(OBJECT.into(), reference.header())].into()));
+            }
+            room -= json.len();
+            items.push(item);
+        }
+        Ok((items, Headers::new()))
     }
 
     /// A row as an element of `steps`.
     pub fn item(&self, row: &Row) -> Result<Value, Error> {
         let (link, mut value) = (&self.link, row.value.clone());
+        let order = if self.is_older() { json!([]) } else { row.stored_order() };
         if let Some(head) = link.head() {
-            value["row"] = signed_fields(row);
+            (value["row"], value["order"]) = (signed_fields(row), order.clone());
             let mut head = Head::new("step", &head.to, &new_id(), &link.first().sealed_id);
             head.caller = link.caller().into();
             value = link.sealer().seal_value(&link.sealer().own_key()?.name, &head, &value)?;
         }
         Ok(without_empty(json!({
             "kind": row.kind, "name": row.name, "key": row.key, "place": row.place, "ref": row.reference, "error": row.error,
-            "value": value,
+            "value": value, "order": order,
         })))
     }
 }

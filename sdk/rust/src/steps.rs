@@ -5,35 +5,38 @@
 //! | returns a value | step | the caller gets the value, as JSON makes it |
 //! | returns `TaskFailed` | failure | the caller gets it, also in later runs |
 //! | returns `RetryLater` | | the caller gets it |
-//! | returns another error, or panics | failure | with `attempts`: a pause and the next try, and after the last one `TaskFailed`. Without: the caller gets the error, and the next run tries again |
+//! | returns another error, or panics | failure | with `attempts`: a pause and the next try, and after the last one `TaskFailed`. Without: the caller gets the error, also in a replay, unless it has ended the attempt |
 
-use std::mem::take;
-use std::pin::Pin;
+use std::mem::{discriminant, take};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
+use crate::calls::{Execution, OpenCall, Outcome};
+use crate::dispatcher::Start;
 use crate::errors::{Error, Failure, verdict};
-use crate::history::{Call, FAILURE, Row, STEP, check_name, input_json};
 use crate::message::Json;
 use crate::panics::{Panic, caught, without_panic};
+use crate::replay::matching::Call;
+use crate::retry::either;
+use crate::rows::{FAILURE, LAST_TRY, Row, STEP, check_name, digest, field_names, input_json};
 use crate::run::Run;
 use crate::running_task::RunningTask;
 use crate::scope::{Scope, StepKeys, StepScope};
-use crate::sealing::without_content;
 use crate::sends::send_items;
-use crate::step_store::{Extras, result_in, result_value};
+use crate::step_store::{Extras, result_value};
 use crate::values::Decoded;
-use crate::wire::{list, milliseconds, short_reason, text};
+use crate::wire::{list, milliseconds, short_reason};
 
 const NESTED_KEYS: &str = "nested_keys"; // in the value of a failure
 const RETRY_DELAYS_S: [u64; 6] = [1, 2, 5, 10, 30, 60]; // those of the attempts of an agent
-const LAST_TRY: i64 = 1; // `ref` of a failure
 
 pub(crate) type Pending<'a, T, E = Error> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;
 
@@ -41,6 +44,7 @@ pub(crate) type Pending<'a, T, E = Error> = Pin<Box<dyn Future<Output = Result<T
 pub(crate) struct Plan<'a> {
     pub name: String,
     pub input: Vec<u8>,
+    fields: Option<String>, // of the input
     function: Box<dyn FnMut() -> Pending<'a, Value, Failure> + Send + 'a>,
     attempts: Option<usize>,
     delays: Option<Vec<Duration>>,
@@ -49,10 +53,10 @@ pub(crate) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub fn new<F, T, E>(name: &str, mut function: impl FnMut() -> F + Send + 'a) -> Self
+    pub fn new<F, T, E>(name: &str, mut function: impl FnMut() -> F + Send + 'a, is_faithful: fn(&T, &Value) -> bool) -> Self
     where
         F: Future<Output = Result<T, E>> + Send + 'a,
-        T: Serialize,
+        T: Serialize + 'a,
         E: Into<Failure>,
     {
         let own_name = Arc::<str>::from(name);
@@ -63,10 +67,30 @@ impl<'a> Plan<'a> {
                 // Another try would repeat the work, and return the same kind of value.
                 let unstorable =
                     |failure: Error| format!("the step {name} has ended, but cannot be stored: {}", failure.text());
-                Ok(Json::named(&result, "its result").map_err(|failure| Error::task_failed(unstorable(failure)))?.0)
+                let stored = Json::named(&result, "its result").map_err(|failure| Error::task_failed(unstorable(failure)))?.0;
+                if !is_faithful(&result, &stored) {
+                    let problem = "its result would come back as another variant, or without a field: give the enum a tag";
+                    return Err(Error::task_failed(unstorable(Error::step_failed(problem))).into());
+                }
+                Ok(stored)
             }) as Pending<'a, Value, Failure>
         });
-        Self { name: name.into(), input: Vec::new(), function, attempts: None, delays: None, timeout: None, problem: None }
+        Self {
+            name: name.into(),
+            input: Vec::new(),
+            fields: None,
+            function,
+            attempts: None,
+            delays: None,
+            timeout: None,
+            problem: None,
+        }
+    }
+
+    pub fn call(&self, scope: &Scope, kind: &str) -> Call {
+        let mut call = scope.call(kind, &self.name, &self.input);
+        call.began.shape = self.fields.as_ref().map(|fields| digest(scope.run.secret(), fields.as_bytes())).unwrap_or_default();
+        call
     }
 
     /// INVALID_REQUEST for a wrong name or option.
@@ -97,10 +121,13 @@ pub struct Step<'a, T> {
 
 impl<T> Step<'_, T> {
     /// Tells steps with the same name apart, for example those of branches whose order differs between runs. A step with
-    /// another input runs again.
+    /// another value is another step, but a new field does not repeat it.
     pub fn input(mut self, input: &(impl Serialize + ?Sized)) -> Self {
         match Json::named(input, "input") {
-            Ok(input) => self.plan.input = input_json(&input.0),
+            Ok(input) => {
+                self.plan.input = input_json(&input.0);
+                self.plan.fields = Some(Vec::from_iter(field_names(&input.0)).join(","));
+            }
             Err(failure) => self.plan.problem = Some(failure),
         }
         self
@@ -145,7 +172,7 @@ impl RunningTask {
         T: Serialize + DeserializeOwned + 'a,
         E: Into<Failure>,
     {
-        Step { scope: self.scope(), plan: Plan::new(name, function), begin: begin_typed }
+        Step { scope: self.scope(), plan: Plan::new(name, function, keeps_variant), begin: begin_typed }
     }
 
     /// Names the running step for other systems, as their idempotency key: the same text in each try and each run.
@@ -156,17 +183,22 @@ impl RunningTask {
 }
 
 fn begin_typed<'a, T: DeserializeOwned + 'a>(scope: Scope, plan: Plan<'a>) -> Pending<'a, T> {
-    let (name, is_sealed) = (plan.name.clone(), scope.run.link.head().is_some());
-    let result = begin_step(scope, plan);
+    let (name, run) = (plan.name.clone(), scope.run.clone());
+    let outcome = begin_step(scope, plan);
     Box::pin(async move {
-        without_content(result.await?.decode(), is_sealed).map_err(|failure| {
-            Error::task_failed(format!("the result of the step {name} does not have its declared type: {}", failure.text()))
-        })
+        run.decode(outcome.await?, &format!("the result of the step {name} does not have its declared type")).await
     })
 }
 
+/// Whether a result comes back from its JSON as the same variant. serde takes the first one of an untagged enum that fits.
+fn keeps_variant<T: Serialize + DeserializeOwned>(result: &T, stored: &Value) -> bool {
+    let Ok(decoded) = T::deserialize(stored) else { return true }; // `begin_typed` has the better error
+    let keeps_fields = serde_json::to_value(&decoded).is_ok_and(|again| field_names(&again).is_superset(&field_names(stored)));
+    stored.is_null() || (discriminant(result) == discriminant(&decoded) && keeps_fields)
+}
+
 /// This is not `async`, so that steps that run at the same time are counted in the order of their calls.
-pub(crate) fn begin_step(scope: Scope, plan: Plan<'_>) -> Pending<'_, Decoded> {
+pub(crate) fn begin_step(scope: Scope, plan: Plan<'_>) -> Pending<'_, Outcome> {
     let run = scope.run.clone();
     if let Err(failure) = run.link.own_call(plan.check("step")) {
         return Box::pin(async { Err(failure) });
@@ -176,9 +208,10 @@ pub(crate) fn begin_step(scope: Scope, plan: Plan<'_>) -> Pending<'_, Decoded> {
         return Box::pin(Tries { run, plan, shares_key: false }.without_rows(Scope { keys, ..scope }));
     }
     run.waits.become_durable();
-    let call = run.state().history.call(STEP, &plan.name, &plan.input);
+    let (wake, start) = oneshot::channel();
+    let call = run.open(plan.call(&scope, STEP), Start::Wake(wake), None);
     let shares_key = run.state().snapshot.has_shared_keys;
-    Box::pin(Tries { run, plan, shares_key }.result(call))
+    Box::pin(Tries { run, plan, shares_key }.result(call, start))
 }
 
 /// The tries of one step in one run.
@@ -198,68 +231,70 @@ impl Drop for Withdrawing<'_> {
 }
 
 impl Tries<'_> {
-    async fn result(mut self, call: Call) -> Result<Decoded, Error> {
-        let run = self.run.clone();
-        let row = run.find(STEP, &call).await?;
-        let mut failures = run.state().history.take_all(FAILURE, &call, row.as_ref());
-        let Some(row) = row else {
-            if let Some(first) = failures.first() {
-                self.shares_key = run.value(first).await?[NESTED_KEYS] != true;
-            }
-            failures.retain(|failure| failure.number > run.store.retried_at);
-            return self.until_stored(&call, &failures).await.map(result_in);
-        };
-        let value = run.value(&row).await?;
-        if !run.is_collecting {
-            list(&value["parts"]).iter().try_for_each(|part| run.link.emit(part.clone(), []))?;
+    async fn result(mut self, call: OpenCall, start: oneshot::Receiver<Arc<Execution>>) -> Result<Outcome, Error> {
+        if let Some(execution) = call.receive(start).await {
+            execution.set_working(true);
+            execution.on_worked(self.until_ended(&execution).await);
         }
-        Ok(result_in(value))
+        let outcome = call.outcome().await?;
+        if outcome.replayed.is_some() && !self.run.is_dry {
+            list(&outcome.value["parts"]).iter().try_for_each(|part| self.run.link.emit(part.clone(), []))?;
+        }
+        Ok(outcome)
     }
 
-    async fn until_stored(&mut self, call: &Call, failures: &[Row]) -> Result<Value, Error> {
-        let run = self.run.clone();
-        if let Some(last) = failures.last().filter(|last| last.reference == LAST_TRY) {
-            let value = run.value(last).await?;
-            return Err(Error::TaskFailed { reason: text(&value["reason"]), state: text(&value["state"]) });
+    async fn until_ended(&mut self, call: &Execution) -> Result<(), Error> {
+        if let Some(first) = call.record.row_of(FAILURE) {
+            self.shares_key = call.run.store.value(first).await?[NESTED_KEYS] != true;
         }
-        let (mut count, mut due_ms) = (failures.len(), failures.last().map_or(0, |last| last.due_ms));
-        loop {
-            run.sleep_until(&call.name, due_ms).await?;
-            let _work = run.begin_new_work().await?;
+        let failures =
+            Vec::from_iter(call.record.rows.iter().filter(|row| row.kind == FAILURE && row.number > call.run.store.retried_at));
+        let (mut count, mut next_try) = (failures.len(), Some(failures.last().map_or(0, |last| last.due_ms)));
+        while let Some(due_ms) = next_try {
+            call.sleep_until(due_ms).await?;
+            call.begin_new_work().await?;
+            let _work = call.run.waits.work(); // also after the end of the function, and before a pause
             count += 1;
-            let outcome = self.try_once(call, count).await?;
-            if outcome.kind == STEP {
-                return Ok(outcome.value);
-            }
-            due_ms = outcome.due_ms;
+            next_try = self.try_once(call, count).await?;
         }
+        Ok(())
     }
 
-    /// Call the function once, and store its row. Returns the failure unless there is a further try.
-    async fn try_once(&mut self, call: &Call, number: usize) -> Result<Row, Error> {
+    /// Call the function once, and store its row. Returns the time of the next try, if there is one.
+    async fn try_once(&mut self, call: &Execution, number: usize) -> Result<Option<i64>, Error> {
         let (run, started) = (self.run.clone(), Instant::now());
-        let step = Arc::new(StepScope { key: run.stable_key(call), ..StepScope::default() });
+        let step = Arc::new(StepScope { key: run.stable_key(&call.record.began), ..StepScope::default() });
         let keys = Some(StepKeys::new(step.key.clone(), self.shares_key));
+        run.state().writer.running.push((call.record.began.name.clone(), Arc::downgrade(&step)));
         let outcome = {
             let _withdrawing = Withdrawing(&run, &step);
-            let result = self.call_function(Scope { run: run.clone(), step: Some(step.clone()), keys }).await;
+            let mut calling = pin!(self.call_function(Scope { step: Some(step.clone()), keys, ..Scope::of(&run) }));
+            let result = match either(&mut calling, run.clone().show_running()).await {
+                Some(result) => result,
+                None => calling.await,
+            };
             result.map(|result| (result, step.output.take_parts()))
         };
+        run.state().writer.running.retain(|(_, each)| each.strong_count() > 0 && each.as_ptr() != Arc::as_ptr(&step));
         let extras = Extras { duration_ms: Some(milliseconds(started.elapsed())), ..Extras::default() };
         let (result, parts) = match outcome {
             Ok(outcome) => outcome,
             Err(failure) if matches!(failure, Error::RetryLater(_)) || run.link.is_stopped() => return Err(failure),
-            Err(failure) => return self.on_failure(call.row(FAILURE), number, failure, extras).await,
+            Err(failure) => return self.on_failure(call, number, failure, extras).await,
         };
         let mut row = Row { value: result_value(Decoded::Json(result)), ..call.row(STEP) };
         if !parts.is_empty() {
             row.value["parts"] = parts.into();
         }
         let sends = send_items(&take(&mut *step.sends.lock().unwrap()));
-        run.record(row, Extras { sends, ..extras }).await
+        call.end(Some(row), Extras { sends, ..extras }, None);
+        Ok(None)
     }
 
-    async fn on_failure(&mut self, mut row: Row, number: usize, failure: Error, extras: Extras) -> Result<Row, Error> {
+    async fn on_failure(
+        &mut self, call: &Execution, number: usize, failure: Error, extras: Extras,
+    ) -> Result<Option<i64>, Error> {
+        let mut row = call.row(FAILURE);
         row.error = if self.run.link.head().is_some() { failure.code() } else { short_reason(failure.text()) }.into();
         row.value = json!({NESTED_KEYS: !self.shares_key});
         let failure = self.after_try(failure, number);
@@ -270,10 +305,10 @@ impl Tries<'_> {
         } else if self.plan.attempts.is_some() {
             warn!("try {number} of the step {} has failed: {}", row.name, row.error);
             let delay_ms = Some(milliseconds(self.plan.delay(number)) as i64);
-            return self.run.record(row, Extras { delay_ms, ..extras }).await;
+            return call.write(row, Extras { delay_ms, ..extras }).await.map(Some);
         }
-        self.run.record(row, extras).await?;
-        Err(failure)
+        call.end_with_error(failure, row, extras);
+        Ok(None)
     }
 
     /// The failure of the last try becomes `TaskFailed`.
@@ -286,13 +321,13 @@ impl Tries<'_> {
     }
 
     /// The step is inside another one, or there is no task.
-    async fn without_rows(mut self, scope: Scope) -> Result<Decoded, Error> {
+    async fn without_rows(mut self, scope: Scope) -> Result<Outcome, Error> {
         let mut number = 0;
         loop {
             number += 1;
             let keys = scope.keys.as_deref().map(StepKeys::for_next_try);
             let failure = match self.call_function(Scope { keys, ..scope.clone() }).await {
-                Ok(result) => return Ok(Decoded::Json(result)),
+                Ok(result) => return Ok(Outcome { value: result_value(Decoded::Json(result)), replayed: None }),
                 Err(failure) => self.after_try(failure, number),
             };
             if self.plan.attempts.is_none() || matches!(failure, Error::TaskFailed { .. } | Error::RetryLater(_)) {

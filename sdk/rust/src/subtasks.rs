@@ -8,27 +8,31 @@
 //! | `msg_id` | this text |
 //! | neither | a hash of the payload, with a count of equal calls |
 //!
-//! The description of a capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
+//! The description of a capability stands for the address. An error such as NO_AGENT is an outcome, and replays.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::mem::{forget, replace};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::calls::Execution;
+use crate::dispatcher::Prepare;
 use crate::errors::Error;
 use crate::file::{File, replace_parts};
-use crate::history::{Call, NAME_BYTES_MAX, RESULT, Row, SUBTASK, check_name, input_json};
 use crate::keys::hex_digest;
 use crate::message::{Json, Payload, Priority, public_address};
+use crate::objects::DRY_RUN;
 use crate::options::{Reply, SendMessage, SendOptions};
 use crate::reference::Reference;
+use crate::replay::journal::{Began, Record};
+use crate::replay::matching::Call;
 use crate::retry::either;
 use crate::routing::{NO_AGENT, check_unsealed, is_capability, recipient_name, selection_of};
+use crate::rows::{NAME_BYTES_MAX, RESULT, Row, SUBTASK, check_name, input_json};
 use crate::run::{Run, State};
 use crate::run_output::Source;
 use crate::running_task::RunningTask;
@@ -38,8 +42,8 @@ use crate::step_store::{Extras, result_value};
 use crate::task::{Task, TaskStatus};
 use crate::task_link::Update;
 use crate::values::{Decoded, TYPE};
-use crate::waits::{Wait, Work};
-use crate::wire::{SendItem, short_reason, text};
+use crate::waits::{Wait, Work, run_has_ended};
+use crate::wire::{SendItem, short_reason, text, unix_ms};
 
 const FIRST_CHECK: Duration = Duration::from_millis(50); // most parents have ended before they would ask the broker
 const CHECK_MAX: Duration = Duration::from_secs(1);
@@ -97,6 +101,16 @@ pub(crate) struct Children {
     keys: HashSet<(String, String)>, // each with its mailbox
     last_number: Option<i64>,        // of those with a name
     is_watched: bool,
+    refusals: HashMap<(String, String), usize>, // by mailbox and input
+    /// The error for a result that has not had its type.
+    pub misfit: Option<String>,
+}
+
+impl Children {
+    pub fn on_saved(&mut self) {
+        self.keys.clear();
+        self.refusals.clear();
+    }
 }
 
 /// The key of a child. If the call fails or is dropped, it is free again, so that the same call has the same key.
@@ -112,70 +126,162 @@ impl Drop for Reserved<'_> {
     }
 }
 
+/// One call of `submit`.
+struct Submission {
+    scope: Scope,
+    to: String,
+    mailbox: String, // or the description of a capability
+    payload: Payload,
+    options: SendOptions,
+    stem: String, // of the key, if neither a row nor `msg_id` gives one
+    task: OnceLock<Task>,
+}
+
 /// Start a child, or find it.
 async fn submit(scope: &Scope, to: &str, mut payload: Payload, mut options: SendOptions) -> Result<Task, Error> {
     let (run, client) = (&scope.run, scope.run.link.client());
     options.msg_id.take_if(|msg_id| msg_id.is_empty());
     check(run, to, &options)?;
-    let name = options.name.take();
-    let named = match &name {
-        Some(name) if scope.step.is_none() => {
-            // A hash would let the broker guess a sealed payload.
-            let input = if options.seal_for.is_some() { Value::Null } else { outline(&payload)? };
-            Some(reserve(run, name, to, &input).await?)
-        }
-        _ => None,
-    };
-    let _work = run.waits.enter().await?;
-    let address = client.look_up(to).await?; // a name can stand for the own mailbox
+    let (name, selection) = (options.name.take(), selection_of(to));
+    let mut call = Call { exact: name.is_none(), placed: name.is_some(), ..scope.call(SUBTASK, "", b"") };
+    if let Some(name) = &name {
+        // A hash would let the broker guess a sealed payload.
+        let outline = if options.seal_for.is_some() { Value::Null } else { outline(&payload)? };
+        let input = [input_json(&(recipient_name(to) + &selection).into()), input_json(&outline)].join(&b',');
+        call = Call { blind: options.seal_for.is_some(), ..scope.renamed(call, name, &input) };
+        run.waits.become_durable();
+    }
+    let work = run.waits.enter().await?;
+    let mailbox = recipient_name(&client.look_up(to).await?); // a name can stand for the own mailbox
     client.resolve_option(&mut options.session).await?;
-    let own_mailbox = public_address(run.link.consumer.mail_address());
-    let holder = if is_capability(to) { own_mailbox } else { to };
-    client.attach_files(holder, &mut payload, &mut options, Some(&run.link.task)).await?;
-    let (mailbox, data) = (&recipient_name(&address), stable_bytes(payload.bytes()?));
-    let own_name = options.msg_id.clone().or(name);
-    let selection = selection_of(to);
-    let key = match (&named, &options.msg_id) {
-        (Some(named), _) => format!("{}.{}", named.name, named.key),
-        (None, Some(msg_id)) => msg_id.clone(),
-        (None, None) => next_key(scope, mailbox, &(own_name.clone().unwrap_or_else(|| hex_digest(&data, 32)) + &selection)),
-    };
-    // The row has the hash of all clients. The key of the child lacks the type, because open tasks have such children.
-    let input = own_name.unwrap_or_else(|| hex_digest(&[payload.kind.as_bytes(), b"\n", &data].concat(), 32)) + &selection;
-    let call = named.or_else(|| scope.step.is_none().then(|| run.state().history.call(RESULT, mailbox, input.as_bytes())));
-    let reserved = Reserved { scope, mailbox, key: &key };
-    let mut child =
-        Child { scope: scope.clone(), call, node: String::new(), is_known: false, outcome: None, has_row: false.into() };
-    let task = if let Some(outcome) = stored_outcome(run, child.call.as_ref()).await? {
-        if outcome["id"] == "" {
-            let failure = Error::new(NO_AGENT, text(&outcome["reason"])).with_candidates(&outcome);
-            run.link.mark_final(&failure);
-            return Err(failure);
-        }
-        client.task(&text(&child.outcome.insert(outcome)["id"]))?
-    } else if run.is_collecting {
-        let mailbox = if is_capability(to) { own_mailbox } else { mailbox };
-        client.task(&format!("{mailbox}/unknown"))? // the function may need nothing but the handle
-    } else {
-        let started = client.at_address(to, |address| start(run, address, &key, &payload, options.clone())).await;
-        if let (Err(failure), Some(call)) = (&started, &child.call)
-            && failure.code() == NO_AGENT
-        {
-            record_refusal(run, call, failure).await?;
-        }
-        let (task, reply) = started?;
-        (child.node, child.is_known) = (text(&reply["node"]), reply["duplicate"] == true);
-        task
-    };
-    forget(reserved);
-    Ok(task.with_child(child))
+    let holder = if is_capability(to) { public_address(run.link.consumer.mail_address()) } else { to };
+    client.attach_files(holder, &mut payload, &mut options, Some(if run.is_dry { DRY_RUN } else { &run.link.task })).await?;
+    let data = stable_bytes(payload.bytes()?);
+    if name.is_none() {
+        // The call has the hash of all clients. The key of the child lacks the type, because open tasks have such children.
+        let input = options.msg_id.clone().unwrap_or_else(|| hex_digest(&[payload.kind.as_bytes(), b"\n", &data].concat(), 32));
+        call = scope.renamed(call, &mailbox, (input + &selection).as_bytes());
+    }
+    let stem = name.unwrap_or_else(|| hex_digest(&data, 32)) + &selection;
+    let submission = Submission { scope: scope.clone(), to: to.into(), mailbox, payload, options, stem, task: OnceLock::new() };
+    if scope.step.is_some() {
+        return submission.find_or_start(None).await;
+    }
+    drop(work);
+    Arc::new(submission).perform(call).await
 }
 
-async fn record_refusal(run: &Arc<Run>, call: &Call, failure: &Error) -> Result<(), Error> {
-    let value = json!({"id": "", "state": "failed", "reason": failure.text(), "candidates": failure.candidates()});
-    run.record(Row { value, error: NO_AGENT.into(), ..call.row(RESULT) }, Extras::default()).await?;
-    run.link.mark_final(failure);
-    Ok(())
+impl Submission {
+    async fn perform(self: Arc<Self>, call: Call) -> Result<Task, Error> {
+        let (run, input) = (&self.scope.run, call.input.clone());
+        let (finding, starting) = (self.clone(), self.clone());
+        let prepare: Prepare =
+            Box::new(|record, value| Box::pin(async move { finding.find_or_start(Some(&record)).await.map(|_| value) }));
+        if let Err(failure) = run.perform(call, Some(prepare), |call| async move { starting.execute(&call).await }).await {
+            *run.state().children.refusals.entry((self.mailbox.clone(), input)).or_default() += 1;
+            return Err(failure);
+        }
+        self.task.get().cloned().ok_or_else(run_has_ended)
+    }
+
+    /// Start the child. One with a name first gets its number.
+    async fn execute(&self, call: &Execution) -> Result<(), Error> {
+        let mut record = call.record.clone();
+        if record.began.place != 0 && record.row_of(SUBTASK).is_none() {
+            call.begin_new_work().await?;
+            let row = Row { reference: next_number(call), ..call.row(SUBTASK) };
+            record.rows.push(Arc::new(row.clone()));
+            call.write(row, Extras::default()).await?;
+        }
+        match self.find_or_start(Some(&record)).await {
+            Ok(_) => call.end(None, Extras::default(), None),
+            Err(failure) if failure.code() == NO_AGENT => {
+                let value = json!({"id": "", "state": "failed", "reason": failure.text(), "candidates": failure.candidates()});
+                call.run.link.mark_final(&failure);
+                let row = Row { value, error: NO_AGENT.into(), ..result_call(&record).row(RESULT) };
+                call.end_with_error(failure, row, Extras::default());
+            }
+            Err(failure) => return Err(failure),
+        }
+        Ok(())
+    }
+
+    /// Inside a step, there is no record.
+    async fn find_or_start(&self, record: Option<&Record>) -> Result<Task, Error> {
+        if let Some(task) = self.task.get() {
+            return Ok(task.clone());
+        }
+        let Self { scope, to, mailbox, payload, options, .. } = self;
+        let (run, client, named) = (&scope.run, scope.run.link.client(), record.and_then(|record| record.row_of(SUBTASK)));
+        let key = named.map(|row| format!("{}.{}", row.name, row.reference)).or(options.msg_id.clone());
+        let key = key.unwrap_or_else(|| self.next_key(record));
+        let reserved = Reserved { scope, mailbox, key: &key };
+        let mut child = Child {
+            scope: scope.clone(),
+            call: record.map(result_call),
+            node: String::new(),
+            is_known: false,
+            outcome: OnceLock::new(),
+        };
+        let task = if let Some(row) = record.and_then(|record| result_row(run, record)) {
+            let outcome = run.store.value(&row).await?;
+            if let Some(refusal) = Error::restored(&outcome).filter(|failure| failure.code() == NO_AGENT) {
+                run.link.mark_final(&refusal); // format 1 has it as the result
+                return Err(refusal);
+            }
+            client.task(&text(&outcome["id"]))?
+        } else if run.is_dry {
+            let mailbox = if is_capability(to) { run.link.address() } else { mailbox };
+            client.task(&format!("{mailbox}/unknown"))? // the function may need nothing but the handle
+        } else {
+            // After a retry from a step, a child is new unless the task has kept the row of its submission.
+            let round = named.and_then(|row| row.round).unwrap_or(run.store.round);
+            let key = if round == 0 { key.clone() } else { format!("{key}.r{round}") };
+            let (task, reply) =
+                client.at_address(to, |address| start(run, address, key.clone(), payload, options.clone())).await?;
+            (child.node, child.is_known) = (text(&reply["node"]), reply["duplicate"] == true);
+            task
+        };
+        forget(reserved);
+        Ok(self.task.get_or_init(|| task.with_child(child)).clone())
+    }
+
+    /// Equal calls of one run are different children. Neither a step that is skipped, a snapshot, a refusal nor the order of
+    /// branches may change their counts.
+    fn next_key(&self, record: Option<&Record>) -> String {
+        let Self { scope, mailbox, stem, .. } = self;
+        let mut stem = match (&scope.step, scope.run.state().saves.key_floor) {
+            (Some(step), _) => format!("{}.{stem}", step.key),
+            (None, 0) => stem.into(),
+            (None, floor) => format!("{stem}.{floor}"),
+        };
+        let mut first = 1;
+        if let Some((input, count)) = record.and_then(|record| record.began.key.split_once('.')) {
+            let refusals = scope.run.state().children.refusals.get(&(mailbox.clone(), input.into())).copied();
+            first = count.parse().unwrap_or(1_usize).saturating_sub(refusals.unwrap_or_default()).max(1);
+            if !scope.path.is_empty() {
+                stem = format!("{stem}.{input}");
+            }
+        }
+        with_used_keys(scope, |used| {
+            let mut keys = (first..=first + used.len()).map(|number| format!("{stem}.{number}"));
+            keys.find(|key| used.insert((mailbox.into(), key.clone()))).unwrap_or_default()
+        })
+    }
+}
+
+/// Names the call for the result of a submission.
+fn result_call(submission: &Record) -> Began {
+    let key = submission.row_of(SUBTASK).map_or_else(|| submission.began.key.clone(), |row| row.reference.to_string());
+    Began { kind: RESULT.into(), name: submission.began.name.clone(), key, ..Began::default() }
+}
+
+/// If an earlier run has seen the end of the child.
+fn result_row(run: &Run, submission: &Record) -> Option<Arc<Row>> {
+    let (call, state) = (result_call(submission), run.state());
+    let records = state.machine.matcher.all(if submission.is_saved { call.by_saved(None) } else { call.by_key() });
+    let received = records.filter(|record| record.ended.is_some() && record.dropped.is_none());
+    received.filter_map(|record| record.rows.last()).find(|row| row.kind == RESULT).cloned()
 }
 
 fn check(run: &Run, to: &str, options: &SendOptions) -> Result<(), Error> {
@@ -202,39 +308,12 @@ fn outline(payload: &Payload) -> Result<Value, Error> {
     Ok(value)
 }
 
-/// The call for the result of a child with a name. Its key is the number of the child.
-async fn reserve(run: &Arc<Run>, name: &str, to: &str, payload: &Value) -> Result<Call, Error> {
-    let input = [input_json(&(recipient_name(to) + &selection_of(to)).into()), input_json(payload)].join(&b',');
-    run.waits.become_durable();
-    let call = run.state().history.call_with_place(SUBTASK, name, &input);
-    let row = match run.find(SUBTASK, &call).await? {
-        Some(row) => run.value(&row).await.map(|_| row)?, // checks the seal
-        None => {
-            let _work = run.begin_new_work().await?;
-            run.record(Row { reference: next_number(run), ..call.row(SUBTASK) }, Extras::default()).await?
-        }
-    };
-    Ok(Call { name: call.name, key: row.reference.to_string(), place: 0 })
-}
-
-fn next_number(run: &Run) -> i64 {
-    let State { children, history, .. } = &mut *run.state();
-    let earlier = history.rows.iter().filter(|row| row.kind == SUBTASK).map(|row| row.reference);
+/// The number for a child with a name.
+fn next_number(call: &Execution) -> i64 {
+    let State { children, rows, .. } = &mut *call.run.state();
+    let earlier = rows.iter().filter(|row| row.kind == SUBTASK).map(|row| row.reference);
     let number = children.last_number.or_else(|| earlier.max()).unwrap_or_default() + 1;
-    *children.last_number.insert(number)
-}
-
-/// Equal calls of one run are different children. Neither a step that is skipped nor a snapshot may change their counts.
-fn next_key(scope: &Scope, mailbox: &str, stem: &str) -> String {
-    let stem = match (&scope.step, scope.run.state().history.floor) {
-        (Some(step), _) => format!("{}.{stem}", step.key),
-        (None, 0) => stem.into(),
-        (None, floor) => format!("{stem}.{floor}"),
-    };
-    with_used_keys(scope, |used| {
-        let mut keys = (1..=used.len() + 1).map(|number| format!("{stem}.{number}"));
-        keys.find(|key| used.insert((mailbox.into(), key.clone()))).unwrap_or_default()
-    })
+    *children.last_number.insert(number.max(call.record.began.id))
 }
 
 fn with_used_keys<T>(scope: &Scope, change: impl FnOnce(&mut HashSet<(String, String)>) -> T) -> T {
@@ -251,34 +330,11 @@ fn stable_bytes(payload: &[u8]) -> Vec<u8> {
     input_json(&value)
 }
 
-/// The value of the row, if an earlier run has seen the end of the child. After a retry, one without a result runs again.
-async fn stored_outcome(run: &Run, call: Option<&Call>) -> Result<Option<Value>, Error> {
-    loop {
-        let Some(row) = call.and_then(|call| run.state().history.take_equal(RESULT, call)) else { return Ok(None) };
-        if row.error.is_empty() || row.number > run.store.retried_at {
-            return run.value(&row).await.map(Some);
-        }
-    }
-}
-
-/// After a retry from a step, a child is new unless the task has kept the row of its submission.
-fn round_of(run: &Run, key: &str) -> i64 {
-    if run.store.round == 0 {
-        return 0;
-    }
-    let of_child = |row: &Row| row.round.filter(|_| key == format!("{}.{}", row.name, row.reference));
-    run.state().history.rows.iter().find_map(of_child).unwrap_or(run.store.round)
-}
-
 /// The child, and the reply of the broker.
 async fn start(
-    run: &Arc<Run>, address: String, key: &str, payload: &Payload, mut options: SendOptions,
+    run: &Arc<Run>, address: String, mut key: String, payload: &Payload, mut options: SendOptions,
 ) -> Result<(Task, Value), Error> {
     let link = &run.link;
-    let mut key = match round_of(run, key) {
-        0 => key.to_owned(),
-        round => format!("{key}.r{round}"),
-    };
     if options.msg_id.take().is_none_or(|msg_id| msg_id != key) && key.len() > NAME_BYTES_MAX {
         key = hex_digest(key.as_bytes(), 64);
     }
@@ -317,11 +373,10 @@ async fn make_room_when_blocked(run: &Run) -> Result<(), Error> {
 /// What the handle of a child knows of its parent, whose run can end while it waits.
 pub(crate) struct Child {
     scope: Scope,
-    call: Option<Call>,     // for the row of its result; none inside a step
-    node: String,           // empty: this run has not submitted it
-    is_known: bool,         // an earlier run has started it
-    outcome: Option<Value>, // the value of that row
-    has_row: AtomicBool,    // from this run
+    call: Option<Began>,                          // of its result; none inside a step
+    node: String,                                 // empty: this run has not submitted it
+    is_known: bool,                               // an earlier run has started it
+    outcome: OnceLock<Result<TaskStatus, Error>>, // as the function has received it
 }
 
 impl Child {
@@ -332,54 +387,77 @@ impl Child {
 
     /// A run that collects a clean-up reads no parts.
     pub fn has_output(&self) -> bool {
-        !self.scope.run.is_collecting
+        !self.scope.run.is_dry
+    }
+
+    /// If this error of `Task::result` ends a replay, the type has changed.
+    pub fn on_misfit(&self, failure: &Error) {
+        self.scope.run.state().children.misfit = Some(failure.to_string());
     }
 
     /// `Task::wait_for_result` for the parent.
-    pub async fn wait_for_result(&self, task: &Task, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
-        let outcome = self.outcome.as_ref().unwrap_or(&Value::Null);
-        if let Some(result) = outcome.get("result") {
-            let mut status = TaskStatus::from_reply(task.id().into(), &json!({"state": "completed"}));
-            status.result = Json::of_task(result.clone(), task.is_sealed());
-            return Ok(status);
+    pub async fn wait_for_result(self: &Arc<Self>, task: &Task, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+        if let Some(known) = self.outcome.get() {
+            return known.clone();
         }
-        if outcome.get("reason").is_some() {
-            return Err(Error::TaskFailed { reason: text(&outcome["reason"]), state: text(&outcome["state"]) });
+        let is_recorded = !self.scope.run.waits.is_closed() && self.scope.of_caller().step.is_none();
+        let Some(named) = self.call.as_ref().filter(|_| is_recorded) else { return task.follow_to_result(timeout).await };
+        let mut call = Call { input: named.key.clone(), keyed: true, blind: false, ..self.scope.call(RESULT, "", b"") };
+        call.began.name.clone_from(&named.name);
+        let status = Arc::new(OnceLock::new());
+        let (found, of_task) = (status.clone(), task.clone());
+        let prepare: Prepare = Box::new(|_, value| {
+            Box::pin(async move {
+                drop(found.set(status_in(value, &of_task).await?));
+                Ok(Value::Null)
+            })
+        });
+        let (child, task) = (self.clone(), task.clone());
+        let waiting =
+            self.scope.run.perform(call, Some(prepare), move |call| async move { child.record(&call, &task, timeout).await });
+        match waiting.await.and_then(|_| status.get().cloned().ok_or_else(run_has_ended)) {
+            ended @ (Ok(_) | Err(Error::TaskFailed { .. })) => self.outcome.get_or_init(|| ended).clone(),
+            failure => failure,
         }
-        if self.scope.run.waits.is_closed() {
-            return task.follow_to_result(timeout).await;
-        }
-        let result = self.wait_for_end(task, timeout).await;
-        let (value, error) = match &result {
-            Ok(status) if status.has_files || status.result_object => (json!({"id": task.id()}), ""), // it stays with the child
-            Ok(status) => (json!({"id": task.id(), "result": status.result.0}), ""),
-            Err(Error::TaskFailed { reason, state }) => {
-                (json!({"id": task.id(), "reason": short_reason(reason), "state": state}), state.as_str())
-            }
-            Err(_) => return result,
-        };
-        let would_be_plain = task.is_sealed() && self.scope.run.link.head().is_none(); // as all rows of a plain parent
-        let value = if would_be_plain { json!({"id": task.id()}) } else { value };
-        if let Some(call) = self.call.as_ref().filter(|_| self.outcome.is_none() && !self.has_row.swap(true, Ordering::Relaxed))
-        {
-            self.scope.run.record(Row { value, error: error.into(), ..call.row(RESULT) }, Extras::default()).await?;
-        }
-        result
     }
 
-    async fn wait_for_end(&self, task: &Task, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
-        let run = &self.scope.run;
-        if self.outcome.is_none() && run.is_collecting {
-            return run.halt().await;
+    async fn record(&self, call: &Execution, task: &Task, timeout: Option<Duration>) -> Result<(), Error> {
+        let status = self.wait_for_end(call, task, timeout).await?;
+        call.in_turn(unix_ms(status.updated)).await?;
+        let mut row = Row { value: json!({"id": task.id(), "node": self.node}), ..call.row(RESULT) };
+        let may_store = !task.is_sealed() || call.run.link.head().is_some(); // all rows of a plain parent are plain
+        if status.state != "completed" {
+            (row.error, row.value["state"]) = (status.state.clone(), json!(status.state));
+            if may_store {
+                row.value["reason"] = short_reason(&status.reason).into();
+            }
+        } else if may_store && !status.has_files && !status.result_object {
+            row.value["result"] = status.result.0.clone();
         }
-        let work = run.waits.enter().await?;
-        let can_end_run = timeout.is_none() && self.scope.of_caller().step.is_none() && !self.node.is_empty();
-        // On a slow connection, each run would otherwise end before it has the reply.
-        let may_have_ended = self.is_known && run.waits.is_durable();
-        if !can_end_run || (may_have_ended && task.has_ended().await?) {
-            return task.follow_to_result(timeout).await;
-        }
-        drop(work);
-        run.waits.wait(Wait { child: self.node.clone(), ..Wait::default() }, task.follow_to_result(None)).await
+        call.end(Some(row), Extras::default(), status.completed().err());
+        Ok(())
     }
+
+    async fn wait_for_end(&self, call: &Execution, task: &Task, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+        if call.run.is_dry {
+            call.begin_new_work().await?;
+        }
+        // On a slow connection, each run would otherwise end before it has the reply.
+        if self.is_known && task.has_ended().await? {
+            return task.follow_to_end(None).await;
+        }
+        call.stop_looking();
+        if timeout.is_some() || self.node.is_empty() {
+            return task.follow_to_end(timeout).await;
+        }
+        call.wait(Wait { child: self.node.clone(), ..Wait::default() }, task.follow_to_end(None)).await
+    }
+}
+
+/// The status for the value of a row. Files and sealed values stay with the child.
+async fn status_in(mut value: Value, task: &Task) -> Result<TaskStatus, Error> {
+    let Some(result) = value.get_mut("result") else { return task.follow_to_result(None).await };
+    let mut status = TaskStatus::from_reply(task.id().into(), &json!({"state": "completed"}));
+    status.result = Json::of_task(result.take(), task.is_sealed());
+    Ok(status)
 }

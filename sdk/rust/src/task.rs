@@ -134,6 +134,11 @@ impl TaskStatus {
         }
     }
 
+    /// The error is `TaskFailed` for another end.
+    pub(crate) fn completed(self) -> Result<Self, Error> {
+        if self.state == "completed" { Ok(self) } else { Err(Error::TaskFailed { reason: self.reason, state: self.state }) }
+    }
+
     /// The reference, if the whole result is a file.
     pub(crate) fn file(&self) -> Option<Reference> {
         let reference = (self.result_object || self.has_files).then(|| Reference::of_file(&self.result.0))??;
@@ -158,6 +163,7 @@ fn has_ended(state: &str) -> bool {
 pub struct Task {
     pub(crate) client: Client,
     id: String,
+    given_address: String, // it can have the owner token, which the id lacks
     index: Option<usize>,
     question: Option<Json>,
     question_id: Option<String>,          // if a subtask asks it
@@ -212,6 +218,7 @@ impl Task {
         Ok(Self {
             client,
             id: id.into(),
+            given_address: String::new(),
             index: None,
             question: None,
             question_id: None,
@@ -223,6 +230,10 @@ impl Task {
 
     pub(crate) fn with_index(self, index: usize) -> Self {
         Self { index: Some(index), ..self }
+    }
+
+    pub(crate) fn with_given_address(self, address: &str) -> Self {
+        Self { given_address: address.into(), ..self }
     }
 
     pub(crate) fn with_child(self, child: Child) -> Self {
@@ -345,10 +356,11 @@ impl Task {
                 return task.value(status.result.0, true).decode();
             }
             let has_files = status.has_files;
-            match task.load_result(status).await? {
+            let result = match task.load_result(status).await? {
                 Decoded::Json(value) => task.value(value, has_files).decode(),
                 bytes => without_content(bytes.decode(), task.seal.is_some()),
-            }
+            };
+            result.inspect_err(|failure| task.child.iter().for_each(|child| child.on_misfit(failure)))
         })
     }
 
@@ -409,6 +421,11 @@ impl Task {
 
     /// Wait with requests to the broker.
     pub(crate) async fn follow_to_result(&self, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+        self.follow_to_end(timeout).await?.completed()
+    }
+
+    /// The same, but a task without a result is no error.
+    pub(crate) async fn follow_to_end(&self, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
         let (start, mut is_question_logged) = (Instant::now(), false);
         loop {
             let remaining = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(start.elapsed()));
@@ -420,11 +437,8 @@ impl Task {
                 Err(late @ Error::Timeout(_)) => return Err(late.with_note(&self.why().await.unwrap_or_default())),
                 reply => self.status_from(&reply?)?,
             };
-            if status.state == "completed" {
-                return Ok(status);
-            }
             if status.has_ended {
-                return Err(Error::TaskFailed { reason: status.reason, state: status.state });
+                return Ok(status);
             }
             if wait < TASK_WAIT {
                 let why = self.why().await.unwrap_or(format!(" {}", status.reason));
@@ -560,8 +574,10 @@ impl Task {
 
     /// Delete a task that has ended, with its subtasks, steps, files, dead letters and copies in its session.
     pub async fn delete(&self) -> Result<(), Error> {
-        self.client.try_key(&self.current_address().await?).await; // only the owner may delete the tasks of others
-        self.change("TASK.DELETE", &json!({}), None).await.map(drop)
+        let current = self.current_address().await?;
+        let address = if public_address(&self.given_address) == current { &self.given_address } else { &current };
+        self.client.try_key(address).await; // only the owner may delete
+        self.change_at(address, "TASK.DELETE", &json!({}), None).await.map(drop)
     }
 
     /// A text with which a web page can read this task on the HTTP port, and with `may_answer` also answer its questions. Unlike
@@ -577,7 +593,11 @@ impl Task {
 
     /// Send a command that must take effect only once.
     pub(crate) async fn change(&self, command: &str, fields: &Value, msg_id: Option<String>) -> Result<Value, Error> {
-        let subject = self.client.target(command, &self.current_address().await?, &[self.parts().1])?;
+        self.change_at(&self.current_address().await?, command, fields, msg_id).await
+    }
+
+    async fn change_at(&self, address: &str, command: &str, fields: &Value, msg_id: Option<String>) -> Result<Value, Error> {
+        let subject = self.client.target(command, address, &[self.parts().1])?;
         let headers = [("mq9-msg-id".into(), msg_id.unwrap_or_else(|| self.client.core.ids.next()))].into();
         self.client.send_command(Request { headers, ..Request::new(subject) }, fields).await
     }

@@ -52,6 +52,7 @@ pub(crate) struct Link {
     first: OnceLock<Box<Message>>, // if it differs
     pub task: String,              // without the address; "" without a task
     pub limit: Option<TimeLimit>,
+    pub is_for_check: bool, // it has no lease, and only reads
     pub output: Output,
     pub kept_parts: Mutex<Kept>,
     pub is_replaced: OnceLock<bool>,  // its worker, which then ends with this run
@@ -104,6 +105,7 @@ impl Link {
             current,
             first: OnceLock::new(),
             limit,
+            is_for_check: false,
             output: Output::default(),
             kept_parts: Mutex::default(),
             is_replaced: OnceLock::new(),
@@ -368,6 +370,9 @@ impl Link {
 
     /// Send a command that needs no fencing token, about a task of this mailbox.
     pub async fn read(&self, name: &'static str, task: &str, fields: Value, wait: Duration) -> Result<Value, Error> {
+        if self.is_for_check {
+            return self.client().read(name, self.consumer.mail_address(), task, wait, &fields).await;
+        }
         self.send(Update::Read { name, task: task.into(), fields, wait }).await
     }
 

@@ -9,15 +9,18 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tracing::warn;
 
+use crate::calls::{Execution, Outcome};
+use crate::dispatcher::Prepare;
 use crate::errors::Error;
-use crate::history::{Call, History, Row, SIGNAL, WAIT, check_name};
 use crate::reference::damaged;
-use crate::run::{Run, State};
+use crate::replay::journal::Journal;
+use crate::rows::{Row, SIGNAL, WAIT, check_name};
+use crate::run::Run;
 use crate::running_task::RunningTask;
 use crate::scope::Scope;
 use crate::sealing::{TaskSeal, without_content};
 use crate::sleeps::delay_ms;
-use crate::step_store::Extras;
+use crate::step_store::{Extras, result_value};
 use crate::task::TASK_WAIT;
 use crate::task_link::Link;
 use crate::values::Decoded;
@@ -34,20 +37,28 @@ impl RunningTask {
     ///
     /// The task waits for it without a worker, as in [`sleep`](Self::sleep). A signal that has come early is kept.
     pub async fn wait_for<T: DeserializeOwned>(&self, name: &str) -> Result<T, Error> {
-        let changed =
-            || Error::task_failed(format!("an earlier run has stopped waiting for the signal {name}: the code has changed"));
-        self.typed_signal(name, None).await?.ok_or_else(changed)
+        let Outcome { value, replayed } = self.next_signal::<T>(name, None).await?;
+        if value.is_null() {
+            let reason = format!("an earlier run has stopped waiting for the signal {name}");
+            return Err(self.scope().run.does_not_fit(replayed, reason).await);
+        }
+        self.decode_signal(Outcome { value, replayed }).await
     }
 
     /// The same, but `None` after this time. With zero, it only looks.
     pub async fn wait_for_within<T: DeserializeOwned>(&self, name: &str, timeout: Duration) -> Result<Option<T>, Error> {
-        self.typed_signal(name, Some(timeout)).await
+        let outcome = self.next_signal::<T>(name, Some(timeout)).await?;
+        if outcome.value.is_null() { Ok(None) } else { self.decode_signal(outcome).await.map(Some) }
     }
 
-    async fn typed_signal<T: DeserializeOwned>(&self, name: &str, timeout: Option<Duration>) -> Result<Option<T>, Error> {
+    /// Its value is null after the deadline.
+    async fn next_signal<T: DeserializeOwned>(&self, name: &str, timeout: Option<Duration>) -> Result<Outcome, Error> {
         let check: Check = |value, is_sealed| without_content(value.decode::<T>(), is_sealed).map(drop);
-        let value = self.link().own_call(wait_for(self.scope(), name, timeout, check).await)?;
-        self.link().own_call(value.map(|value| without_content(value.decode(), self.link().head().is_some())).transpose())
+        self.link().own_call(wait_for(self.scope(), name, timeout, check).await)
+    }
+
+    async fn decode_signal<T: DeserializeOwned>(&self, outcome: Outcome) -> Result<T, Error> {
+        self.scope().run.decode(outcome, "invalid signal").await
     }
 }
 
@@ -62,28 +73,52 @@ pub(crate) struct Signals {
     last: i64, // the number of the newest one
     by_number: HashMap<i64, Signal>,
     untaken: HashMap<String, BTreeSet<i64>>, // by name
-    taken_earlier: HashSet<i64>,
+    taken: HashSet<i64>,
     envelopes: HashSet<String>,
 }
 
 impl Signals {
-    fn new(history: &History) -> Self {
-        Self {
-            taken_earlier: history.rows.iter().filter(|row| row.kind == SIGNAL).map(|row| row.reference).collect(),
-            ..Self::default()
+    /// The signal of a call that the function has dropped is free again.
+    pub fn new(rows: &[Arc<Row>], journal: &Journal) -> Self {
+        let dropped = journal.records.values().filter(|record| record.dropped.is_some());
+        let unread = HashSet::<i64>::from_iter(dropped.flat_map(|record| &record.rows).map(|row| row.number));
+        let is_read = |row: &&Arc<Row>| row.kind == SIGNAL && row.reference != NO_SIGNAL && !unread.contains(&row.number);
+        Self { taken: rows.iter().filter(is_read).map(|row| row.reference).collect(), ..Self::default() }
+    }
+
+    pub fn is_read(&self, number: i64) -> bool {
+        self.taken.contains(&number)
+    }
+
+    /// The function has not received the outcome in this row.
+    pub fn put_back(&mut self, row: &Row) {
+        if row.kind == SIGNAL && self.taken.remove(&row.reference) && self.by_number.contains_key(&row.reference) {
+            self.untaken.entry(row.name.clone()).or_default().insert(row.reference);
         }
     }
 
-    /// Take the oldest one that has arrived in time, and has the right type. `due_ms` is 0 without a deadline.
-    fn take(&mut self, name: &str, due_ms: i64, check: impl Fn(&Decoded) -> Result<(), Error>) -> Option<i64> {
-        let untaken = self.untaken.get_mut(name)?;
+    /// A snapshot has replaced its row.
+    pub fn forget(&mut self, number: i64) {
+        if self.taken.remove(&number) {
+            self.by_number.remove(&number);
+        }
+    }
+
+    /// False if another call has taken it.
+    fn take(&mut self, name: &str, number: i64) -> bool {
+        number == NO_SIGNAL || (self.untaken.entry(name.into()).or_default().remove(&number) && self.taken.insert(number))
+    }
+
+    /// The number and time of the first one that has arrived in time, and has the right type. `due_ms` is 0 without a deadline.
+    fn oldest(&self, name: &str, due_ms: i64, check: impl Fn(&Decoded) -> Result<(), Error>) -> Option<(i64, i64)> {
+        let untaken = self.untaken.get(name)?;
         let fits = |number: &i64| {
             let checked = check(&self.by_number[number].value);
             checked.inspect_err(|failure| warn!("`wait_for` ignores signal {number} of a task: {}", failure.text())).is_ok()
         };
         let number =
             untaken.iter().copied().take_while(|number| due_ms == 0 || self.by_number[number].time_ms <= due_ms).find(fits)?;
-        untaken.take(&number)
+        Some((number, self.by_number[&number].time_ms))
     }
 
     fn add(&mut self, link: &Link, fields: &Value) {
@@ -96,7 +131,7 @@ impl Signals {
             Err(failure) => warn!("signal {number} of a sealed task is ignored: {failure}"),
             Ok(value) => {
                 self.by_number.insert(number, Signal { value: Decoded::Json(value), time_ms: integer(&fields["time_ms"]) });
-                if !self.taken_earlier.contains(&number) {
+                if !self.taken.contains(&number) {
                     self.untaken.entry(name).or_default().insert(number);
                 }
             }
@@ -115,63 +150,55 @@ impl Signals {
     }
 }
 
-impl State {
-    fn signals(&mut self) -> &mut Signals {
-        self.signals.get_or_insert_with(|| Signals::new(&self.history))
-    }
-}
-
-async fn wait_for(scope: Scope, name: &str, timeout: Option<Duration>, check: Check) -> Result<Option<Decoded>, Error> {
+async fn wait_for(scope: Scope, name: &str, timeout: Option<Duration>, check: Check) -> Result<Outcome, Error> {
     check_name(name, "wait_for")?;
     let timeout_ms = timeout.map(|timeout| delay_ms(timeout, "wait_for_within")).transpose()?;
     scope.check_wait("wait_for")?;
-    let run = &scope.run;
-    run.waits.become_durable();
-    let call = run.state().history.call(SIGNAL, name, b"");
-    let row = run.find(SIGNAL, &call).await?;
-    let begun = run.state().history.take_all(WAIT, &call, row.as_ref());
-    let number = match row {
-        Some(row) => run.value(&row).await.map(|_| row.reference)?, // checks the seal
-        None => {
-            let reference = take_signal(run, &call, check, timeout_ms, begun.last().map(|row| row.due_ms)).await?;
-            run.record(Row { reference, ..call.row(SIGNAL) }, Extras::default()).await?.reference
-        }
-    };
-    if number == NO_SIGNAL {
-        return Ok(None);
-    }
-    if number > run.state().signals().last {
-        read_all(run).await?;
-    }
-    let value = run.state().signals().by_number.get(&number).map(|signal| signal.value.clone());
-    value.map(Some).ok_or_else(|| damaged("the task does not have a signal that an earlier run has got"))
+    scope.run.waits.become_durable();
+    let run = scope.run.clone();
+    let prepare: Prepare =
+        Box::new(|record, _| Box::pin(value_of(run, record.rows.last().map_or(NO_SIGNAL, |row| row.reference))));
+    scope.run.perform(scope.call(SIGNAL, name, b""), Some(prepare), move |call| take_signal(call, check, timeout_ms)).await
 }
 
-/// The number of the signal for a call. `due_ms` is `None` if no run has begun this wait, and 0 if it has no deadline.
-async fn take_signal(
-    run: &Arc<Run>, call: &Call, check: Check, timeout_ms: Option<i64>, mut due_ms: Option<i64>,
-) -> Result<i64, Error> {
-    drop(run.begin_new_work().await?);
+async fn value_of(run: Arc<Run>, number: i64) -> Result<Value, Error> {
+    if number == NO_SIGNAL {
+        return Ok(Value::Null);
+    }
+    if number > run.state().signals.last {
+        read_all(&run).await?;
+    }
+    let value = run.state().signals.by_number.get(&number).map(|signal| result_value(signal.value.clone()));
+    value.ok_or_else(|| damaged("the task does not have a signal that an earlier run has got"))
+}
+
+/// Wait for a new signal, or for the deadline.
+async fn take_signal(call: Arc<Execution>, check: Check, timeout_ms: Option<i64>) -> Result<(), Error> {
+    let (run, name) = (&call.run, &call.record.began.name);
+    let mut due_ms = call.record.row_of(WAIT).map(|row| row.due_ms); // 0 without a deadline
+    call.begin_new_work().await?;
     read_all(run).await?;
     loop {
-        let last = {
-            let mut state = run.state();
-            let check = |value: &Decoded| check(value, run.link.head().is_some());
-            match state.signals().take(&call.name, due_ms.unwrap_or_default(), check) {
-                Some(number) => return Ok(number),
-                None => state.signals().last,
-            }
+        let (oldest, last) = {
+            let signals = &run.state().signals;
+            (signals.oldest(name, due_ms.unwrap_or_default(), |value| check(value, run.link.head().is_some())), signals.last)
         };
-        match due_ms {
-            None if timeout_ms == Some(0) => return Ok(NO_SIGNAL),
-            None => {
-                due_ms = Some(run.record(call.row(WAIT), Extras { delay_ms: timeout_ms, ..Extras::default() }).await?.due_ms)
+        let is_over = due_ms.map_or(timeout_ms == Some(0), |due_ms| (1..=run.store.now_ms()).contains(&due_ms));
+        match (oldest.or(is_over.then_some((NO_SIGNAL, due_ms.unwrap_or_default()))), due_ms) {
+            (Some((reference, time_ms)), _) => {
+                call.in_turn(time_ms).await?;
+                if run.state().signals.take(name, reference) {
+                    call.end_with(Row { reference, ..call.row(SIGNAL) });
+                    return Ok(());
+                }
             }
-            Some(due_ms) if (1..=run.store.now_ms()).contains(&due_ms) => return Ok(NO_SIGNAL),
-            Some(until_ms) => {
-                let signals_after = Arc::new(AtomicI64::new(last));
-                let wait = Wait { until_ms, signal: call.name.clone(), signals_after, ..Wait::default() };
-                run.waits.wait(wait.clone(), wait_for_name(run, wait)).await?;
+            (None, None) => {
+                due_ms = Some(call.write(call.row(WAIT), Extras { delay_ms: timeout_ms, ..Extras::default() }).await?)
+            }
+            (None, Some(until_ms)) => {
+                let wait =
+                    Wait { until_ms, signal: name.clone(), signals_after: Arc::new(AtomicI64::new(last)), ..Wait::default() };
+                call.wait(wait.clone(), wait_for_name(run, wait)).await?;
             }
         }
     }
@@ -181,12 +208,12 @@ async fn take_signal(
 async fn wait_for_name(run: &Run, wait: Wait) -> Result<(), Error> {
     loop {
         let after = {
-            let mut state = run.state();
-            let newest = state.signals().untaken.get(&wait.signal).and_then(BTreeSet::last);
+            let state = run.state();
+            let newest = state.signals.untaken.get(&wait.signal).and_then(BTreeSet::last);
             if newest.is_some_and(|number| *number > wait.signals_after.load(Ordering::Relaxed)) {
                 return Ok(());
             }
-            state.signals().last
+            state.signals.last
         };
         wait.signals_after.store(after, Ordering::Relaxed);
         let remaining = match wait.until_ms {
@@ -203,7 +230,7 @@ async fn wait_for_name(run: &Run, wait: Wait) -> Result<(), Error> {
 async fn read_all(run: &Run) -> Result<(), Error> {
     let _work = run.waits.enter().await?;
     loop {
-        let after = run.state().signals().last;
+        let after = run.state().signals.last;
         if !read(run, after, Duration::ZERO).await? {
             return Ok(());
         }
@@ -216,6 +243,6 @@ async fn read(run: &Run, after: i64, wait: Duration) -> Result<bool, Error> {
     let reply = run.link.read("TASK.SIGNALS", &run.store.name, fields, wait).await?;
     run.store.on_reply(&reply);
     let mut state = run.state();
-    list(&reply["signals"]).iter().for_each(|fields| state.signals().add(&run.link, fields));
+    list(&reply["signals"]).iter().for_each(|fields| state.signals.add(&run.link, fields));
     Ok(reply["more"] == true)
 }

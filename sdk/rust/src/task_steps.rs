@@ -7,16 +7,32 @@ use serde_json::{Value, json};
 
 use crate::client::Client;
 use crate::errors::Error;
-use crate::history::check_name;
 use crate::message::Json;
 use crate::options::{Reply, SendSignal};
+use crate::rows::{CALLS, check_name};
 use crate::sealing::{Head, TaskSeal, new_id, stored_name};
 use crate::step_store::result_in;
 use crate::task::Task;
 use crate::times::optional_time_ms;
 use crate::wire::{integer, list, text, time_ms};
 
-const VALUE_FIELDS: [&str; 8] = ["result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"]; // see decision 0094
+// See decision 0094.
+const VALUE_FIELDS: [&str; 14] = [
+    "exception",
+    "nested_keys",
+    "node",
+    "base",
+    "types",
+    "candidates",
+    "result",
+    "bytes",
+    "parts",
+    "default",
+    "id",
+    "reason",
+    "state",
+    "$sealed",
+];
 
 /// What a function has stored: [`Task::steps`].
 #[derive(Clone, Debug)]
@@ -25,7 +41,7 @@ pub struct StoredStep {
     /// It rises with each one.
     pub number: i64,
     /// "step", "failure" (of one try), "sleep", "wait" (for a signal), "signal", "answer", "subtask", "result" (of a subtask),
-    /// "send" or "cleanup".
+    /// "send", "cleanup" or "warning".
     pub kind: String,
     /// Of a sealed task, it is a hash.
     pub name: String,
@@ -44,7 +60,12 @@ pub struct StoredStep {
 }
 
 impl StoredStep {
-    pub(crate) fn from_reply(fields: &Value) -> Self {
+    /// Without the rows that only record the order of calls.
+    pub(crate) fn all_in(rows: &[Value]) -> Vec<Self> {
+        rows.iter().filter(|row| row["kind"] != CALLS).map(Self::from_reply).collect()
+    }
+
+    fn from_reply(fields: &Value) -> Self {
         let value = fields["value"].clone();
         // A worker without an mq9 client can store a value of any form.
         let is_of_client =
@@ -102,7 +123,7 @@ impl Task {
         loop {
             let reply =
                 self.client.call("TASK.STEPS", &[&address, self.parts().1], json!({"after": after, "values": true})).await?;
-            steps.extend(list(&reply["steps"]).iter().map(StoredStep::from_reply));
+            steps.extend(StoredStep::all_in(list(&reply["steps"])));
             after = integer(&reply["next"]);
             if after == 0 {
                 return Ok(steps);

@@ -117,7 +117,8 @@ impl Simulation {
     /// # Panics
     ///
     /// If the script does not fit the function: a question or a subtask without a value, an answer that its question does not
-    /// permit, a wait that nothing ends, a `cancel_at` that is never reached, or more than 1,000 runs.
+    /// permit, a wait that nothing ends, a `cancel_at` that is never reached, or more than 1,000 runs. Also if a replay differs
+    /// from the first run so much that the task would pause.
     pub async fn run(self) -> Outcome {
         let stand_in = Arc::new(Mutex::new(StandIn::new(self.input, self.script)));
         for _ in 0..RUNS_MAX {

@@ -19,8 +19,7 @@ use crate::retry::either;
 use crate::snapshots::Asked;
 use crate::step_store::without_empty;
 
-const SETTLE: Duration = Duration::from_millis(20); // enough for a branch to get from one step to the next
-const PAUSES_MAX: usize = 3000; // a minute for other branches. Their steps could wait for the branch that lets them pass
+pub(crate) const SETTLE: Duration = Duration::from_millis(20); // enough for a branch to get from one step to the next
 
 /// What one branch waits for.
 #[derive(Clone, Default)]
@@ -51,8 +50,6 @@ struct State {
     is_durable: bool,
     news: u64, // counts the beginnings and ends of work and waits
     work_count: usize,
-    patient_count: usize,           // the part of this work that is in `let_others_pass`
-    quiet_count: u64,               // how often only such work was left
     waits: BTreeMap<u64, Wait>,     // by the number of the news with which they have begun
     refusals: BTreeMap<u64, Error>, // of the waits that the broker has not accepted
 }
@@ -86,15 +83,6 @@ pub(crate) struct Work(Arc<Waits>);
 impl Drop for Work {
     fn drop(&mut self) {
         self.0.change(&mut self.0.state(), |state| state.work_count -= 1);
-    }
-}
-
-/// Counts a branch that lets others pass, until it continues or the function drops its future.
-struct Patient<'a>(&'a Waits);
-
-impl Drop for Patient<'_> {
-    fn drop(&mut self) {
-        self.0.state().patient_count -= 1;
     }
 }
 
@@ -160,6 +148,10 @@ impl Waits {
         self.state().can_end()
     }
 
+    pub fn is_over(&self) -> bool {
+        self.state().is_over()
+    }
+
     pub fn is_closed(&self) -> bool {
         self.state().phase == Phase::Closed
     }
@@ -179,29 +171,6 @@ impl Waits {
     pub fn work(self: &Arc<Self>) -> Work {
         self.change(&mut self.state(), |state| state.work_count += 1);
         Work(self.clone())
-    }
-
-    /// Wait until the other branches have had no work for a pause. All branches that do this continue together.
-    /// The caller has entered.
-    pub async fn let_others_pass(&self, is_needed: impl Fn() -> bool) {
-        self.state().patient_count += 1;
-        let _patient = Patient(self);
-        let (quiet_count, mut was_quiet) = (self.state().quiet_count, false);
-        let mut may_continue = || {
-            let mut state = self.state();
-            let is_quiet = state.work_count == state.patient_count;
-            if is_quiet && was_quiet && state.quiet_count == quiet_count {
-                state.quiet_count += 1;
-            }
-            was_quiet = is_quiet;
-            state.quiet_count != quiet_count
-        };
-        for _ in 0..PAUSES_MAX {
-            if !is_needed() || may_continue() {
-                return;
-            }
-            sleep(SETTLE).await;
-        }
     }
 
     /// Return the outcome if it arrives while the run lasts.
@@ -231,20 +200,19 @@ impl Waits {
 
     /// Wait until the run must end, and return its waits. No branch continues after that, unless `on_refused` is called.
     ///
-    /// `is_in_a_hurry` says whether the run cannot wait for `linger`. Only a question ends a run that is not durable, at once.
-    pub async fn begin_end<F: Future<Output = bool>>(&self, linger: Duration, is_in_a_hurry: impl Fn() -> F) -> Vec<Wait> {
+    /// `patience` says how long it stays with these waits. Only a question ends a run that is not durable, at once.
+    pub async fn begin_end<F: Future<Output = Duration>>(&self, patience: impl Fn(Vec<Wait>) -> F) -> Vec<Wait> {
         let pause_begins = |state: &mut State| {
             let can_end = if state.is_durable { state.can_end() } else { state.asks() };
-            (can_end && state.phase == Phase::Open).then(|| (state.news, state.is_durable, state.asks()))
+            (can_end && state.phase == Phase::Open).then(|| (state.news, state.is_durable))
         };
         loop {
-            let (news, is_durable, asks) = self.until(&self.on_news, pause_begins).await;
+            let (news, is_durable) = self.until(&self.on_news, pause_begins).await;
             if is_durable {
                 let pause = async {
                     sleep(SETTLE).await;
-                    if !asks && !is_in_a_hurry().await {
-                        sleep(linger.saturating_sub(SETTLE)).await;
-                    }
+                    let waits = self.state().waits.values().cloned().collect();
+                    sleep(patience(waits).await.saturating_sub(SETTLE)).await;
                 };
                 Box::pin(either(pause, self.until(&self.on_news, |state| (state.news != news).then_some(())))).await;
             }
@@ -267,14 +235,15 @@ impl Waits {
         self.set_phase(&mut state, Phase::Open);
     }
 
-    /// The function has ended. Begin nothing new, and give the steps that still run this time to end. This does not return if
-    /// the broker accepts the waits that it is getting.
-    pub async fn finish(&self, limit: Duration) {
+    /// The function has ended, and nothing new begins. This does not return if the broker accepts the waits that it is getting.
+    pub async fn finish(&self) {
         let close = |state: &mut State| (state.phase != Phase::Ending).then(|| self.set_phase(state, Phase::Closed));
         self.until(&self.on_phase, close).await;
-        if !limit.is_zero() {
-            let _ = timeout(limit, self.until(&self.on_news, |state| (state.work_count == 0).then_some(()))).await;
-        }
+    }
+
+    /// Give the steps that still run this time to end.
+    pub async fn wait_for_work(&self, limit: Duration) {
+        let _ = timeout(limit, self.until(&self.on_news, |state| (state.work_count == 0).then_some(()))).await;
     }
 
     /// End the branches that wait.
@@ -283,7 +252,12 @@ impl Waits {
     }
 }
 
-fn run_has_ended() -> Error {
+/// The question that is open already, or else the first one.
+pub(crate) fn first_question(waits: &[Wait]) -> Option<&Asked> {
+    waits.iter().filter_map(|wait| wait.question.as_deref()).min_by_key(|asked| !asked.is_open)
+}
+
+pub(crate) fn run_has_ended() -> Error {
     Error::new("DELIVERY_LOST", "this run of the function has ended, so its branches must end too")
 }
 

@@ -5,6 +5,7 @@ use std::mem::forget;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -12,7 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, unconstrained};
 use tracing::{info, warn};
 
-use crate::cleanup::{CLEANUP_OF, clean_up};
+use crate::cleanup::{CLEANUP_OF, clean_up, hold_cleanup};
 use crate::client::Client;
 use crate::consumer::{Consumer, Running, Worker};
 use crate::errors::{Error, Failure, Later, verdict};
@@ -111,18 +112,27 @@ impl Client {
         let reminder = Reminder(address.clone());
         Consume::new(move |options| {
             forget(reminder);
-            let function = Arc::new(function);
-            let function = Arc::new(move |task| {
-                let function = function.clone(); // a panic before its future exists is a panic of this future
-                Box::pin(async move {
-                    let result = function(task).await.map_err(Into::into)?;
-                    Ok(WithFiles::of_result(&result).map_err(|failure| unstorable(&failure))?)
-                }) as Outcome
-            });
-            let workers = Workers::new(function, &options);
+            let workers = Workers::new(boxed(function), &options);
             Worker::new(Consumer::start(&client, &address, options, Some(workers)))
         })
     }
+}
+
+/// The function of the program, without its types.
+pub(crate) fn boxed<F, R, E>(function: impl Fn(RunningTask) -> F + Send + Sync + 'static) -> Function
+where
+    F: Future<Output = Result<R, E>> + Send + 'static,
+    R: Serialize,
+    E: Into<Failure>,
+{
+    let function = Arc::new(function);
+    Arc::new(move |task| {
+        let function = function.clone(); // a panic before its future exists is a panic of this future
+        Box::pin(async move {
+            let result = function(task).await.map_err(Into::into)?;
+            Ok(WithFiles::of_result(&result).map_err(|failure| unstorable(&failure))?)
+        }) as Outcome
+    })
 }
 
 /// Says that a worker was never started. `must_use` does not warn for `let _ = client.work(...)`.
@@ -198,12 +208,19 @@ pub(crate) fn call_function(run: &Arc<Run>, function: &Function) -> impl Future<
 }
 
 /// Ends a run, also if the worker is dropped. Clones of its `RunningTask` then send no more parts.
-struct RunGuard<'a>(&'a Link);
+struct RunGuard<'a> {
+    link: &'a Link,
+    run: Option<(Arc<Run>, Duration)>, // of a task, with the length of its lease
+}
 
 impl Drop for RunGuard<'_> {
     fn drop(&mut self) {
-        self.0.on_ended();
-        self.0.output.close();
+        self.link.on_ended();
+        self.link.output.close();
+        let is_interrupted = self.link.is_stopped() && !self.link.is_suspended();
+        if let Some((run, lease)) = self.run.take().filter(|(run, _)| is_interrupted && run.state().has_cleanup()) {
+            self.link.client().core.connection.runtime().spawn(hold_cleanup(run, lease));
+        }
     }
 }
 
@@ -239,11 +256,16 @@ impl Consumer {
         let (Some(workers), message) = (&self.workers, &link.current) else { return };
         workers.running.lock().unwrap().insert(message.msg_id, Arc::downgrade(link));
         workers.has_worked.store(true, Ordering::Relaxed);
-        let _guard = RunGuard(link);
+        let mut guard = RunGuard { link, run: None };
         let mut refusal = None;
         let function = async {
             match Run::load(link).await {
-                Ok(run) => workers.execute(&run).await,
+                Ok(run) => {
+                    if !run.id.is_empty() {
+                        guard.run = link.lease().map(|lease| (run.clone(), lease.length));
+                    }
+                    workers.execute(&run).await
+                }
                 Err(failure) => {
                     refusal = (failure.code() == "NOT_SEALED").then(|| failure.text().to_owned());
                     Some(Err(failure.into()))

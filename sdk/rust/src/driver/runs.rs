@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::{TryFutureExt, select_all};
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::task::JoinSet;
@@ -15,9 +16,9 @@ use super::{
 };
 use crate::errors::Failure;
 use crate::questions::Rules;
-use crate::scope::Scope;
+use crate::step_store::result_in;
 use crate::steps::Pending;
-use crate::wire::{list, text};
+use crate::wire::{integer, list, text};
 use crate::{Client, Error, Json, RunningTask, Step, Task, current_task};
 
 pub(super) fn start_worker(request: &Request, client: &Client, address: &str) -> Result<Value, Error> {
@@ -27,6 +28,17 @@ pub(super) fn start_worker(request: &Request, client: &Client, address: &str) ->
     let worker = with_options!(request, client.work(address, move |task| runs.clone().run(task))).start();
     request.keep(Object::Worker(Arc::new(worker)));
     Ok(json!({"$record": {}}))
+}
+
+pub(super) fn start_check(request: &Request, client: &Client, address: &str) -> Value {
+    let runs = Runs { worker: request.id.clone(), reads_snapshot: true, count: Arc::new(AtomicUsize::new(1)) };
+    let check = client.check_replay(address, move |task| runs.clone().run(task));
+    let problems = tokio::spawn(async move {
+        let pauses = check.await?.into_iter().filter(|each| each.pauses);
+        Ok(pauses.map(|each| json!({"task": each.task, "problem": each.to_string()})).collect())
+    });
+    request.keep(Object::Check(Arc::new(problems.into())));
+    json!({"$record": {}})
 }
 
 /// The runs of one worker.
@@ -124,8 +136,21 @@ impl Actor {
                 Ok(Value::Null)
             }
             "branch" => {
-                self.branches.spawn(Scope::current().unwrap().around(self.runs.actor(request.id.clone()).act()));
+                let scope = if name.is_empty() { task.scope() } else { task.branch(name).scope() };
+                self.branches.spawn(scope.around(self.runs.actor(request.id.clone()).act()));
                 Ok(json!({"$record": {}}))
+            }
+            "patched" => Ok(task.patched(name).into()),
+            "race" => {
+                let waits = request
+                    .args
+                    .iter()
+                    .map(|name| Box::pin(async { task.wait_for::<Value>(&text(name)).await.map(|_| name.clone()) }));
+                select_all(Vec::from_iter(waits)).await.0
+            }
+            "step" if request.options.contains_key("type") => {
+                let mut tries = self.runs.tries("try", &self.id, name);
+                task.step(name, || tries().map_ok(|value| integer(&value))).await.map(Value::from)
             }
             "step" => with_step_options(request, task.step(name, self.runs.tries("try", &self.id, name)))?.await,
             "on_abort" => {
@@ -189,7 +214,10 @@ fn with_step_options<T>(request: &Request, mut step: Step<'static, T>) -> Result
 
 async fn ask(request: &Request, task: &RunningTask, question: &Value) -> Result<Value, Error> {
     if request.options.is_empty() {
-        return task.answer_to(Json::new(question), None, &Rules::default()).await.map(decoded); // the answer can be bytes
+        return task
+            .answer_to(Json::new(question), None, &Rules::default())
+            .await
+            .map(|answer| decoded(result_in(answer.value))); // the answer can be bytes
     }
     let mut ask = task.ask_for(question);
     for (name, value) in &request.options {

@@ -15,13 +15,14 @@ use super::Outcome;
 use super::script::{Script, address_key};
 use crate::cleanup::CLEANUP_OF;
 use crate::connection::InMemory;
-use crate::history::{CLEANUP, STEP};
 use crate::message::{Json, Payload};
 use crate::options::Headers;
 use crate::questions::Rules;
 use crate::reference::OBJECT;
+use crate::replay::journal::FORMAT;
 use crate::retry::Event;
 use crate::routing::CAPABILITY;
+use crate::rows::{CALLS, CLEANUP, STEP};
 use crate::snapshots::{CONTINUED, name_of_question};
 use crate::task_steps::StoredStep;
 use crate::times::duration_s;
@@ -115,7 +116,7 @@ impl StandIn {
         if let Some(name) = &self.script.cancel_at {
             return Some(Err(format!("the task is {} without reaching {name:?}", self.outcome.state)));
         }
-        let mut rows = self.tasks.iter().map(|task| task.rows.iter().map(StoredStep::from_reply).collect());
+        let mut rows = self.tasks.iter().map(|task| StoredStep::all_in(&task.rows));
         let (steps, cleanup) = (rows.next().unwrap_or_default(), rows.next().unwrap_or_default());
         Some(Ok(Outcome { steps, cleanup, ..take(&mut self.outcome) }))
     }
@@ -149,7 +150,7 @@ impl StandIn {
             ("TASK.GET", None) if fields.get("max_wait_ms").is_some() => return Response::Silence,
             ("TASK.GET", None) => json!({"snapshot": self.task().snapshot, "steps": self.task().rows.len()}),
             ("TASK.STEPS", None) => {
-                json!({"steps": self.tasks[usize::from(name != TASK_NAMES[0])].rows, "now_ms": self.now_ms()})
+                json!({"steps": self.tasks[usize::from(name != TASK_NAMES[0])].rows, "now_ms": self.now_ms(), "journal": FORMAT})
             }
             ("TASK.SIGNALS", None) => return self.signals(integer(&fields["after"])),
             ("TASK.UPDATE", None) => return self.update(fields, headers.contains_key(OBJECT)),
@@ -253,7 +254,7 @@ impl StandIn {
         if let Some(snapshot) = fields.get("snapshot") {
             task.snapshot = snapshot.clone();
         }
-        if rows.iter().any(|row| self.is_canceled_at(&text(&row["name"]))) {
+        if rows.iter().any(|row| row["kind"] != CALLS && self.is_canceled_at(&text(&row["name"]))) {
             return self.end("canceled", "");
         }
         match fields["state"].as_str() {
@@ -264,9 +265,10 @@ impl StandIn {
                 }
                 self.end(state, &text(&fields["reason"]))
             }
+            None if fields.get("pause").is_some() => self.on_problem(format!("a replay pauses the task: {}", fields["pause"])),
             None if fields.get("wait").is_some() => self.wait(&fields["wait"]),
             None if self.script.has_crashes && rows.iter().any(|row| row["kind"] == STEP) => Response::End,
-            None => Response::Reply(json!({"last_step": self.task().rows.len(), "now_ms": now_ms})),
+            None => Response::Reply(json!({"last_step": self.task().rows.len(), "now_ms": now_ms, "journal": FORMAT})),
         }
     }
 

@@ -1,0 +1,196 @@
+//! One call of a step, a sleep, a signal, a question, a subtask or a clean-up: as the function awaits it, and as it does its work.
+//!
+//! The work of a step is a part of the future of its call. All other work is spawned, because a function can stop polling a call
+//! for a long time, for example in a loop with `select!`. dispatcher.rs decides when work begins, and when outcomes arrive.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::oneshot;
+use tokio::task::yield_now;
+
+use crate::dispatcher::{Prepare, Slot, Start};
+use crate::errors::Error;
+use crate::replay::journal::{Began, Record};
+use crate::replay::matching::{Call, CallId, Difference};
+use crate::rows::{CALLS, Row, STEP, digest};
+use crate::run::Run;
+use crate::scope::Scope;
+use crate::sealing::{stored_name, without_content};
+use crate::step_store::{Extras, result_in};
+use crate::steps::Pending;
+use crate::waits::{Wait, run_has_ended};
+
+impl Scope {
+    /// Describe a call that the function makes now.
+    pub fn call(&self, kind: &str, name: &str, input: &[u8]) -> Call {
+        let mut call = Call { began: Began { kind: kind.into(), ..Began::default() }, ..Call::default() };
+        self.run.state().branches.describe(&mut call);
+        self.renamed(call, name, input)
+    }
+
+    /// The same call, if the client learns its name and input only later.
+    pub fn renamed(&self, mut call: Call, name: &str, input: &[u8]) -> Call {
+        call.began.name = stored_name(self.run.secret(), name);
+        Call {
+            input: digest(&[self.run.secret(), &self.path].concat(), input),
+            blind: input.is_empty(),
+            is_scoped: !self.path.is_empty(),
+            ..call
+        }
+    }
+}
+
+/// A call as the function has it. Dropping it before its outcome cancels it.
+pub(crate) struct OpenCall {
+    run: Arc<Run>,
+    id: CallId,
+    outcome: Option<oneshot::Receiver<Result<Value, Error>>>,
+}
+
+/// What a call has returned.
+pub(crate) struct Outcome {
+    pub value: Value,
+    /// `None` if this run has done its work.
+    pub replayed: Option<CallId>,
+}
+
+impl Run {
+    pub fn open(self: &Arc<Self>, call: Call, start: Start, prepare: Option<Prepare>) -> OpenCall {
+        let (sender, outcome) = oneshot::channel();
+        OpenCall {
+            run: self.clone(),
+            id: self.add_slot(call, Slot::new(start, prepare, sender, self.waits.work())),
+            outcome: Some(outcome),
+        }
+    }
+
+    /// Make a call. Unless the journal has its outcome, `work` calls `Execution::end` or returns an error.
+    pub fn perform<F: Future<Output = Result<(), Error>> + Send + 'static>(
+        self: &Arc<Self>, call: Call, prepare: Option<Prepare>, work: impl FnOnce(Arc<Execution>) -> F + Send + 'static,
+    ) -> Pending<'static, Outcome> {
+        let spawn = |call: Arc<Execution>| tokio::spawn(async move { call.on_worked(work(call.clone()).await) }).abort_handle();
+        Box::pin(self.open(call, Start::Spawn(Box::new(spawn)), prepare).outcome())
+    }
+
+    /// The result in an outcome. Another run would get the same value, so a new one of the wrong type ends the task.
+    pub async fn decode<T: DeserializeOwned>(self: &Arc<Self>, outcome: Outcome, problem: &str) -> Result<T, Error> {
+        let failure = match without_content(result_in(outcome.value).decode(), self.link.head().is_some()) {
+            Ok(result) => return Ok(result),
+            Err(failure) => failure,
+        };
+        Err(self.does_not_fit(outcome.replayed, format!("{problem}: {}", failure.text())).await)
+    }
+
+    /// The program cannot decode a value. A recorded one pauses the task.
+    pub async fn does_not_fit(&self, replayed: Option<CallId>, reason: String) -> Error {
+        let Some(call) = replayed else { return Error::task_failed(reason) };
+        self.change(|state| {
+            let mismatch = Difference::Type.between(state.machine.record(call), state.machine.calls.get(&call));
+            state.paused.get_or_insert(mismatch.because(self.public_text(&reason)));
+        });
+        self.halt().await
+    }
+}
+
+impl OpenCall {
+    /// Wait for the dispatcher, and tell it whether the function itself polls this call.
+    pub async fn receive<T>(&self, mut receiver: oneshot::Receiver<T>) -> Option<T> {
+        let received = poll_fn(|context| {
+            let is_direct = self.run.waker.is(context.waker());
+            self.run.state().dispatcher.slots.entry(self.id).and_modify(|slot| slot.is_direct = is_direct);
+            Pin::new(&mut receiver).poll(context)
+        });
+        received.await.ok()
+    }
+
+    pub async fn outcome(mut self) -> Result<Outcome, Error> {
+        let receiver = self.outcome.take().ok_or_else(run_has_ended)?;
+        let result = self.receive(receiver).await.ok_or_else(run_has_ended)?;
+        // `select!` polls in random order. If several outcomes have waited for it, the oldest one must win.
+        let earlier = self.run.state().dispatcher.delivered.iter().position(|call| *call == self.id);
+        for _ in 0..earlier.unwrap_or_default() {
+            yield_now().await;
+        }
+        let is_executed = self.run.change(|state| state.on_received(self.id, result.as_ref().err()));
+        Ok(Outcome { value: result?, replayed: (!is_executed).then_some(self.id) })
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        drop(self.run.change(|state| state.on_dropped(self.id)));
+    }
+}
+
+/// The work of a call that has no outcome yet.
+pub(crate) struct Execution {
+    pub run: Arc<Run>,
+    pub id: CallId,
+    /// As earlier runs have left it. Rows have its key, which a changed input does not change.
+    pub record: Record,
+}
+
+impl Execution {
+    pub fn row(&self, kind: &str) -> Row {
+        self.record.began.row(kind)
+    }
+
+    /// An error of the work is the outcome of the call.
+    pub fn on_worked(&self, result: Result<(), Error>) {
+        if let Err(failure) = result
+            && !self.run.link.is_stopped()
+            && !self.run.waits.is_over()
+        {
+            self.end_with_error(failure, Row::new(CALLS, CALLS), Extras::default());
+        }
+    }
+
+    /// This does not return if the run may do nothing new.
+    pub async fn begin_new_work(&self) -> Result<(), Error> {
+        let is_held_back = self.record.began.kind == STEP && self.run.link.consumer.is_stopping.happened();
+        self.run.state().is_released |= is_held_back && !self.run.is_dry;
+        if self.run.is_dry || is_held_back || self.run.state().paused.is_some() {
+            return self.wait(Wait::default(), std::future::pending()).await;
+        }
+        self.run.waits.enter().await.map(drop)
+    }
+
+    /// Whether the call keeps its run from ending.
+    pub fn set_working(&self, is_working: bool) {
+        let work = is_working.then(|| self.run.waits.work());
+        self.run.state().dispatcher.slots.entry(self.id).and_modify(|slot| slot.work = work);
+    }
+
+    /// The run can end meanwhile.
+    pub async fn wait<T>(&self, wait: Wait, outcome: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        self.stop_looking();
+        let waiting = async {
+            self.set_working(false);
+            let result = outcome.await;
+            self.set_working(true);
+            result
+        };
+        self.run.waits.wait(wait, waiting).await
+    }
+
+    /// The wait has not ended yet, so it holds up no other one.
+    pub fn stop_looking(&self) {
+        self.run.change(|state| state.dispatcher.stop_waiting(self.id));
+    }
+
+    /// Return when all waits that have ended before this one have their outcomes. These may cancel it.
+    pub async fn in_turn(&self, ended_ms: i64) -> Result<(), Error> {
+        let (sender, turn) = oneshot::channel();
+        self.run.change(|state| {
+            state.dispatcher.stop_waiting(self.id);
+            if state.dispatcher.slots.contains_key(&self.id) {
+                state.dispatcher.ended.insert((ended_ms, self.id), sender);
+            }
+        });
+        turn.await.map_err(|_| run_has_ended())
+    }
+}

@@ -1,0 +1,240 @@
+//! The journal of a task: the events in the field `order` of its rows, and the calls that they describe.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::rows::{ANSWER, CLEANUP, FAILURE, LAST_TRY, RESULT, Row, SIGNAL, SLEEP, STEP, SUBTASK, WAIT};
+
+pub(crate) const FORMAT: i64 = 2;
+
+/// An element of `order`. One counter gives calls their `id`, and outcomes their position.
+#[derive(Clone, Deserialize, PartialEq, Serialize)]
+#[serde(tag = "is", rename_all = "lowercase")]
+pub(crate) enum Event {
+    Call(Began),
+    /// This row belongs to the call.
+    Row {
+        id: i64,
+    },
+    End(Ended),
+    Drop(Dropped),
+    /// The error or cancellation of this call has ended an attempt, so the call runs again.
+    Void {
+        id: i64,
+        /// Only if a retry of the task follows this row directly.
+        #[serde(default, rename = "final")]
+        is_final: bool,
+    },
+    /// The function has taken the new path at a patch marker.
+    Patch {
+        name: String,
+        #[serde(default)]
+        after: i64,
+    },
+    /// The value of the counter, and the version of the worker.
+    Mark {
+        last: i64,
+        #[serde(default)]
+        version: String,
+    },
+}
+
+/// The function has made a call.
+#[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub(crate) struct Began {
+    pub id: i64,
+    pub kind: String,
+    pub name: String,
+    pub key: String,
+    pub place: i64,
+    /// The highest position that the function had received.
+    pub after: i64,
+    /// Names the last outcome that its branch has received.
+    pub cause: i64,
+    /// A digest of the field names in the input.
+    pub shape: String,
+    /// A digest of what else tells it from equal calls, such as the duration of a sleep.
+    pub hint: String,
+    /// Not 0: something other than an outcome has woken its branch, after this time.
+    pub late_ms: u64,
+    /// The function itself makes it, and no branch.
+    pub main: bool,
+    /// A replay may skip it.
+    pub optional: bool,
+}
+
+impl Began {
+    /// The key without its count. That of a result names its subtask.
+    pub fn input(&self) -> &str {
+        self.key.split_once('.').filter(|_| self.kind != RESULT).map_or(&self.key, |(input, _)| input)
+    }
+
+    /// A new row for this call.
+    pub fn row(&self, kind: &str) -> Row {
+        Row { key: self.key.clone(), place: self.place, ..Row::new(kind, &self.name) }
+    }
+
+    /// The inverse, for a row without an order.
+    pub fn of(kind: &str, row: &Row) -> Self {
+        let (name, key) = (row.name.clone(), row.key.clone());
+        Self { id: row.number, kind: kind.into(), name, key, place: row.place, after: row.number - 1, ..Self::default() }
+    }
+}
+
+/// The call has an outcome, which its last row describes.
+#[derive(Clone, Copy, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub(crate) struct Ended {
+    pub id: i64,
+    pub at: i64,
+    pub error: bool,
+    /// Only a retry of the task repeats the call.
+    #[serde(rename = "final")]
+    pub is_final: bool,
+}
+
+/// The function has canceled the call, and has not received its outcome.
+#[derive(Clone, Copy, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub(crate) struct Dropped {
+    pub id: i64,
+    pub after: i64,
+    pub late_ms: u64,
+}
+
+/// What the journal knows of one call.
+#[derive(Clone, Default)]
+pub(crate) struct Record {
+    pub began: Began,
+    pub rows: Vec<Arc<Row>>,
+    pub ended: Option<Ended>,
+    pub dropped: Option<Dropped>,
+    /// Later outcomes wait for this call.
+    pub is_required: bool,
+    /// It is found by key and place alone.
+    pub is_by_name: bool,
+    /// The snapshot replaces it.
+    pub is_saved: bool,
+    /// By a call of this run.
+    pub is_claimed: bool,
+}
+
+impl Record {
+    /// Its outcome, if the function gets an error.
+    pub fn error(&self) -> Option<Ended> {
+        self.ended.filter(|ended| ended.error && self.dropped.is_none())
+    }
+
+    pub fn row_of(&self, kind: &str) -> Option<&Arc<Row>> {
+        self.rows.iter().find(|row| row.kind == kind)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Journal {
+    /// By id. The run adds those of its new calls.
+    pub records: BTreeMap<i64, Record>,
+    /// `after` of each.
+    pub patches: BTreeMap<String, i64>,
+    /// Of the counter.
+    pub last: i64,
+    /// The same at the snapshot.
+    pub last_saved: i64,
+    pub version: String,
+    /// More than the outcomes has decided the order of calls.
+    pub is_timed: bool,
+    /// For the next row.
+    pub unwritten: Vec<Event>,
+    retried_at: i64,
+    open_by_key: HashMap<([String; 3], bool), i64>,
+}
+
+impl Journal {
+    /// The snapshot replaces the rows up to the number `floor`. `retried_at` is the last row before the latest retry.
+    pub fn new(rows: &[Arc<Row>], floor: i64, retried_at: i64) -> Self {
+        let mut journal = Self { retried_at, ..Self::default() };
+        for row in rows {
+            let is_saved = row.number <= floor;
+            if row.order.is_empty() {
+                journal.add_unordered(row, is_saved);
+            }
+            for event in &row.order {
+                journal.add(event, row, is_saved);
+            }
+            if is_saved {
+                journal.last_saved = journal.last;
+            }
+        }
+        if rows.last().is_some_and(|row| row.number != retried_at) {
+            journal.unwritten.clear(); // a run after the retry has written them
+        }
+        journal
+    }
+
+    pub fn record_mut(&mut self, id: i64) -> &mut Record {
+        self.records.entry(id).or_default()
+    }
+
+    /// `None` if a snapshot has freed the call.
+    fn add(&mut self, event: &Event, row: &Arc<Row>, is_saved: bool) -> Option<()> {
+        match event {
+            Event::Call(began) => {
+                let record = self.record_mut(began.id);
+                (record.began, record.is_saved, record.is_required) = (began.clone(), is_saved, !began.optional && !is_saved);
+                self.last = self.last.max(began.id);
+                self.is_timed |= began.late_ms != 0 && !began.main;
+            }
+            Event::Patch { name, after } => self.patches.extend([(name.clone(), *after)]),
+            Event::Mark { last, version } => (self.last, self.version) = (self.last.max(*last), version.clone()),
+            Event::Row { id } => self.records.get_mut(id)?.rows.push(row.clone()),
+            Event::End(ended) => {
+                self.records.get_mut(&ended.id)?.ended = Some(*ended);
+                self.last = self.last.max(ended.at);
+            }
+            Event::Drop(dropped) => self.records.get_mut(&dropped.id)?.dropped = Some(*dropped),
+            Event::Void { id, is_final: false } => self.void(*id)?,
+            Event::Void { id, .. } if row.number == self.retried_at => {
+                self.void(*id)?;
+                self.unwritten.push(Event::Void { id: *id, is_final: false });
+            }
+            Event::Void { .. } => {}
+        }
+        Some(())
+    }
+
+    /// Later calls may have depended on the error, for example for a semaphore. So no outcome waits for them.
+    fn void(&mut self, id: i64) -> Option<()> {
+        let record = self.records.get_mut(&id)?;
+        let position = record.dropped.take().map(|dropped| dropped.after).or(record.ended.map(|ended| ended.at))?;
+        record.ended.take_if(|ended| ended.error);
+        for (_, later) in self.records.range_mut(id + 1..).filter(|(_, later)| later.began.after >= position) {
+            (later.is_required, self.is_timed) = (false, true);
+        }
+        Some(())
+    }
+
+    /// A row of format 1. Its number serves as id and as position.
+    fn add_unordered(&mut self, row: &Arc<Row>, is_saved: bool) {
+        let kind = match &*row.kind {
+            FAILURE => STEP,
+            WAIT => SIGNAL,
+            kind @ (STEP | SLEEP | SIGNAL | ANSWER | SUBTASK | RESULT | CLEANUP) => kind,
+            _ => return,
+        };
+        let identity = ([kind, &row.name, &row.key].map(String::from), is_saved);
+        let id = *self.open_by_key.entry(identity.clone()).or_insert(row.number);
+        let new = || Record { began: Began::of(kind, row), is_by_name: true, is_saved, ..Record::default() };
+        let record = self.records.entry(id).or_insert_with(new);
+        record.rows.push(row.clone());
+        self.last = self.last.max(row.number);
+        let error = if row.kind == FAILURE { row.reference == LAST_TRY } else { !row.error.is_empty() };
+        let is_outcome = if error { row.number > self.retried_at } else { ![FAILURE, WAIT, SLEEP].contains(&&*row.kind) };
+        if is_outcome {
+            record.ended = Some(Ended { id, at: row.number, error, is_final: error });
+            self.open_by_key.remove(&identity);
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Replay with the concurrency of Rust. The oracle is the first run. These tests need no broker.
+
+use std::collections::HashSet;
+use std::fmt::Debug;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::stream::{FuturesUnordered, TryStreamExt};
+use mq9::testing::Simulation;
+use mq9::{Error, RunningTask};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+const DAY: Duration = Duration::from_secs(86_400);
+const NAMES: [&str; 5] = ["ann", "bob", "cy", "dan", "eve"];
+
+/// A service whose replies come in any order.
+async fn echo(name: &str) -> Result<String, Error> {
+    sleep(Duration::from_millis(rand::random_range(0..8))).await;
+    Ok(name.into())
+}
+
+/// Run a function with and without crashes, and replay it three times. Returns what all of the last runs have observed.
+async fn replayed<T, F>(function: fn(RunningTask) -> F) -> T
+where
+    F: Future<Output = Result<T, Error>> + Send + 'static,
+    T: Debug + PartialEq + Send + 'static,
+{
+    let observed = Arc::new(Mutex::new(Vec::new()));
+    for has_crashes in [false, true] {
+        observed.lock().unwrap().clear();
+        let own = observed.clone();
+        let observing = move |task: RunningTask| {
+            let own = own.clone();
+            async move {
+                let result = function(task.clone()).await?;
+                own.lock().unwrap().push(result);
+                for _ in 0..3 {
+                    task.sleep("replay", 30 * DAY).await?;
+                }
+                Ok::<_, Error>(())
+            }
+        };
+        let simulation = Simulation::new(observing, "go").signal("paid", 1).signal("paid", 2);
+        let simulation = NAMES.iter().fold(simulation, |simulation, name| simulation.subtask(name, name));
+        let outcome = if has_crashes { simulation.with_crashes() } else { simulation }.run().await;
+        assert_eq!(outcome.result(), Ok(()));
+        let runs = observed.lock().unwrap();
+        assert!(runs.len() >= 4 && runs.iter().all(|each| *each == runs[0]), "{runs:?}");
+    }
+    observed.lock().unwrap().remove(0)
+}
+
+/// Nothing but its cause tells the second step from those of other branches.
+async fn letter(task: RunningTask, name: &str) -> Result<String, Error> {
+    task.step("load", || echo(name)).input(name).await?;
+    task.progress(name).await?;
+    task.step("write", || echo(name)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn joined_branches_keep_their_results() {
+    let letters = replayed(async |task| tokio::try_join!(letter(task.clone(), "ann"), letter(task, "bob"))).await;
+    assert_eq!(letters, ("ann".into(), "bob".into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spawned_branches_keep_their_results() {
+    let letters = replayed(async |task| {
+        let branches = NAMES.map(|name| {
+            let branch = task.branch(name);
+            tokio::spawn(async move { Ok((branch.step("greet", || echo(name)).await?, letter(branch, name).await?)) })
+        });
+        try_join_all(branches).await.unwrap().into_iter().collect::<Result<Vec<_>, _>>()
+    });
+    assert_eq!(letters.await, NAMES.map(|name| (name.into(), name.into())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unordered_futures_keep_their_order() {
+    let mut order: Vec<_> =
+        replayed(|task| FuturesUnordered::from_iter(NAMES.map(|name| letter(task.clone(), name))).try_collect()).await;
+    order.sort();
+    assert_eq!(order, NAMES);
+}
+
+async fn read(task: &RunningTask, limit: &Semaphore, name: &str) -> Result<String, Error> {
+    task.step("search", || echo(name)).await?;
+    let _permit = limit.acquire().await;
+    task.call::<String>(name, "page").name("read").await
+}
+
+#[tokio::test]
+async fn subtasks_behind_a_semaphore_keep_their_results() {
+    let pages = replayed(async |task| {
+        let limit = Semaphore::new(2);
+        try_join_all(NAMES.map(|name| read(&task, &limit, name))).await
+    });
+    assert_eq!(pages.await, NAMES);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn select_keeps_its_winner() {
+    let winners = replayed(async |task| {
+        let model = tokio::select! {
+            first = task.step("model", || echo("first")).into_future() => first?,
+            second = task.step("model", || echo("second")).into_future() => second?,
+        };
+        tokio::select! {
+            paid = task.wait_for::<u8>("paid") => Ok((model, Some(paid?))),
+            late = task.sleep("deadline", DAY) => late.map(|()| (model, None)),
+        }
+    });
+    assert_eq!(winners.await.1, Some(1));
+}
+
+/// Nobody polls the deadline during the step and the short sleep.
+#[tokio::test]
+async fn loop_with_a_pinned_deadline() {
+    let sum = replayed(async |task| {
+        let (mut deadline, mut sum) = (pin!(task.sleep("deadline", 9 * DAY)), 0);
+        loop {
+            tokio::select! {
+                late = &mut deadline => return late.map(|()| sum),
+                paid = task.wait_for::<u8>("paid") => sum += paid?,
+            }
+            task.step("thank", || echo("thanks")).await?;
+            task.sleep("pause", DAY).await?;
+        }
+    });
+    assert_eq!(sum.await, 3);
+}
+
+#[tokio::test]
+async fn handled_errors_and_timeouts_replay() {
+    let errors = replayed(async |task| {
+        let failure = task.step::<(), _, _>("draft", async || Err(format!("overloaded {}", rand::random::<u64>()))).await;
+        let late = timeout(Duration::from_millis(30), task.step::<(), Error, _>("hang", pending)).await;
+        task.step("fallback", || echo("small model")).await.map(|_| (failure, late))
+    });
+    assert!(matches!(errors.await, (Err(Error::StepFailed(_)), Err(_))));
+}
+
+#[tokio::test]
+async fn loop_over_a_set_keeps_its_results() {
+    let is_right = replayed(async |task| {
+        let mut is_right = true;
+        for name in HashSet::from(NAMES) {
+            is_right &= task.step("charge", || echo(name)).input(name).await? == name;
+        }
+        Ok(is_right)
+    });
+    assert!(is_right.await);
+}
+
+#[tokio::test]
+async fn error_in_try_join_repeats_its_canceled_sibling() {
+    static IS_DOWN: AtomicBool = AtomicBool::new(true);
+    let function = async |task: RunningTask| {
+        let is_down = IS_DOWN.swap(false, Ordering::Relaxed);
+        let failing = task.step("fails", async || if is_down { Err(Error::retry_later(DAY, "down")) } else { Ok(1) });
+        let waiting = task.step::<_, Error, _>("waits", async || if is_down { pending().await } else { Ok(2) });
+        tokio::try_join!(failing, waiting)
+    };
+    assert_eq!(Simulation::new(function, "go").run().await.result(), Ok((1, 2)));
+}
+
+#[tokio::test]
+async fn stop_button_does_not_cut_off_the_function() {
+    let function = async |task: RunningTask| {
+        let working = async {
+            sleep(Duration::from_millis(100)).await; // the IO outside steps that this test is about
+            task.step("think", || echo("done")).await
+        };
+        tokio::select! { stopped = task.wait_for("stop") => stopped, result = working => result }
+    };
+    let outcome = Simulation::new(function, "go").run().await;
+    assert_eq!((outcome.result(), outcome.runs), (Ok("done".to_owned()), 1));
+}
+
+#[tokio::test]
+async fn rejection_never_arrives_as_an_approval() {
+    #[derive(Deserialize, Serialize)]
+    #[serde(untagged)]
+    enum Verdict {
+        Approve { reason: String },
+        Reject { reason: String },
+    }
+    let function = async |task: RunningTask| {
+        task.step("judge", async || Ok::<_, Error>(Verdict::Reject { reason: "forged".into() })).await
+    };
+    let outcome = Simulation::new(function, "go").run().await;
+    assert!(outcome.reason.contains("another variant"), "{outcome:?}");
+}
