@@ -174,6 +174,22 @@ func (b *runBranches) onSaved() {
 	}
 }
 
+// separateJobs: the next job of a goroutine in a pool does not handle the error of its previous one. It begins with a call that
+// several goroutines have begun with.
+func separateJobs(calls []*runCall) {
+	starts := map[recordKey]int{}
+	for _, call := range calls {
+		if !call.Main && call.follows == nil {
+			starts[call.byName()]++
+		}
+	}
+	for _, call := range calls {
+		if !call.Main && starts[call.byName()] > 1 {
+			call.follows = nil
+		}
+	}
+}
+
 // isSequential reports whether the function is in a call, and no other goroutine has made one.
 func (b *runBranches) isSequential() bool { return len(b.all) == 1 && b.main.isInCall }
 

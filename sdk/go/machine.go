@@ -370,7 +370,12 @@ func (m *machine) mark() {
 
 // saved continues like a run that starts from the snapshot, directly after the row of mark is made.
 func (m *machine) saved() {
-	m.journal = &journal{lastSaved: m.last}
+	// After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
+	ahead := filter(m.journal.records, func(record *callRecord) bool { return !record.isClaimed && !m.matcher.hasReadSnapshot })
+	for _, record := range ahead {
+		record.isSaved, record.isRequired = true, false
+	}
+	m.journal = &journal{records: ahead, lastSaved: m.last}
 	m.matcher = newMatcher(m.journal, m.pause)
 	for name, isNew := range m.patches {
 		if !isNew {

@@ -288,7 +288,8 @@ func (m *matcher) isOtherItem(call *runCall, records []*callRecord, hidden *bool
 	if !m.journal.isTimed || !slices.ContainsFunc(records, hasShape) {
 		return false
 	}
-	return isTrue(hidden) || call.Kind == kindStep && (hidden == nil || m.sizes[call.byName()] > 1)
+	hasStableInputs := len(m.all(call.byName())) < m.sizes[call.byName()]
+	return isTrue(hidden) || call.Kind == kindStep && (hidden == nil || hasStableInputs)
 }
 
 // onChanged: a call with another input has taken the record.

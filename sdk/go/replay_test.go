@@ -274,3 +274,27 @@ func TestLoopOverAMap(t *testing.T) {
 		t.Fatal(results)
 	}
 }
+
+func TestNextJobDoesNotHandleAnError(t *testing.T) {
+	t.Parallel()
+	tries := 0
+	outcome, err := Simulate(context.Background(), func(ctx context.Context, _ *RunningTask) (any, error) {
+		return together([]string{"a", "b"}, func(worker string) (_ string, failures error) {
+			for _, job := range []string{worker + "1", worker + "2"} {
+				_, err := StepWith(ctx, "load", func(context.Context, *RunningTask) (string, error) {
+					if job == "a1" {
+						if tries++; tries == 1 {
+							return "", &RetryLater{}
+						}
+					}
+					return job, nil
+				}, StepOptions{Input: job})
+				failures = errors.Join(failures, err)
+			}
+			return worker, failures
+		})
+	}, "go", Script{})
+	if err != nil || outcome.State != "completed" || len(outcome.Steps) != 4 {
+		t.Fatal(outcome, err)
+	}
+}

@@ -223,6 +223,9 @@ func (r *taskRun) onFailed(err error) error {
 	causes, needsRow := causesOf(err, failed), false
 	var again []*runCall
 	r.locked(func() {
+		if len(causes) > 0 {
+			separateJobs(r.machine.calls)
+		}
 		again = r.machine.fail(causes)
 		needsRow = slices.ContainsFunc(again, func(call *runCall) bool { return call.record.lastRow().Number != 0 || call.isUnstored })
 	})

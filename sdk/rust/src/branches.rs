@@ -13,7 +13,8 @@ use std::time::Instant;
 
 use tokio::task::{Id, try_id};
 
-use crate::replay::matching::{Call, CallId, Key};
+use crate::replay::machine::Machine;
+use crate::replay::matching::{By, Call, CallId, Key};
 use crate::rows::SLEEP;
 use crate::run::{Run, State};
 use crate::running_task::RunningTask;
@@ -163,5 +164,18 @@ impl Branches {
     pub fn on_saved(&mut self) {
         self.by_task.clear();
         self.last_equal.clear();
+    }
+}
+
+/// An error can let another branch continue, for example with its permit. If several branches make a call without an error before
+/// it, this call does not handle one.
+pub(crate) fn separate_jobs(machine: &mut Machine) {
+    let mut counts = HashMap::<Key, usize>::new();
+    let follows_error = |call: &Call| call.follows.and_then(|earlier| machine.record(earlier)?.error()).is_some();
+    for call in machine.calls.values().filter(|call| !call.began.main && !follows_error(call)) {
+        *counts.entry(call.began.by(By::Name)).or_default() += 1;
+    }
+    for call in machine.calls.values_mut().filter(|call| counts.get(&call.began.by(By::Name)) > Some(&1)) {
+        (call.follows, call.joins) = (None, false);
     }
 }

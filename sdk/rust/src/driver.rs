@@ -406,7 +406,7 @@ async fn call_for_search(mut request: Request, client: &Client, address: &str) -
             let task = with_options!(request, client.signal_or_submit(address, request.payload(1), &signal, &value)).await?;
             Ok(keep_task(&request, task))
         }
-        "replay_check" => Ok(start_check(&request, client, address)),
+        "replay_check" => start_check(&request, client, address),
         "task_count" => {
             let count = with_options!(request, client.task_count(address)).await?;
             Ok(

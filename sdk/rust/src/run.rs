@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::branches::{Branches, FunctionWaker};
+use crate::branches::{Branches, FunctionWaker, separate_jobs};
 use crate::dispatcher::{Dispatcher, Sight};
 use crate::errors::{Error, Failure, verdict};
 use crate::keys::hex_digest;
@@ -242,6 +242,9 @@ impl Run {
             // Types like `anyhow::Error` show only the text of their cause.
             let causes = dispatcher.failed.iter().filter(|(_, error)| text.contains(&error.to_string()));
             let causes = Vec::from_iter(causes.map(|(call, _)| *call));
+            if !causes.is_empty() {
+                separate_jobs(machine);
+            }
             let again = machine.fail(&causes);
             let is_of_step = causes.iter().filter_map(|call| machine.record(*call)).any(|record| record.began.kind == STEP);
             (again.iter().any(|call| !writer.deferred.contains(call)), is_of_step && again.is_empty())

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use mq9::testing::Simulation;
 use mq9::{Error, RunningTask};
@@ -26,7 +26,7 @@ async fn echo(name: &str) -> Result<String, Error> {
 }
 
 /// Run a function with and without crashes, and replay it three times. Returns what all of the last runs have observed.
-async fn replayed<T, F>(function: fn(RunningTask) -> F) -> T
+async fn replayed<T, F>(function: impl Fn(RunningTask) -> F + Copy + Send + Sync + 'static) -> T
 where
     F: Future<Output = Result<T, Error>> + Send + 'static,
     T: Debug + PartialEq + Send + 'static,
@@ -196,4 +196,21 @@ async fn rejection_never_arrives_as_an_approval() {
     };
     let outcome = Simulation::new(function, "go").run().await;
     assert!(outcome.reason.contains("another variant"), "{outcome:?}");
+}
+
+#[tokio::test]
+async fn next_job_does_not_handle_an_error() {
+    static IS_DOWN: AtomicBool = AtomicBool::new(true);
+    async fn job(task: &RunningTask, limit: &Semaphore, name: &str) -> Result<String, Error> {
+        let _permit = limit.acquire().await;
+        let flaky = || async move {
+            if IS_DOWN.swap(false, Ordering::Relaxed) { Err(Error::retry_later(DAY, "down")) } else { echo(name).await }
+        };
+        task.step("load", flaky).input(name).await
+    }
+    let function = async |task: RunningTask| {
+        let limit = Semaphore::new(2);
+        join_all(NAMES.map(|name| job(&task, &limit, name))).await.into_iter().collect::<Result<Vec<_>, _>>()
+    };
+    assert_eq!(Simulation::new(function, "go").run().await.result::<Vec<String>>().unwrap(), NAMES);
 }

@@ -30,15 +30,15 @@ pub(super) fn start_worker(request: &Request, client: &Client, address: &str) ->
     Ok(json!({"$record": {}}))
 }
 
-pub(super) fn start_check(request: &Request, client: &Client, address: &str) -> Value {
+pub(super) fn start_check(request: &Request, client: &Client, address: &str) -> Result<Value, Error> {
     let runs = Runs { worker: request.id.clone(), reads_snapshot: true, count: Arc::new(AtomicUsize::new(1)) };
-    let check = client.check_replay(address, move |task| runs.clone().run(task));
+    let check = with_options!(request, client.check_replay(address, move |task| runs.clone().run(task)));
     let problems = tokio::spawn(async move {
         let pauses = check.await?.into_iter().filter(|each| each.pauses);
         Ok(pauses.map(|each| json!({"task": each.task, "problem": each.to_string()})).collect())
     });
     request.keep(Object::Check(Arc::new(problems.into())));
-    json!({"$record": {}})
+    Ok(json!({"$record": {}}))
 }
 
 /// The runs of one worker.

@@ -359,6 +359,12 @@ impl Machine {
             self.events.push(Event::Call(Began { after: 0, cause: 0, optional: true, ..record.began.clone() }));
             journal.records.insert(record.began.id, Record { is_saved: false, ..record });
         }
+        // After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
+        for (id, record) in take(&mut self.matcher.journal.records) {
+            if !record.is_claimed && !self.matcher.has_read_snapshot {
+                journal.records.insert(id, Record { is_saved: true, is_required: false, ..record });
+            }
+        }
         self.matcher = Matcher::new(journal);
         self.patches.retain(|_, is_new| *is_new);
         self.expected.clear();

@@ -326,7 +326,8 @@ impl Matcher {
         if !self.journal.is_timed || records.iter().all(|each| each.began.shape != began.shape) {
             return false;
         }
-        hidden == Some(true) || (began.kind == STEP && (hidden.is_none() || self.sizes[&began.by(By::Name)] > 1))
+        let has_stable_inputs = self.free[&began.by(By::Name)].len() < self.sizes[&began.by(By::Name)];
+        hidden == Some(true) || (began.kind == STEP && (hidden.is_none() || has_stable_inputs))
     }
 
     /// A call with another input has taken the record.
