@@ -39,6 +39,10 @@ function semaphore(count) {
 class Run {
   #number = runCount++;
   #news = 0;
+  #openGate;
+  #gate = new Promise((resolve) => {
+    this.#openGate = resolve;
+  });
   #hasEnded = false;
 
   constructor(program, task, crash) {
@@ -94,12 +98,13 @@ class Run {
     const { task } = this;
     const work = async ({ key }) => {
       this.#print("key", path, key);
-      await jitter();
+      await (kind === "gated" ? this.#gate : jitter());
       if (["flaky", "retried"].includes(kind) && Math.random() < 0.5) throw new Overloaded(path, Math.random());
       return [path, Math.random()];
     };
     const calls = {
       step: () => task.step(name, work, { input: path }),
+      gated: () => task.step(name, work, { input: path }),
       closure: () => task.step(name, work),
       flaky: () => task.step(name, work),
       retried: () => task.step(name, work, { input: path, attempts: 2, retryDelayMs: JITTER_MS / 2 }),
@@ -137,6 +142,12 @@ class Run {
         return Promise.all([consume(queue), consume(queue)]);
       },
       race: async () => this.#decide(path, await Promise.race(children.map(run))),
+      overtake: async () => {
+        const branches = children.map(run);
+        await this.#decide(path, await Promise.race(branches));
+        this.#openGate();
+        await branches.at(-1);
+      },
       select: async () => {
         const losers = new AbortController();
         const branches = children.map((child) => this.#run(child, losers.signal));

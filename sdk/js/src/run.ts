@@ -25,6 +25,8 @@ import type { ModelCall } from "./usage.js";
 import { pause, Suspended, type Waits } from "./waits.js";
 import type { Fields } from "./wire.js";
 
+const WARNINGS_MAX = 20; // of one task
+
 /** The try of a step in which code runs. */
 export interface StepScope {
   key: string;
@@ -193,10 +195,12 @@ export class Run {
     if (this.#hasOtherWinner(warning)) throw new Mismatch("timing", warning.expected, warning.actual);
     const error = differenceText(warning);
     if (this.isReadOnly) this.warnings.push(warning);
-    if (this.isReadOnly || this.#warned.has(error)) return;
+    if (this.isReadOnly || this.#warned.has(error) || this.#warned.size >= WARNINGS_MAX) return;
     this.#warned.add(error);
     this.link.client.logger.warn(`in the task of message ${this.link.current.msgId} of ${this.link.address}, ${error}`);
-    this.record(newRow("warning", { name: warning.code }, { error })).catch(() => {}); // the log has it
+    this.record(
+      newRow("warning", { name: (warning.expected?.began ?? warning.actual)?.name, key: warning.code }, { error }),
+    ).catch(() => {}); // the log has it
   }
 
   /** Whether an input has changed because I/O outside steps has let another branch win, and not because the code has. */

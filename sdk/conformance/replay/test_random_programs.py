@@ -1,0 +1,31 @@
+"""A replay observes what the first run has observed, or the task says that it cannot."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from sdk.conformance.replay.trials import run_trials
+from sdk.conformance.sdks import driver_command
+from tests.conftest import MakeServer
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(params=["python", "js"])
+def interpreter(request: pytest.FixtureRequest) -> list[str]:
+    if request.param == "python":
+        return [sys.executable, "-m", "sdk.conformance.replay.interpreter"]
+    return ["node", str(Path(driver_command("js")[-1]).with_name("interpreter.js"))]
+
+
+@pytest.mark.parametrize("count", [pytest.param(24, marks=pytest.mark.slow), pytest.param(10_000, marks=pytest.mark.long)])
+async def test_replay_is_faithful(interpreter: list[str], start_server: MakeServer, tmp_path: Path, count: int) -> None:
+    """The seed fixes the program. Its timing and its results differ each time."""
+    verdicts = await run_trials(start_server(storage="memory").url, interpreter, range(count), tmp_path / "runs.jsonl")
+    counts = Counter(each.name for each in verdicts)
+    assert not [each for each in verdicts if each.name in ("wrong", "stuck")], counts
+    assert sum(each.runs for each in verdicts) > 3 * count, "the interpreter forces no replays"
