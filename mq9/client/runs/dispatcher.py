@@ -261,7 +261,7 @@ class Dispatcher:
         missing = replay.missing()
         is_blocked = self.is_sequential and missing is not None and missing.began.main and not self._expects_drop()
         is_certain = is_blocked or not (replay.late_ms() or survey.is_queued)
-        is_working = (survey.is_busy or self._waits.has_work) and silence_s < BUSY_S_MAX
+        is_working = (survey.is_busy or self._waits.has_work or self._waits.is_waking()) and silence_s < BUSY_S_MAX
         if is_working or not (is_certain or silence_s * 1000 >= (replay.patience_ms() or 0)):
             self._timer = self._loop.call_later(max(SETTLE_S, silence_s / 8), self._on_silence)
             return

@@ -31,7 +31,7 @@ from mq9.client.runs.row_writer import RowWriter, Write
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Wait, Waits
-from mq9.client.runtime.stacks import is_raced, task_arguments
+from mq9.client.runtime.stacks import Survey, is_raced, task_arguments
 from mq9.client.tasks.task import TaskFailed
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.usage import Usage
@@ -222,7 +222,12 @@ class Run:
         """Whether the end of another branch has caused this call, at a point that the journal does not fix."""
         if not self._has_winner or call.follows is self.dispatcher.latest or (missing := self.replay.missing()) is None:
             return False
-        return bool(call.late_ms or missing.began.late_ms) or missing.began.after != self.replay.position
+        if call.late_ms or missing.began.late_ms or missing.began.after != self.replay.position:
+            return True
+        losers = Survey()
+        if missing.input != call.input:
+            losers.add_tasks(self.waits.branches - {asyncio.current_task()})
+        return losers.is_busy
 
     def has_stopped(self) -> bool:
         """What the function does while its worker cancels it, for example in `finally`, must not reach the journal."""

@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
-from mq9.client.runs.task_link import TaskLink
-from mq9.client.runtime.stacks import Survey
+from mq9.client.runs.task_link import TaskLink, running_task
+from mq9.client.runtime.stacks import Survey, may_have_callbacks
 
 if TYPE_CHECKING:
     from mq9.client.runs.snapshots import Asked
@@ -96,6 +96,11 @@ class Waits:
         elif link.function is not None:
             survey.add_tasks([link.function, *(self.branches if with_background else ())])
         return survey
+
+    def is_waking(self) -> bool:
+        """Whether a branch may be about to continue, which no stack shows."""
+        task = running_task.get(None)
+        return task is not None and may_have_callbacks(self._link.loop, running_task, task, if_unknown=False)
 
     # --- For the branches -------------------------------------------------------------------------------------
 
@@ -183,7 +188,7 @@ class Waits:
 
     async def _wait_while_busy(self, limit_s: float) -> None:
         waited_s = 0.0
-        while not self.is_urgent and self.survey(with_background=waited_s < BACKGROUND_S_MAX).is_busy:
+        while not self.is_urgent and (self.is_waking() or self.survey(with_background=waited_s < BACKGROUND_S_MAX).is_busy):
             if waited_s >= limit_s:
                 log.warning("a task suspends, although its function has been busy outside steps for %d s", limit_s)
                 return

@@ -151,11 +151,13 @@ def _guarded_lines(filename: str) -> list[tuple[int, int]] | None:
     return [(each.lineno, each.end_lineno or 0) for each in blocks] if tree.body else None
 
 
-def may_have_callbacks(loop: asyncio.AbstractEventLoop, variable: ContextVar[Any], value: object) -> bool:
+def may_have_callbacks(
+    loop: asyncio.AbstractEventLoop, variable: ContextVar[Any], value: object, *, if_unknown: bool = True
+) -> bool:
     """False if no callback is due in whose context the variable has this value. Only the standard event loop shows this."""
     ready = getattr(loop, "_ready", None)
     if ready is None:
-        return True
+        return if_unknown
     # Other threads add to the queue. Before Python 3.12, a handle has no `get_context`.
     return any(each._context.get(variable) is value for each in reversed(tuple(ready)))  # noqa: SLF001  # see above
 
