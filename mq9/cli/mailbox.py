@@ -193,7 +193,7 @@ def _describe(mailbox: MailboxInfo, problems: dict[str, str] | None = None, *, a
         "retry delay": ", ".join(f"{each:.10g} s" for each in mailbox.retry_delay_s) or "-",
         "attempt timeout": f"{mailbox.attempt_timeout_s:.10g} s" if mailbox.attempt_timeout_s else "-",
         "key limit": mailbox.key_limit or "-", "rate limit": f"{mailbox.rate_limit:g}/s" if mailbox.rate_limit else "-",
-        "overtake limit": mailbox.overtake_limit or "-", **({"hold key": "yes"} if mailbox.hold_key else {}),
+        "overtake limit": mailbox.overtake_limit or "-", "hold key": str(mailbox.hold_key).lower(),
         "task keep": f"{mailbox.task_keep_s} s" if mailbox.task_keep_s else "-", **(problems or {}),
     })  # fmt: skip
     if mailbox.groups:

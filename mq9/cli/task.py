@@ -220,7 +220,11 @@ async def ls(
         questions = {
             task.id: await _question(client, task) for task in tasks if task.waiting_code == "answer" or task.state in ASKING
         }
-    if session.json:
+    _print_tasks(tasks, questions, as_json=session.json)
+
+
+def _print_tasks(tasks: list[TaskStatus], questions: dict[str, str], *, as_json: bool) -> None:
+    if as_json:
         output.json_line({"tasks": [{**as_builtins(task), "question": questions.get(task.id, "")} for task in tasks]})
         return
     columns = ("TASK", "STATE", "ATTEMPT", "AGE", "LAST CHANGE", "QUESTION OR REASON")

@@ -18,7 +18,7 @@ from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.partitions.partition import Partition
 from mq9.errors import error
-from mq9.limits import INPUT_PREVIEW_CHARS, TASK_SEARCH_CHUNKS
+from mq9.limits import INPUT_PREVIEW_CHARS, TASK_LIST_CHUNKS
 from mq9.protocol.headers import is_sealed, object_in
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskListRequest, bounded, decode, task_list_decoder
@@ -54,7 +54,7 @@ def _list(request: Request, mailbox: Mailbox, body: TaskListRequest, search: Tas
     partition, limit = request.partition, page_limit(body)
     found: list[dict[str, Any]] = []
     per_turn = CHUNK_ROWS // _ROWS_WITH_REASON if body.why else limit
-    for _ in range(TASK_SEARCH_CHUNKS):
+    for _ in range(TASK_LIST_CHUNKS):
         tasks = list(islice(search.next_tasks(mailbox), min(limit - len(found), per_turn)))
         reasons = Reasons(partition, mailbox, is_receiver=True) if body.why and tasks else None
         found += [_entry(partition, mailbox, task, reasons) for task in tasks]

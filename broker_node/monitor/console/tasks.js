@@ -21,7 +21,7 @@ const BUTTONS_MAX = 5; // choices in a row of the list
 const FOUND_MAX = 2000; // tasks that a search in all mailboxes reads
 // The fields of the search: the label, and the type of the input.
 const FILTERS = {
-  id: ["Id (msg_id, or start of the task id)", "search"],
+  id: ["msg_id or task id", "search"],
   tags: ["Tags", "search"],
   error: ["Error contains", "search"],
   waiting: ["Waits for (signal, paused, …)", "search"],

@@ -22,6 +22,13 @@ _NEWER_FILTERS: Final = ("msg_id", "tags", "waiting", "error", "error_group")  #
 BulkAction = Literal["retry", "cancel", "resume", "delete"]
 
 
+class BulkOptions(TaskSelection, total=False):
+    """The filters of a bulk operation, and the arguments of its action."""
+
+    from_step: str | None
+    reason: str | None
+
+
 class ErrorGroup(msgspec.Struct, frozen=True):
     """Failed tasks whose reasons differ only in numbers and ids. `group` is a value for the filter `error_group`."""
 
@@ -87,25 +94,24 @@ class SearchCommands(CommandClient):
         replies = [each async for each in self._replies("TASK.COUNT", mail_address, {"filter": _given(filters)}, timeout_s)]
         return msgspec.convert(replies[-1], TaskCount)
 
-    async def task_bulk(  # noqa: PLR0913  # the options are keywords
+    async def task_bulk(
         self,
         mail_address: str,
         action: BulkAction,
         *,
         dry_run: bool = False,
         rate: float | None = None,
-        from_step: str | None = None,
-        reason: str | None = None,
         on_progress: Callable[[BulkResult], object] | None = None,
         timeout_s: float | None = None,
-        **filters: Unpack[TaskSelection],
+        **filters: Unpack[BulkOptions],
     ) -> BulkResult:
         """Retry, cancel, resume or delete all tasks that match: `await client.task_bulk("shop", "retry", error="timeout")`
 
         `rate` is in tasks per second, and a `dry_run` only counts. If the call is interrupted, the same call does the rest.
         `timeout_s` is the deadline of each request.
         """
-        check_options(filters, TaskSelection)
+        check_options(filters, BulkOptions)
+        from_step, reason = filters.pop("from_step", None), filters.pop("reason", None)
         if missing := [name for name, value in filters.items() if value is None]:
             raise error("INVALID_REQUEST", reason=f"the filter {missing[0]} is None; without it, more tasks would match")
         options = {"dry_run": dry_run or None, "rate": rate, "from_step": from_step, "reason": reason}

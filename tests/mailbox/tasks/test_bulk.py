@@ -141,3 +141,12 @@ def test_bulk_needs_a_sound_filter_and_the_grant(desk):
     for action in ("retry", "cancel", "resume", "delete"):
         assert desk.eve.command("TASK.BULK.box", {"action": action, "filter": {"tags": "shop"}})["code"] == "FORBIDDEN"
     assert desk.status(run)["state"] == "failed"
+
+
+@pytest.mark.slow
+def test_sums_continue_across_requests(desk):
+    for _ in range(1100):
+        good(send(desk.eve))
+    first, last = replies(desk, "COUNT", filter={"waiting": "no_worker"})
+    assert (first["total"] < 1100, last["states"]) == (True, {"submitted": 1100})
+    assert bulk(desk, "cancel", {"waiting": "no_worker"}) == (1100, 1100, 0)
