@@ -9,5 +9,6 @@ checkpointed.py    conversations of release 0.6
 transcript.py      for the owner of a session: read, trim, summarize and delete
 context_log.py     what tools write into the context of an agent
 failures.py        which errors end a task at once, and when the next attempt begins
+versions.py        which versions of the frameworks the adapters accept
 spans.py           OpenTelemetry
 """

@@ -4,8 +4,11 @@ docs/connect/openai-agents.md is the manual.
 """
 
 from mq9.integrations.durable.budget import Budget
-from mq9.integrations.openai_agents.models import agent_hand_off
-from mq9.integrations.openai_agents.runner import agent_worker, run_agent
-from mq9.integrations.openai_agents.tools import agent_tool
+from mq9.integrations.durable.versions import importing
+
+with importing("openai-agents"):
+    from mq9.integrations.openai_agents.models import agent_hand_off
+    from mq9.integrations.openai_agents.runner import agent_worker, run_agent
+    from mq9.integrations.openai_agents.tools import agent_tool
 
 __all__ = ["Budget", "agent_hand_off", "agent_tool", "agent_worker", "run_agent"]

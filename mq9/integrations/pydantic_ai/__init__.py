@@ -8,6 +8,9 @@ history.py       messages as the items of a conversation
 """
 
 from mq9.integrations.durable.budget import Budget
-from mq9.integrations.pydantic_ai.runner import agent_hand_off, agent_tool, agent_worker, run_agent
+from mq9.integrations.durable.versions import importing
+
+with importing("pydantic-ai-slim"):
+    from mq9.integrations.pydantic_ai.runner import agent_hand_off, agent_tool, agent_worker, run_agent
 
 __all__ = ["Budget", "agent_hand_off", "agent_tool", "agent_worker", "run_agent"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -32,6 +33,7 @@ from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, 
 from mq9.integrations.durable.failures import Truncated
 from mq9.integrations.pydantic_ai.history import json_of, messages_in
 
+handles_errors: Final[ContextVar[bool]] = ContextVar("handles_errors", default=False)  # a hook can replace a failed request
 _SIDE_CALL: Final = ToolCall("", "hook", "")
 
 
@@ -93,7 +95,8 @@ class StepModel(WrapperModel):
 
         # The calls of hooks have their own numbers, so that they never get a response of the agent.
         scope = "" if self._output else self._run.key_of(_SIDE_CALL)
-        (response,) = messages_in(await self._run.call_model(ModelName(self.model_name, self.system), reply, scope=scope))
+        model, replays_errors = ModelName(self.model_name, self.system), handles_errors.get() or self._output is None
+        (response,) = messages_in(await self._run.call_model(model, reply, scope=scope, replays_errors=replays_errors))
         assert isinstance(response, ModelResponse)
         return response
 

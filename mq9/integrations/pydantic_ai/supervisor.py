@@ -35,6 +35,7 @@ from mq9.integrations.pydantic_ai.durability import (
     with_tool_steps,
 )
 from mq9.integrations.pydantic_ai.history import item_of, items_of
+from mq9.integrations.pydantic_ai.models import handles_errors
 
 OUTPUT_HOOKS: Final = ("before_output_process", "after_output_process", "wrap_output_process")
 _TOOL_HOOKS: Final = ("before_tool_execute", "after_tool_execute", "wrap_tool_execute", "on_tool_execute_error")
@@ -148,6 +149,13 @@ class Supervisor(AbstractCapability[Any]):
             self._outside_steps.copy().run(self.output.custom, value)  # the framework repeats the events of a stored tool
 
     # --- Verdicts ---------------------------------------------------------------------------------------------
+
+    async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: Any, handler: Any) -> Any:
+        token = handles_errors.set(has_hooks(ctx.root_capability, "on_model_request_error", "wrap_model_request"))
+        try:
+            return await handler(request_context)
+        finally:
+            handles_errors.reset(token)
 
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any, handler: Any) -> Any:
         token = execution.set(current := Execution(tool_call(call)))

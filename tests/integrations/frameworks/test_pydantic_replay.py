@@ -131,6 +131,18 @@ def operation_without_an_id(log: Log) -> Any:
     return shop(log, Audit(), Audit())
 
 
+def handled_model_error(log: Log) -> Any:
+    def fail_once(messages: Any, info: Any) -> Any:
+        if not log:
+            log.append("error")
+            raise ModelAPIError("model", "down")
+        return model.function(messages, info)
+
+    agent = shop(log, Hooks(model_request_error=lambda _, **__: ModelResponse([ToolCallPart("work", {}, "own")])))
+    model, agent.model = agent.model, FunctionModel(fail_once)
+    return agent
+
+
 def fallback(log: Log) -> Any:
     def unavailable(*_: Any) -> Any:
         log.append("primary")
@@ -155,6 +167,7 @@ def fallback(log: Log) -> Any:
         plan_of_a_capability,
         tool_of_a_wrapper,
         operation_without_an_id,
+        handled_model_error,
         fallback,
     ],
 )

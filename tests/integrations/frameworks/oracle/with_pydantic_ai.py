@@ -67,10 +67,11 @@ class Subject:
         return args
 
     async def summarize(self, messages: list[Any]) -> list[Any]:
-        if len(messages) < 8:
+        responses = [index for index, each in enumerate(messages) if each.kind == "response"]
+        if len(responses) < 4:
             return messages
-        summary = (await self.writer.run(f"Summarize {messages[-2].text}")).output
-        return [replace(messages[0], parts=[UserPromptPart(summary)]), *messages[-4:]]
+        summary = (await self.writer.run(f"Summarize {messages[responses[-1]].text}")).output
+        return [replace(messages[0], parts=[UserPromptPart(summary)]), *messages[responses[-2] :]]
 
     def validate(self, run: RunContext[Context], text: str) -> str:
         if SECRET in text and not run.retry:
