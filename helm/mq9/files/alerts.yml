@@ -91,6 +91,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} tasks on {{ $labels.instance }} wait for an answer: see `mq9 task ls --state input-required`"
+      - alert: Mq9TasksPaused
+        expr: mq9_tasks_paused > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} tasks on {{ $labels.instance }} do not replay: roll the workers back; `mq9 task show` has the mismatch"
       - alert: Mq9TasksFail
         expr: increase(mq9_tasks_failed_total[15m]) > 0
         labels: { severity: warning }
