@@ -57,6 +57,10 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
 
     internal string? WorkerName => _workers is null ? null : Workers.Name;
 
+    internal string? WorkerVersion => _workers?.AnnouncedVersion;
+
+    internal bool IsStopping => _isStopping.IsSet;
+
     private Lock Gate => Client.Keeper.Gate;
 
     /// <summary>The messages, for one <c>await foreach</c>. An error that a retry cannot fix ends the loop.</summary>
@@ -98,6 +102,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     /// <remarks>
     /// The consumer returns the buffered messages to the group. It waits until the functions or the loop have finished their
     /// current messages, and acknowledges them. A function that calls this does not wait for itself. In a loop, use <c>break</c>.
+    /// A task with steps goes to another worker before its next step.
     /// </remarks>
     public Task DrainAsync()
     {
@@ -437,6 +442,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             Hold = true,
             Fence = true,
             Worker = WorkerName,
+            Version = WorkerVersion,
         };
         TimeSpan? windowLease = null; // if the last FETCH has found messages, and probably all
         var refusedBy = 0; // the connection whose broker has no windows

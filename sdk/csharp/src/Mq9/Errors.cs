@@ -91,6 +91,9 @@ public sealed class TaskFailedException(string reason, TaskState state = TaskSta
 
     /// <summary>Failed, rejected or canceled.</summary>
     public TaskState State { get; } = state is TaskState.Rejected or TaskState.Canceled ? state : TaskState.Failed;
+
+    /// <summary>The exception that the client has replaced by this one.</summary>
+    internal Exception? Origin { get; init; }
 }
 
 /// <summary>The function of a worker throws this if it cannot work now, for example because a service is not available.</summary>

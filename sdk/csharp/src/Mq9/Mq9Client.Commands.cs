@@ -3,6 +3,7 @@ using System.Text.Json.Nodes;
 using System.Text.Json.Serialization.Metadata;
 using Mq9.Nats;
 using Mq9.Objects;
+using Mq9.Replays;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -313,6 +314,8 @@ public sealed partial class Mq9Client
             ["fence"] = Wire.Optional(options.Fence),
             ["hold"] = Wire.Optional(options.Hold),
             ["worker"] = options.Worker,
+            ["version"] = options.Version,
+            ["journal"] = options.Version is null ? null : Journal.Format,
         };
         var start = options.FromId is not null ? Deliver.FromId
             : options.FromTime is not null ? Deliver.FromTime : Deliver.Earliest;

@@ -325,7 +325,7 @@ public sealed partial class Mq9Task
 
     /// <summary>The same, but the task forgets the first step with this name and all later ones; with "", all steps.</summary>
     public Task RetryAsync(string? fromStep, CancellationToken cancellationToken = default) =>
-        RetryFromAsync(string.IsNullOrEmpty(fromStep) ? fromStep : History.StoredName(_seal?.Id, fromStep), cancellationToken);
+        RetryFromAsync(string.IsNullOrEmpty(fromStep) ? fromStep : CallNames.StoredName(_seal?.Id, fromStep), cancellationToken);
 
     /// <summary>The same from the step with this <see cref="TaskStep.Number"/>.</summary>
     [OverloadResolutionPriority(-1)]

@@ -301,6 +301,9 @@ public sealed record FetchOptions : StartOptions
     public bool Fence { get; init; }
 
     internal string? Worker { get; init; }
+
+    /// <summary>That of a worker.</summary>
+    internal string? Version { get; init; }
 }
 
 /// <summary>The options of a consumer.</summary>
@@ -340,6 +343,12 @@ public sealed record ConsumeOptions : StartOptions
     public int Concurrency { get => ConcurrencyLimit ?? 1; init => ConcurrencyLimit = value; }
 
     internal int? ConcurrencyLimit { get; private init; }
+
+    /// <summary>Names the code of a worker: <c>MQ9_WORKER_VERSION</c>. A paused task continues with another version.</summary>
+    public string? Version { get; init; }
+
+    /// <summary>A task pauses at the first difference from its journal, and not only at an ambiguous one.</summary>
+    public bool Strict { get; init; }
 
     /// <summary>The consumer ends when no message waits for its group, for example in a program that a webhook starts.</summary>
     public bool UntilEmpty { get; init; }

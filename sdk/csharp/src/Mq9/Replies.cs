@@ -271,7 +271,7 @@ internal sealed record TaskReply(
     string? Session, JsonElement? Result, string? MovedTo, WireEvent[]? Events, long? DueMs,
     bool ResultObject, bool ResultFiles, WireWaiting? Waiting, WireMessage? Input, WireAttempt[]? Attempts, RoutingReply? Routing,
     string? MsgId, string[]? Tags, string[]? Running, string? InputPreview, int FailedAttempts, WireSignal[]? UnreadSignals,
-    long? QuestionId, bool Resumed) : Reply
+    long? QuestionId, bool Resumed, long Steps) : Reply
 {
     public Mq9TaskStatus ToStatus(string id) => new(
         id, Words.ToState(State), Generation, Attempt, Time(CreatedMs), Time(UpdatedMs), OptionalTime(DeadlineMs), Reason ?? "",

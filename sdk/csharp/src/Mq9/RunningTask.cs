@@ -1,4 +1,5 @@
 using System.Runtime.CompilerServices;
+using Mq9.Replays;
 using Mq9.Runs;
 
 namespace Mq9;
@@ -6,7 +7,8 @@ namespace Mq9;
 /// <summary>What a function can do while it processes a message: run steps, wait, ask, call other agents, and report.</summary>
 /// <remarks>
 /// After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input. Each
-/// call then returns what it has returned before. A call that ends a run throws an <see cref="OperationCanceledException"/>.
+/// call then returns or throws what it has before, in the same order. If the function differs from its journal, the task pauses.
+/// A call that ends a run throws an <see cref="OperationCanceledException"/>.
 /// If the message belongs to no task, it has no caller and cannot wait, and steps and snapshots store nothing.
 /// If it is sealed, the events, the parts and the result are sealed for the caller, and the snapshot and steps for this agent.
 /// </remarks>
@@ -17,7 +19,8 @@ public sealed class RunningTask
 
     private readonly TaskSnapshot _snapshot;
     private Run? _run; // most functions need none
-    private Run? _collecting; // if this is the clean-up of another task
+    private object? _runGate;
+    private Run? _collecting; // if this is the clean-up of another task, or a replay check
 
     internal RunningTask(IWorkplace place, Message message)
     {
@@ -36,7 +39,7 @@ public sealed class RunningTask
     public Message Message => Link.First;
 
     /// <summary>Whether this or an earlier run has saved a value other than null.</summary>
-    public bool HasSnapshot => _snapshot.Read() is not null;
+    public bool HasSnapshot => ReadSnapshot() is not null;
 
     /// <summary>Names the running step for other systems, as their idempotency key: the same in each try and each run.</summary>
     public string StepKey => Scope.KeysOf(this)?.Own
@@ -44,19 +47,30 @@ public sealed class RunningTask
 
     internal TaskLink Link { get; }
 
-    /// <summary>An earlier release has begun the task, so nested steps have the key of the outer one.</summary>
-    internal bool HasSharedKeys => _snapshot.HasSharedKeys;
+    internal TaskSnapshot Stored => _snapshot;
+
+    /// <summary>The call of the function, from its first await on.</summary>
+    internal Task<object?>? Function { get; private set; }
+
+    internal TimeSpan Started { get; private set; }
+
+    internal bool IsChecking => _collecting is not null && _collecting.Store.Name == Link.Name;
+
+    internal bool IsCleanup => _collecting is not null && !IsChecking;
+
+    /// <inheritdoc cref="RunEnd.Release"/>
+    internal RetryLaterException? Release => _run?.Ending.Release;
 
     /// <summary>Null for an ordinary message.</summary>
     internal RunOutput? Output { get; }
 
-    /// <summary>The broker has the task back, because it asks or waits.</summary>
-    internal bool IsSuspended => _run is { Waits.IsSuspended: true };
+    /// <summary>The broker has the task back, because it asks, waits or is paused.</summary>
+    internal bool IsSuspended => _run is { Waits.IsSuspended: true } or { Ending.IsPaused: true };
 
     /// <summary>The message and the snapshot belong together, so the function may run.</summary>
     internal bool IsLoaded { get; private set; }
 
-    internal Run OwnRun => LazyInitializer.EnsureInitialized(ref _run, () => NewRun(new(Link, Link.Name), []));
+    internal Run OwnRun => LazyInitializer.EnsureInitialized(ref _run, ref _runGate, () => NewRun(new(Link, Link.Name)));
 
     private Mq9Client Client => Link.Client;
 
@@ -70,12 +84,12 @@ public sealed class RunningTask
     public Task<T> InputAsync<T>(CancellationToken cancellationToken = default) => Message.LoadAsync<T>(cancellationToken);
 
     /// <summary>What this or an earlier run has saved, or the default of the type.</summary>
-    public T? Snapshot<T>() => HasSnapshot ? Client.Values.Convert<T>(_snapshot.Read()) : default;
+    public T? Snapshot<T>() => HasSnapshot ? Client.Values.Convert<T>(ReadSnapshot()) : default;
 
     /// <summary>Calls a function, and stores its result for all later runs.</summary>
     /// <remarks>
     /// The result is anything that JSON can represent, or a <c>byte[]</c>. It passes through JSON, also in the first run. Steps
-    /// with the same name and <see cref="StepOptions.Input"/> get their results in the order of their calls.
+    /// with the same name need an <see cref="StepOptions.Input"/> or a <see cref="Branch"/> if timing decides their order.
     /// </remarks>
     /// <example><c>var draft = await task.StepAsync("draft", stop => WriteAsync(topic, stop));</c></example>
     public async Task<T> StepAsync<T>(
@@ -84,7 +98,7 @@ public sealed class RunningTask
     {
         var plan = Checked(
             () => StepPlan.Of(Client.Values, name, async stop => await function(stop).ConfigureAwait(false), options));
-        return await new Step(RunOfCaller, plan, cancellationToken).ResultAsync<T>().ConfigureAwait(false);
+        return await new Step<T>(RunOfCaller, plan, cancellationToken).ResultAsync().ConfigureAwait(false);
     }
 
     /// <summary>The same for a step without a result.</summary>
@@ -92,6 +106,28 @@ public sealed class RunningTask
         string name, Func<CancellationToken, Task> function, StepOptions? options = null,
         CancellationToken cancellationToken = default) =>
         StepAsync(name, stop => function(stop).WithoutResultAsync(), options, cancellationToken);
+
+    /// <summary>Tells the calls in a block from equal ones of other branches. The name must be the same in each run.</summary>
+    /// <example><c>using var branch = task.Branch(customer);</c></example>
+    public IDisposable Branch(string name) => Checked(() =>
+    {
+        CallNames.CheckName(name, "a branch");
+        var path = Scope.PathOf(this) is { } outer ? $"{outer}/{name}" : name;
+        return new Scope(this, Scope.StepOf(this), Scope.KeysOf(this), path).Enter();
+    });
+
+    /// <summary>Waits until one of the tasks has ended, and returns its index. Each replay gets the same one.</summary>
+    /// <remarks>The others continue. Unlike <c>Task.WhenAny</c>, this also suits tasks that work outside steps.</remarks>
+    public Task<int> FirstAsync(string name, IEnumerable<Task> tasks, CancellationToken cancellationToken = default) =>
+        CheckedAsync(() => Races.FirstAsync(RunOfCaller, name, [.. tasks], cancellationToken));
+
+    /// <summary>Marks a deliberate change of the function. False if the task has passed here without this marker.</summary>
+    public bool Patched(string name) => Checked(() =>
+    {
+        CallNames.CheckName(name, "a patch");
+        var run = RunOfCaller;
+        return run.Step is not null || run.Dispatcher.With(replay => replay.Patched(CallNames.StoredName(run.Secret, name)));
+    });
 
     /// <summary>Waits for up to a year without a worker: the run ends here, and in the next one this call returns.</summary>
     public Task SleepAsync(string name, TimeSpan duration, CancellationToken cancellationToken = default) =>
@@ -122,7 +158,7 @@ public sealed class RunningTask
     /// <summary>The same with a name, choices or a deadline. The question stays open after an answer that does not fit.</summary>
     public Task<T> AskAsync<T>(object? question, AskOptions? options, CancellationToken cancellationToken = default) =>
         CheckedAsync(
-            () => new Asking(RunOfCaller, _snapshot).AskAsync<T>(question, options?.Expecting<T>() ?? new(), cancellationToken));
+            () => new Asking<T>(RunOfCaller, question, options?.Expecting<T>() ?? new()).AskAsync(cancellationToken));
 
     /// <summary>Adds a step that runs only if the task is canceled or fails, also while it waits.</summary>
     /// <remarks>The last one runs first. Call this before the step that it undoes: the task can end during that step.</remarks>
@@ -230,7 +266,7 @@ public sealed class RunningTask
     }
 
     /// <summary>Stores the state of the work, which JSON can represent. After a crash, the next run gets it.</summary>
-    /// <remarks>For a run that has read it, it replaces the steps and answers before it. So continue from there.</remarks>
+    /// <remarks>For a run that has read it, it replaces and frees the steps before it. So continue from there.</remarks>
     public Task SaveAsync(object? snapshot, CancellationToken cancellationToken = default) => CheckedAsync(() =>
     {
         _snapshot.Value = Client.Values.ToJson(snapshot, "snapshot");
@@ -243,9 +279,11 @@ public sealed class RunningTask
         var (progress, run) = (Client.Values.ToJson(value, "progress"), CollectingRun ?? _run);
         if (Link.HasTask && run is not { IsRepeating: true })
         {
-            using var work = run is null ? null : await run.Waits.BeginWorkAsync().ConfigureAwait(false);
-            await Link.UpdateAsync(new() { ["event"] = Wire.Raw(progress) }, cancellationToken).ConfigureAwait(false);
+            await (run is { Step: null } ? run.Dispatcher.HoldingAsync(SendAsync) : SendAsync()).ConfigureAwait(false);
         }
+
+        Task<object?> SendAsync() =>
+            Link.UpdateAsync(new() { ["event"] = Wire.Raw(progress) }, cancellationToken).WithoutResultAsync();
     });
 
     /// <summary>Adds a part to the live output of the task, for example some words of a model.</summary>
@@ -262,29 +300,38 @@ public sealed class RunningTask
     {
         await LoadAsync().ConfigureAwait(false);
         Scope.Current = new(this, null);
-        var finishTime = TimeSpan.Zero;
+        Exception? failure = null;
         try
         {
-            var running = Link.HasTask && Link.Current.Headers.TryGetValue(Cleanup.Header, out var aborted)
-                ? CleanUpAsync(function, aborted)
-                : function(this, Link.Stopping);
-            var result = await running.ConfigureAwait(false);
-            if (_run is { Waits: { IsDurable: true, IsSuspended: false } } && _run.History.Unused(Kind.Answer).Count > 0)
-            {
-                Client.Log.Warning("a task ends without using all of its answers: its questions have changed");
-            }
-            return result;
+            var running = !Link.HasTask ? function(this, Link.Stopping)
+                : Link.Current.Headers.TryGetValue(Cleanup.Header, out var aborted) ? CleanUpAsync(function, aborted)
+                : StartAsync(() => function(this, Link.Stopping));
+            return await running.ConfigureAwait(false);
         }
-        catch (Exception failure) when (_run is { Waits.IsDurable: true })
+        catch (Exception thrown)
         {
-            var isLastRun = Link.Deciding(failure) is TaskFailedException && _run.Cleanups.IsEmpty;
-            finishTime = isLastRun ? TimeSpan.Zero : FinishTime;
+            failure = thrown;
             throw;
         }
         finally
         {
-            await (_run?.Waits.FinishAsync(finishTime) ?? Task.CompletedTask).ConfigureAwait(false);
+            await (_run is null ? Task.CompletedTask : FinishAsync(_run, failure)).ConfigureAwait(false);
         }
+    }
+
+    /// <summary>Replays this task in place of <see cref="ExecuteAsync"/>. Returns why it would pause.</summary>
+    internal async Task<MismatchException?> CheckAsync(Cleanup replay, WorkFunction function)
+    {
+        (_collecting, Scope.Current) = (replay.Collecting, new(this, null));
+        return await replay.CollectAsync(function).ConfigureAwait(false);
+    }
+
+    /// <summary>The first turn of a function.</summary>
+    internal Task<object?> StartAsync(Func<Task<object?>> function)
+    {
+        Started = Clock.Now;
+        Turn.Run(cause: null, _ => Function = function());
+        return Function!;
     }
 
     /// <inheritdoc cref="TaskEnd.CompleteAsync"/>
@@ -313,34 +360,69 @@ public sealed class RunningTask
     }
 
     private static TaskFailedException FailureOfChild(string mailAddress, TaskFailedException end) =>
-        new($"subtask of {Wire.PublicAddress(mailAddress)} is {Words.Of(end.State)}: {end.Text}");
+        new($"subtask of {Wire.PublicAddress(mailAddress)} is {Words.Of(end.State)}: {end.Text}") { Origin = end };
+
+    private object? ReadSnapshot()
+    {
+        _snapshot.IsRead = true;
+        (_collecting ?? _run)?.OnSnapshotRead();
+        return Values.FromJson(_snapshot.Value);
+    }
+
+    private async Task FinishAsync(Run run, Exception? failure)
+    {
+        var isCutOff = run.Waits.IsOver;
+        var isLastRun = failure is null || (Link.Deciding(failure) is TaskFailedException && run.Cleanups.IsEmpty);
+        var time = isLastRun || !run.Waits.IsDurable ? TimeSpan.Zero : FinishTime;
+        var end = Clock.Now + time;
+        await run.Waits.FinishAsync(time).ConfigureAwait(false);
+        if (isCutOff || !run.Waits.IsDurable || IsSuspended || Link.Stopping.IsCancellationRequested)
+        {
+            return;
+        }
+        await Cleanup.WaitForStepsAsync(run, end).ConfigureAwait(false);
+        await run.Ending.CloseJournalAsync(failure).ConfigureAwait(false);
+        if (failure is null && !IsSuspended && _snapshot.Answered.Exists(each => !each.IsUsed && !each.IsSaved))
+        {
+            Client.Log.Warning("a task ends without using all of its answers: its questions have changed");
+        }
+    }
 
     private async Task LoadAsync()
     {
         await _snapshot.LoadAsync().ConfigureAwait(false);
         if (_snapshot.HasRows)
         {
-            var store = new StepStore(Link, Link.Name);
-            var rows = await store.LoadAsync().ConfigureAwait(false);
-            _run = NewRun(store, rows);
-            if (rows.Count > 0)
-            {
-                _run.Waits.BecomeDurable();
-            }
+            _run = NewRun(await new StepStore(Link, Link.Name).LoadAsync().ConfigureAwait(false));
         }
         IsLoaded = true;
     }
 
     private async Task<object?> CleanUpAsync(WorkFunction function, string aborted)
     {
-        var store = new StepStore(Link, aborted);
-        var cleanup = new Cleanup(this, store, await store.LoadAsync().ConfigureAwait(false));
+        var cleanup = await Cleanup.LoadAsync(this, aborted).ConfigureAwait(false);
         _collecting = cleanup.Collecting;
         return await cleanup.RunAsync(function).ConfigureAwait(false);
     }
 
-    private Run NewRun(StepStore store, List<Row> rows) =>
-        new(this, store, _snapshot.HistoryWith(rows), new HandOver(this, _snapshot));
+    private Run NewRun(StepStore store)
+    {
+        _snapshot.ForgetAnswersIn(store);
+        var run = new Run(this, store, _snapshot.Floor, new HandOver(this, _snapshot));
+        if (_snapshot.IsRead)
+        {
+            run.OnSnapshotRead();
+        }
+        if (!store.Rows.IsEmpty)
+        {
+            run.BecomeDurable();
+        }
+        if (Link.Place.LeaseOf(Link.Current) is { } lease)
+        {
+            Link.Stopping.Register(() => _ = Cleanup.HoldAsync(run, lease));
+        }
+        return run;
+    }
 
     private void AddPart(object? value, OutputSource? source)
     {

@@ -17,14 +17,18 @@ public sealed record StepOptions
     public TimeSpan? Timeout { get; init; }
 
     /// <summary>Distinguishes steps with the same name, for example in branches that arrive in any order.</summary>
-    /// <remarks>A stored result belongs only to a call with an equal input. It is anything that JSON can represent.</remarks>
+    /// <remarks>
+    /// It is anything that JSON can represent. Another text or number is another step. If a release changes an object, the step
+    /// keeps its result, with a warning.
+    /// </remarks>
     public object? Input { get; init; }
 }
 
 /// <summary>Something that the function of a task has stored.</summary>
 /// <param name="Number">Its position.</param>
 /// <param name="Kind">
-/// step, failure (of one try), sleep, wait (for a signal), signal, answer, subtask, result (of a subtask), send or cleanup.
+/// step, failure (of one try), sleep, wait (for a signal), signal, answer, subtask, result (of a subtask), send, cleanup or
+/// warning (of a replay).
 /// </param>
 /// <param name="Name">Of a sealed task, a hash.</param>
 /// <param name="Time">When it was stored.</param>
@@ -39,9 +43,17 @@ public sealed record TaskStep(
     long Number, string Kind, string Name, DateTimeOffset Time, int Attempt, TimeSpan Duration, DateTimeOffset? Due, string Error,
     object? Result)
 {
-    private static readonly string[] ValueFields = ["result", "bytes", "parts", "default", "id", "reason", "state", "$sealed"];
+    private static readonly string[] ValueFields =
+    [
+        "result", "bytes", "parts", "default", "id", "reason", "state", "node", "fits", "unfit", "class", "types", "exception",
+        "nested_keys", "$sealed",
+    ];
 
-    internal static TaskStep From(WireRow row) => new(
+    /// <summary>Without the rows that only order calls.</summary>
+    internal static IEnumerable<TaskStep> AllIn(IEnumerable<WireRow> rows) =>
+        rows.Where(row => row.Kind != Runs.Kind.Calls).Select(From);
+
+    private static TaskStep From(WireRow row) => new(
         row.Number, row.Kind ?? "", row.Name ?? "", Reply.Time(row.TimeMs), row.Attempt,
         TimeSpan.FromMilliseconds(row.DurationMs), Reply.OptionalTime(row.DueMs), row.Error ?? "", ResultIn(row.Value));
 
@@ -76,7 +88,7 @@ public sealed partial class Mq9Task
         {
             var command = new Command("TASK.STEPS", new() { ["after"] = after, ["values"] = true }, _address, _name);
             var reply = await _client.CallAsync(command, RunJson.Default.StepsReply, cancellationToken).ConfigureAwait(false);
-            steps.AddRange((reply.Steps ?? []).Select(TaskStep.From));
+            steps.AddRange(TaskStep.AllIn(reply.Steps ?? []));
             after = reply.Next ?? 0;
         }
         while (after > 0);

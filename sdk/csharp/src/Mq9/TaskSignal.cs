@@ -14,10 +14,10 @@ public sealed record TaskSignal(string Name, object? Value, string? Id = null)
     /// <summary>The body of a TASK.SIGNAL.</summary>
     internal JsonObject Fields(Mq9Client client, TaskSeal? seal)
     {
-        History.CheckName(Name, "a signal");
+        CallNames.CheckName(Name, "a signal");
         var body = new JsonObject
         {
-            ["name"] = History.StoredName(seal?.Id, Name),
+            ["name"] = CallNames.StoredName(seal?.Id, Name),
             ["value"] = Wire.Raw(client.Values.ToJson(Value, "value")),
         };
         if (seal is not null)

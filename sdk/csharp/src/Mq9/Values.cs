@@ -211,7 +211,7 @@ internal sealed class Values
 
     private JsonTypeInfo<T> TypeInfo<T>() => (JsonTypeInfo<T>)TypeInfo(typeof(T));
 
-    private JsonTypeInfo TypeInfo(Type type) => _options.TryGetTypeInfo(type, out var info) ? info : throw Errors.InvalidRequest(
+    public JsonTypeInfo TypeInfo(Type type) => _options.TryGetTypeInfo(type, out var info) ? info : throw Errors.InvalidRequest(
         $"the client does not know the type {type.Name}: add it to a JsonSerializerContext, and set ConnectOptions.Json");
 
     private T Deserialize<T>(string json) => JsonSerializer.Deserialize(json, TypeInfo<T>())!;

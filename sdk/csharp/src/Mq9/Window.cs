@@ -1,5 +1,6 @@
 using System.Text.Json.Nodes;
 using Mq9.Nats;
+using Mq9.Replays;
 
 namespace Mq9;
 
@@ -170,6 +171,8 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
             ["fence"] = true,
             ["hold"] = true,
             ["worker"] = consumer.WorkerName,
+            ["version"] = consumer.WorkerVersion,
+            ["journal"] = consumer.WorkerVersion is null ? null : Journal.Format,
         };
         var body = new JsonObject
         {

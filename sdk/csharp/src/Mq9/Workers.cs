@@ -1,3 +1,4 @@
+using Mq9.Nats;
 using Mq9.Objects;
 using Mq9.Runs;
 
@@ -34,6 +35,15 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
     public string MailAddress => consumer.MailAddress;
 
     public bool YieldsPlace => consumer.Options.ConcurrencyLimit is null;
+
+    public string? Version { get; } = Wire.Optional((consumer.Options.Version ?? Variables.Get("MQ9_WORKER_VERSION"))?.Trim());
+
+    /// <summary>It is random unless the version is configured, so that each new worker tries a paused task once.</summary>
+    public string AnnouncedVersion => field ??= Version ?? $"{Guid.NewGuid():N}";
+
+    public bool IsStrict => consumer.Options.Strict;
+
+    public bool IsDraining => consumer.IsStopping;
 
     public TimeSpan Linger => Waits.Linger;
 
@@ -195,6 +205,11 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
         var message = task.Link.Current;
         try
         {
+            if (task.Release is { } release)
+            {
+                await ReportFailureAsync(task, release).ConfigureAwait(false);
+                return;
+            }
             if (task.IsSuspended || task.Link.Stopping.IsCancellationRequested)
             {
                 consumer.OnReported(message, isDropped: !task.IsSuspended);

@@ -127,6 +127,8 @@ internal static class Driver
                 return null;
             case (Mq9Client client, "work"):
                 return client.Work($"{call.Args[0]}", Scripted(call), Mapping.To<ConsumeOptions>(call.Options));
+            case (Mq9Client client, "replay_check"):
+                return new ScriptedCheck(client.CheckReplayAsync($"{call.Args[0]}", Scripted(call), false, cancellation));
             case (Agent agent, "work"):
                 return AgentClients[agent].Work(agent.Address, Scripted(call), Mapping.To<ConsumeOptions>(call.Options));
             case (Mq9Client client, "agent"):
@@ -204,6 +206,8 @@ internal static class Driver
             case "backoff_s":
                 var pauses = new Backoff(() => (double)args[1]!);
                 return Enumerable.Range(0, (int)args[0]!).Select(_ => pauses.Next()).ToArray();
+            case "replay_scenario":
+                return new ReplayScenario(args[0]!).Run();
             case "inflight":
                 var replay = new InflightReplay((int)args[0]!, (int)args[1]!);
                 return args[2]!.AsArray().Select(

@@ -79,7 +79,7 @@ internal static class Mapping
     {
         if (failure is not Mq9Exception known)
         {
-            var name = failure is OperationCanceledException ? "CancelledError" : "Defect";
+            var name = failure is OperationCanceledException ? "CancelledError" : failure.GetType().Name;
             return new() { ["kind"] = name, ["text"] = $"{failure}" };
         }
         var kind = known.GetType().Name.Replace("Exception", "");

@@ -3,6 +3,13 @@ using System.Threading.Channels;
 
 namespace Mq9.Tests;
 
+/// <summary>A replay check whose runs the suite controls.</summary>
+internal sealed class ScriptedCheck(Task<IReadOnlyList<ReplayReport>> reports)
+{
+    public async Task<IEnumerable<JsonObject>> WaitAsync() => (await reports).Where(each => each.Problem != "")
+        .Select(each => new JsonObject { ["task"] = each.Task, ["problem"] = each.Problem });
+}
+
 /// <summary>The function of a worker: the suite says what each run does, and each of its branches and steps.</summary>
 internal sealed class ScriptedRuns(string worker, bool readsSnapshot)
 {
@@ -47,6 +54,7 @@ internal sealed class ScriptedRuns(string worker, bool readsSnapshot)
             if (call.Name == "branch")
             {
                 Driver.Objects[call.Id] = Channel.CreateUnbounded<Call>();
+                using var scope = call.Args is [{ } name] ? RunningTask.Current!.Branch($"{name}") : null;
                 _ = ActAsync(call.Id, stop);
             }
             Driver.Emit(new() { ["id"] = call.Id, ["ok"] = call.Name == "branch" ? Mapping.ToJson(new object()) : null });
@@ -66,6 +74,12 @@ internal sealed class ScriptedRuns(string worker, bool readsSnapshot)
         var (task, name, options) = (RunningTask.Current!, $"{call.Args.FirstOrDefault()}", call.Options);
         switch (call.Name)
         {
+            case "race":
+                var waits = call.Args.Select(signal => task.WaitForAsync<object>($"{signal}", stop)).ToList();
+                return $"{call.Args[waits.IndexOf(await Task.WhenAny(waits))]}";
+            case "step" when options.Remove("type"):
+                return await task.StepAsync(
+                    name, async end => (long)(JsonNode)(await TryAsync("try", call.On, end))!, null, stop);
             case "step":
                 return await task.StepAsync(name, end => TryAsync("try", call.On, end), Mapping.To<StepOptions>(options), stop);
             case "on_abort":

@@ -1,58 +1,127 @@
 using System.Text.Json;
 using System.Text.Json.Nodes;
+using Mq9.Replays;
 
 namespace Mq9.Runs;
 
 /// <summary>A question of a function: it gets a stored answer, or ends the run.</summary>
 /// <remarks><see cref="TaskSnapshot"/> says how the answer reaches the next run.</remarks>
-internal sealed class Asking(Run run, TaskSnapshot snapshot)
+internal sealed class Asking<T>(Run run, object? value, AskOptions options)
 {
     private const long RefMax = 1L << 48; // JSON keeps such a number exactly in every language
 
+    private readonly JsonObject? _rules = run.Link.HasTask
+        ? options.ForBroker(run.Link.Client.Values, run.Link.IsSealed)
+        : throw new TaskFailedException("nobody can answer, because the message was not sent with SubmitAsync");
+
+    private readonly JsonElement _question = run.Link.Client.Values.ToJson(value, "question");
+
     private Values Values => run.Link.Client.Values;
 
-    public async Task<T> AskAsync<T>(object? value, AskOptions options, CancellationToken cancellation)
+    private TaskSnapshot Snapshot => run.Owner.Stored;
+
+    private Label Unnamed => CallNames.UnnamedQuestion(run.Secret, _question);
+
+    public async Task<T> AskAsync(CancellationToken cancellation)
     {
-        if (!run.Link.HasTask)
-        {
-            throw new TaskFailedException("nobody can answer, because the message was not sent with SubmitAsync");
-        }
-        var rules = options.ForBroker(Values, run.Link.IsSealed);
-        var question = Values.ToJson(value, "question");
         run.BeginWait(nameof(RunningTask.AskAsync));
-        var call = CallOf(question, options.Name);
-        while (await run.FindAsync(Kind.Answer, call).ConfigureAwait(false) is { } row)
+        if (options.Name is not null)
         {
-            using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
-            var answer = await run.ValueAsync(row).ConfigureAwait(false);
-            await run.StoreEarlierAsync().ConfigureAwait(false);
+            CallNames.CheckName(options.Name, "a question");
+            run.BecomeDurable();
+        }
+        while (true)
+        {
+            var answer = SavedAnswer() ?? await run.PerformAsync(NewCall(), OutcomeAsync, cancellation).ConfigureAwait(false);
             if (options.Accepts(Values, answer)) // otherwise the caller gets the question again
             {
-                return Converted<T>(question, answer);
+                return Converted(answer);
             }
         }
-        if (!run.Waits.IsDurable) // a branch beside this one may begin with a step
-        {
-            await Task.Delay(Waits.Settle, cancellation).ConfigureAwait(false);
-        }
-        await run.BeginNewWorkAsync(cancellation).ConfigureAwait(false);
-        var wait = new Wait { Question = NewQuestion(question, call, rules) };
-        return await run.Waits.WaitForEndAsync<T>(wait, cancellation).ConfigureAwait(false);
     }
 
-    private Call CallOf(JsonElement question, string? name)
+    private Call NewCall()
     {
-        if (name is null)
+        var call = run.Describe(Kind.Answer, options.Name ?? CallNames.Question, CallInput.Of(_question));
+        (call.Placed, call.Exact) = (options.Name is not null, options.Name is null);
+        call.Blind = true; // equal words can concern different things
+        return call;
+    }
+
+    private async Task<RowValue> OutcomeAsync(OpenCall opened)
+    {
+        if (!opened.IsNew)
         {
-            return History.UnnamedQuestion(run.Link.First.SealedId, question);
+            var stored = await opened.ValueAsync().ConfigureAwait(false);
+            return stored.Fits && ProblemOf(stored) is { } problem
+                ? await opened.PauseForTypeAsync<RowValue>(problem).ConfigureAwait(false)
+                : stored;
         }
-        History.CheckName(name, "a question");
-        run.Waits.BecomeDurable();
-        return run.History.Count(Kind.Answer, name, CallInput.Of(question), hasPlace: true);
+        await opened.BeginNewWorkAsync().ConfigureAwait(false);
+        if (TakeAnswer(opened.Call) is not { Row.Value: { } answer } asked)
+        {
+            return await EndRunAsync(opened).ConfigureAwait(false);
+        }
+        asked.Row = opened.Label.Row(Kind.Answer, answer with { Fits = ProblemOf(answer) is null }, asked.Row.Ref);
+        await opened.EndAtAsync(asked.TimeMs ?? Snapshot.Answered.IndexOf(asked), asked.Row).ConfigureAwait(false);
+        return answer;
+    }
+
+    private Asked? TakeAnswer(Call call)
+    {
+        lock (Snapshot.Answered)
+        {
+            var asked = Snapshot.Answered.Find(each => BelongsTo(each, call));
+            asked?.IsUsed = true;
+            return asked;
+        }
+    }
+
+    private bool BelongsTo(Asked asked, Call call)
+    {
+        var (label, began) = (asked.Row.Label, call.Record!.Began);
+        if (asked.IsUsed || asked.IsSaved || label.Name != began.Name)
+        {
+            return false;
+        }
+        var hasItsPlace = call.Main && label.Place != 0 && label.Place == began.Place;
+        return asked.Call != 0 ? asked.Call == began.Id : label.Key == began.Key || label == Unnamed || hasItsPlace;
+    }
+
+    /// <summary>For a function that has saved before it became durable, and does not skip the question.</summary>
+    private RowValue? SavedAnswer()
+    {
+        var bySaved = Snapshot.Answered.ToLookup(each => each.IsSaved);
+        var asked = bySaved[true].FirstOrDefault(each => !each.IsUsed && each.Row.Label == Unnamed);
+        if (asked is null || options.Name is not null)
+        {
+            return null;
+        }
+        var newer = run.Store.Rows.Concat(bySaved[false].Select(each => each.Row)).Select(InputOf).ToHashSet();
+        var isLoop = newer.Count == 0 || bySaved[true].Any(each => newer.Contains(InputOf(each.Row)));
+        var asksAgain = Snapshot.IsRead && (isLoop || run.Dispatcher.With(replay => replay.Position != 0));
+        asked.IsUsed = !asksAgain;
+        return asksAgain ? null : asked.Row.Value;
+
+        static string InputOf(Row row) => row.Label.Key.Split('.')[0];
+    }
+
+    /// <summary>Null if the function gets this answer.</summary>
+    private string? ProblemOf(RowValue answer)
+    {
+        try
+        {
+            Converted(answer);
+            return options.Accepts(Values, answer) ? null : "the question does not allow its answer";
+        }
+        catch (TaskFailedException invalid)
+        {
+            return invalid.Reason;
+        }
     }
 
     /// <summary>Another run would get the same answer, so an answer of the wrong type ends the task.</summary>
-    private T Converted<T>(JsonElement question, RowValue answer)
+    private T Converted(RowValue answer)
     {
         try
         {
@@ -60,22 +129,45 @@ internal sealed class Asking(Run run, TaskSnapshot snapshot)
         }
         catch (JsonException failure)
         {
-            throw new TaskFailedException($"the answer to {question.GetRawText()} has the wrong type: {failure.Message}");
+            throw new TaskFailedException($"the answer to {_question.GetRawText()} has the wrong type: {failure.Message}");
         }
     }
 
-    /// <summary>A question that another wait has interrupted keeps its deadline.</summary>
-    private Asked NewQuestion(JsonElement question, Call call, JsonObject? rules)
+    private async Task<RowValue> EndRunAsync(OpenCall opened)
     {
-        var (isDurable, untilMs) = (run.Waits.IsDurable, 0L);
+        opened.BeginWaiting();
+        if (!run.Waits.IsDurable)
+        {
+            await Task.Delay(Waits.Settle, opened.Cancellation).ConfigureAwait(false); // another branch may begin with a step
+            var followsResults = !run.Dispatcher.IsSequential && run.Writer.Queue.Any(each => each.Row.Kind == Kind.Result);
+            if (followsResults || opened.Path is not null) // only a journal can tell whose answer it is
+            {
+                run.BecomeDurable();
+            }
+        }
+        var wait = new Wait { Question = NewQuestion(opened) };
+        return await run.Waits.WaitForEndAsync<RowValue>(wait, opened.Cancellation).ConfigureAwait(false);
+    }
+
+    /// <summary>A question that another wait has interrupted keeps its deadline.</summary>
+    private Asked NewQuestion(OpenCall opened)
+    {
+        var isDurable = run.Waits.IsDurable;
+        var earlier = Snapshot.Interrupted is { } open && BelongsTo(open, opened.Call) ? open : null;
         // The record of a run that is not durable has no marks unless it needs them.
-        var reference = isDurable ? Random.Shared.NextInt64(1, RefMax) : snapshot.NextRef;
-        if (isDurable && (long?)rules?["timeout_ms"] is { } timeoutMs)
+        var reference = isDurable ? Random.Shared.NextInt64(1, RefMax) : Snapshot.NextRef;
+        var asked = new Asked(_question, opened.Label.Row(Kind.Answer, reference: reference))
+        {
+            Rules = _rules,
+            Call = isDurable ? opened.Call.Id : 0,
+            IsOpen = earlier is not null,
+        };
+        if (isDurable && (long?)_rules?["timeout_ms"] is { } timeoutMs)
         {
             var nowMs = run.Store.NowMs;
-            untilMs = Math.Min(nowMs + timeoutMs, snapshot.EarlierDeadlineMs(call.Name) ?? long.MaxValue);
-            rules!["timeout_ms"] = Math.Max(untilMs - nowMs, 1);
+            asked.UntilMs = Math.Min(nowMs + timeoutMs, earlier is { UntilMs: > 0 } ? earlier.UntilMs : long.MaxValue);
+            _rules!["timeout_ms"] = Math.Max(asked.UntilMs - nowMs, 1);
         }
-        return new(question, call.Row(Kind.Answer, reference: reference), untilMs, rules);
+        return asked;
     }
 }

@@ -1,3 +1,7 @@
+using System.Runtime.ExceptionServices;
+using System.Text.Json.Nodes;
+using Mq9.Replays;
+
 namespace Mq9.Runs;
 
 /// <summary>The clean-up of a task that was canceled or has failed. The broker opens another task for it.</summary>
@@ -9,25 +13,91 @@ internal sealed class Cleanup : IEnding
 {
     public const string Header = "mq9-cleanup"; // names the first task
 
-    public Cleanup(RunningTask task, StepStore store, List<Row> rows) =>
-        Collecting = new(task, store, new(rows, 0, task.Message.SealedId, maySkip: () => false), this);
+    private static readonly TimeSpan Poll = TimeSpan.FromMilliseconds(50);
+
+    private Exception? _failure; // of the function
+
+    public Cleanup(RunningTask task, StepStore store, long floor) => Collecting = new(task, store, floor, this);
 
     /// <summary>The run of the function, with the rows of the first task.</summary>
     public Run Collecting { get; }
 
-    private List<Row> Missing => Collecting.History.Unused(Kind.Cleanup);
+    private List<Recorded> Missing => Collecting.Dispatcher.With(replay => replay.Journal.Records.FindAll(
+        each => each is { Began.Kind: Kind.Cleanup, Ended: not null, IsClaimed: false }));
+
+    /// <summary>The replay begins at the top, unless a snapshot has freed rows before an OnAbortAsync.</summary>
+    public static async Task<Cleanup> LoadAsync(RunningTask task, string name)
+    {
+        var store = await new StepStore(task.Link, name).LoadAsync().ConfigureAwait(false);
+        foreach (var row in store.All(Kind.Cleanup))
+        {
+            if (await store.ValueAsync(row).ConfigureAwait(false) is { Floor: > 0 } start)
+            {
+                task.Stored.Value = start.Snapshot;
+                return new(task, store, start.Floor);
+            }
+        }
+        return new(task, store, floor: 0);
+    }
 
     /// <summary>See <see cref="RunningTask.OnAbortAsync"/>. The row tells the broker that the task needs a clean-up.</summary>
-    public static async Task AddAsync(Run run, StepPlan plan, CancellationToken cancellation)
+    public static Task AddAsync(Run run, StepPlan plan, CancellationToken cancellation)
     {
         run.BeginWait(nameof(RunningTask.OnAbortAsync));
-        run.Waits.BecomeDurable();
-        var call = run.History.Count(Kind.Cleanup, plan.Name, plan.Input, hasPlace: true);
+        run.BecomeDurable();
+        var call = run.Describe(Kind.Cleanup, plan.Name, plan.Input);
+        (call.Placed, call.Blind) = (true, false); // it has no outcome that could go to another call
         run.Cleanups.Push(plan);
-        if (await run.FindAsync(Kind.Cleanup, call).ConfigureAwait(false) is null && !run.IsCollecting)
+        return run.PerformAsync(call, opened => StoreAsync(opened).WithoutResultAsync(), cancellation);
+
+        async Task StoreAsync(OpenCall opened)
         {
-            await run.BeginNewWorkAsync(cancellation).ConfigureAwait(false);
-            await run.RecordAsync(call.Row(Kind.Cleanup)).ConfigureAwait(false);
+            if (opened.IsNew && run.IsCollecting)
+            {
+                opened.End(null);
+            }
+            else if (opened.IsNew)
+            {
+                await opened.BeginNewWorkAsync().ConfigureAwait(false);
+                var hasFreed = run.Floor != 0 && run.Store.Rows.Count < run.Store.LastNumber;
+                var start = new RowValue { Floor = run.Floor, Snapshot = run.Owner.Stored.StoredValue };
+                opened.End(new(opened.Label.Row(Kind.Cleanup, hasFreed ? start : null)));
+            }
+        }
+    }
+
+    /// <summary>The run was stopped. If its task has ended, the clean-up must not overtake a step that still runs.</summary>
+    public static async Task HoldAsync(Run run, Lease lease)
+    {
+        if (run.Owner.IsSuspended || (run.Cleanups.IsEmpty && !run.Store.All(Kind.Cleanup).Any()))
+        {
+            return;
+        }
+        for (var renewal = Clock.Now; !run.Link.HasEnded || run.HasSteps; await Task.Delay(Poll).ConfigureAwait(false))
+        {
+            if (Clock.Now >= renewal)
+            {
+                renewal = Clock.Now + (lease.Length / 3);
+                await ReportAsync(isStopping: true).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+            }
+        }
+        await ReportAsync(isStopping: false).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+
+        // If this fails, the clean-up begins after the lease.
+        Task ReportAsync(bool isStopping)
+        {
+            var body = new JsonObject { ["fence"] = lease.Fence, ["stopping"] = isStopping };
+            body["ack_wait_ms"] = Wire.Milliseconds(lease.Length);
+            return run.Link.Client.CallAsync(new("TASK.UPDATE", body, lease.MailAddress, run.Link.Name), CancellationToken.None);
+        }
+    }
+
+    /// <summary>The same for a function that fails while a step ignores its time limit.</summary>
+    public static async Task WaitForStepsAsync(Run run, TimeSpan end)
+    {
+        while (!run.Cleanups.IsEmpty && run.HasSteps && Clock.Now < end)
+        {
+            await Task.Delay(Poll).ConfigureAwait(false);
         }
     }
 
@@ -35,13 +105,26 @@ internal sealed class Cleanup : IEnding
     /// <exception cref="TaskFailedException">Not all have ended well.</exception>
     public async Task<object?> RunAsync(WorkFunction function)
     {
-        await CollectAsync(function).ConfigureAwait(false);
+        if (await CollectAsync(function).ConfigureAwait(false) is { } mismatch && Missing is [_, ..])
+        {
+            await Collecting.Owner.OwnRun.Ending.PauseAsync(mismatch).ConfigureAwait(false);
+            return null;
+        }
+        if (_failure is not null && Missing is [_, ..] && Collecting.Link.Deciding(_failure) is not TaskFailedException)
+        {
+            ExceptionDispatchInfo.Throw(_failure); // the next attempt may get further
+        }
+        return await Collecting.Owner.StartAsync(RunStepsAsync).ConfigureAwait(false);
+    }
+
+    private async Task<object?> RunStepsAsync()
+    {
         List<string> problems = [];
         foreach (var plan in Collecting.Cleanups)
         {
             try
             {
-                await new Step(Collecting.Owner.OwnRun, plan, default).ResultAsync<object?>().ConfigureAwait(false);
+                await new Step<object?>(Collecting.Owner.OwnRun, plan, default).ResultAsync().ConfigureAwait(false);
             }
             catch (TaskFailedException failure)
             {
@@ -49,7 +132,7 @@ internal sealed class Cleanup : IEnding
             }
         }
         problems.AddRange(
-            Missing.Select(row => $"the function has not reached OnAbortAsync for {row.Call.Name}: its code has changed"));
+            Missing.Select(row => $"the function has not reached OnAbortAsync for {row.Label.Name}: its code has changed"));
         return problems.Count == 0
             ? null
             : throw new TaskFailedException($"the clean-up is not complete: {string.Join("; ", problems)}");
@@ -65,22 +148,21 @@ internal sealed class Cleanup : IEnding
     }
 
     /// <summary>Runs the function until it ends, or needs something that its task has not stored.</summary>
-    private async Task CollectAsync(WorkFunction function)
+    /// <returns>Why the task would pause.</returns>
+    public async Task<MismatchException?> CollectAsync(WorkFunction function)
     {
         var waits = Collecting.Waits;
         waits.BecomeDurable();
         try
         {
-            await function(Collecting.Owner, waits.Over).ConfigureAwait(false);
+            await Collecting.Owner.StartAsync(() => function(Collecting.Owner, waits.Over)).ConfigureAwait(false);
         }
-        catch (Exception failure) when (
-            waits.IsSuspended || Missing.Count == 0 || Collecting.Link.Deciding(failure) is TaskFailedException)
+        catch (Exception failure) // the caller decides what it means
         {
-            // After other exceptions, the next attempt may get further.
+            _failure = waits.IsSuspended ? null : failure;
         }
-        finally
-        {
-            await waits.FinishAsync(TimeSpan.Zero).ConfigureAwait(false);
-        }
+        await waits.FinishAsync(TimeSpan.Zero).ConfigureAwait(false);
+        Collecting.Link.Stopping.ThrowIfCancellationRequested();
+        return waits.IsSuspended ? Collecting.Dispatcher.Mismatch : Collecting.Ending.MismatchAfter(_failure);
     }
 }

@@ -2,19 +2,33 @@ using System.Text.Json.Nodes;
 
 namespace Mq9.Runs;
 
-/// <summary>Gives a task back to the broker, with what it waits for.</summary>
+/// <summary>Gives a task back to the broker, with what it waits for. Or it is paused, or goes to another worker.</summary>
 internal sealed class HandOver(RunningTask task, TaskSnapshot snapshot) : IEnding
 {
-    /// <summary>Of several questions, the next runs ask the others.</summary>
     public async Task HandOverAsync(Wait[] waits)
     {
-        var (run, body) = (task.OwnRun, new JsonObject());
-        var asked = waits.Select(wait => wait.Question).FirstOrDefault(question => question is not null);
+        var run = task.OwnRun;
+        if (run.Dispatcher.Mismatch is { } mismatch)
+        {
+            await run.Ending.PauseAsync(mismatch).ConfigureAwait(false);
+            return;
+        }
+        await run.FlushAsync().ConfigureAwait(false);
+        if (run.Waits.IsUrgent)
+        {
+            run.Ending.Release = new(TimeSpan.Zero, "its worker shuts down");
+            return;
+        }
+        await SuspendAsync(run, waits).ConfigureAwait(false);
+    }
+
+    private async Task SuspendAsync(Run run, Wait[] waits)
+    {
+        var (asked, body) = (Wait.FirstQuestion(waits)?.Question, new JsonObject());
         var unsent = run.Sends.Unsent();
         if (run.Waits.IsDurable)
         {
-            await run.StoreEarlierAsync().ConfigureAwait(false);
-            body["steps"] = Wire.List(unsent.Select(each => run.Store.Item(each.Row!)));
+            body["steps"] = Wire.List(unsent.Select(each => run.Store.Item(each.Row)));
             body["wait"] = Wait.Fields(waits, isAsking: asked is not null);
         }
         if (asked is not null)
@@ -22,6 +36,8 @@ internal sealed class HandOver(RunningTask task, TaskSnapshot snapshot) : IEndin
             body["state"] = Words.Of(TaskState.InputRequired);
             body["event"] = Wire.Raw(asked.Question);
             body["ask"] = asked.Rules;
+            asked.Call = run.Store.IsUnordered ? 0 : asked.Call;
+            body["question_key"] = asked.Call == 0 || run.Link.IsSealed ? null : $"{run.Store.Round}.{asked.Call}";
         }
         body["snapshot"] = asked is not null || snapshot.IsRecord ? snapshot.ForNextRun(asked) : null;
         var sends = Array.ConvertAll(unsent, each => each.Message);
@@ -36,7 +52,10 @@ internal sealed class HandOver(RunningTask task, TaskSnapshot snapshot) : IEndin
 
     public void OnSuspended()
     {
-        task.Link.Place.OnSuspended(task.Link.Current);
+        if (task.Release is null)
+        {
+            task.Link.Place.OnSuspended(task.Link.Current);
+        }
         if (task.OwnRun.Waits.IsDurable) // the function may wait for something else than its branches
         {
             task.Link.Stop();

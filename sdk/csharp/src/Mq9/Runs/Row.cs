@@ -1,5 +1,6 @@
 using System.Text.Json;
 using System.Text.Json.Serialization;
+using Mq9.Replays;
 
 namespace Mq9.Runs;
 
@@ -29,28 +30,34 @@ internal static class Kind
     public const string Result = "result";
     public const string Send = "send";
     public const string Cleanup = "cleanup";
+    public const string Calls = "calls";
+    public const string Warning = "warning";
 }
 
 /// <summary>Names one call of a function in all its runs. Without a place, only a row with the same key belongs to it.</summary>
-internal sealed record Call(string Name, string Key, long Place = 0)
+internal sealed record Label(string Name, string Key, long Place = 0)
 {
     /// <summary>A new row for this call.</summary>
     public Row Row(string kind, RowValue? value = null, long reference = 0) =>
-        new(kind, this) { Value = value, Ref = reference, IsUsed = true };
+        new(kind, this) { Value = value, Ref = reference };
 }
 
 /// <summary>One row of a task.</summary>
-internal sealed class Row(string kind, Call call)
+internal sealed class Row(string kind, Label label)
 {
+    public const long LastTry = 1; // `ref` of a failure
+
     public string Kind => kind;
 
-    public Call Call => call;
+    public Label Label => label;
+
+    public JournalEvent[] Order { get; set; } = [];
 
     public long Ref { get; set; }
 
     public string? Error { get; set; }
 
-    /// <summary>The value, if this run has made the row.</summary>
+    /// <summary>The value, if this run has made or opened the row.</summary>
     public RowValue? Value { get; set; }
 
     /// <summary>The row as the broker has it, if an earlier run has made it.</summary>
@@ -61,11 +68,11 @@ internal sealed class Row(string kind, Call call)
 
     public long DueMs { get; set; }
 
-    /// <summary>A run has used the row before it saved the snapshot.</summary>
-    public bool IsSaved { get; set; }
+    /// <summary>An older broker does not know these kinds.</summary>
+    public bool IsAboutReplay => kind is Runs.Kind.Calls or Runs.Kind.Warning;
 
-    /// <summary>This run has used the row.</summary>
-    public bool IsUsed { get; set; }
+    /// <summary>A row that only carries events.</summary>
+    public static Row Calls() => new(Runs.Kind.Calls, new(Runs.Kind.Calls, ""));
 }
 
 /// <summary>The value of a row. Each kind has some of these fields.</summary>
@@ -96,6 +103,28 @@ internal sealed record RowValue
     /// <summary>In this failed try, nested steps had their own keys.</summary>
     public bool NestedKeys { get; set; }
 
+    public StoredError? Exception { get; set; }
+
+    /// <summary>That of the result, if it extends the declared one.</summary>
+    public string? Class { get; set; }
+
+    /// <summary>The result has never had its type.</summary>
+    public bool Unfit { get; set; }
+
+    /// <summary>The run that has stored this answer has accepted it.</summary>
+    public bool Fits { get; set; }
+
+    /// <summary>That of a subtask.</summary>
+    public string? Node { get; set; }
+
+    /// <summary>With the snapshot: where the replay for a clean-up begins.</summary>
+    public long Floor { get; set; }
+
+    public JsonElement? Snapshot { get; set; }
+
+    /// <summary>A sealed value repeats the order of its row.</summary>
+    public JournalEvent[]? Order { get; set; }
+
     /// <summary>A sealed value repeats the fields of its row.</summary>
     public JsonElement Row { get; set; }
 
@@ -115,16 +144,19 @@ internal sealed record RowValue
 
 internal sealed record WireRow(
     long Number, string? Kind, string? Name, string? Key, long Place, long Ref, JsonElement? Value, bool Object, string? Error,
-    long DueMs, long TimeMs, long DurationMs, int Attempt, long? Round)
+    long DueMs, long TimeMs, long DurationMs, int Attempt, long? Round, JournalEvent[]? Order)
 {
     public Row ToRow() => new(Kind ?? "", new(Name ?? "", Key ?? "", Place))
     {
         Stored = this,
+        Order = Order ?? [],
         Number = Number,
         Ref = Ref,
-        Error = Error,
+        Error = Wire.Optional(Error),
         DueMs = DueMs,
     };
 }
 
-internal sealed record StepsReply(WireRow[]? Steps, long? Next, long NowMs, long Round, long RetriedAt) : Reply;
+internal sealed record StepsReply(
+    WireRow[]? Steps, long? Next, long NowMs, long Round, long RetriedAt, int? Journal, JsonElement? Snapshot,
+    bool SnapshotObject) : Reply;

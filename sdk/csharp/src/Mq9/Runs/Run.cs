@@ -1,5 +1,7 @@
 using System.Collections.Concurrent;
 using System.Security.Cryptography;
+using System.Text;
+using Mq9.Replays;
 using Mq9.Sealing;
 
 namespace Mq9.Runs;
@@ -36,10 +38,10 @@ internal sealed class StepKeys(string own, bool isShared)
     public StepKeys ForNextTry() => new(own, isShared);
 }
 
-/// <summary>Where code runs: in which task, and in which try of a step.</summary>
-internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = null)
+/// <summary>Where code runs: in which task, in which try of a step, and in which named branch.</summary>
+internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = null, string? Path = null)
 {
-    private static readonly AsyncLocal<Scope?> Local = new();
+    private static readonly AsyncLocal<Scope?> Local = new(OnChanged);
 
     public static Scope? Current { get => Local.Value; set => Local.Value = value; }
 
@@ -47,29 +49,84 @@ internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = n
 
     /// <summary>Those of the innermost step.</summary>
     public static StepKeys? KeysOf(RunningTask task) => Current is { } scope && scope.Task == task ? scope.Keys : null;
+
+    public static string? PathOf(RunningTask task) => Current is { } scope && scope.Task == task ? scope.Path : null;
+
+    /// <summary>The caller is in this scope until it disposes the result.</summary>
+    public IDisposable Enter()
+    {
+        var exit = new Exit(Current);
+        Current = this;
+        return exit;
+    }
+
+    private static void OnChanged(AsyncLocalValueChangedArgs<Scope?> change)
+    {
+        if (change.PreviousValue?.Task != change.CurrentValue?.Task)
+        {
+            Turn.OnContextLeft();
+        }
+    }
+
+    private sealed class Exit(Scope? outer) : IDisposable
+    {
+        public void Dispose() => Current = outer;
+    }
 }
 
-/// <summary>What the steps, sleeps, signals, questions and subtasks of one run share: its rows and its waits.</summary>
+/// <summary>What the steps, sleeps, signals, questions and subtasks of one run share: its replay, rows and waits.</summary>
 /// <remarks>
 /// A run is durable if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
 /// and ends when it only waits. docs/decisions/0094 has the reasons.
 /// </remarks>
-internal sealed class Run(RunningTask task, StepStore store, History history, IEnding ending)
+internal sealed class Run
 {
-    private readonly List<Row> _unstored = history.Unused(Kind.Answer).FindAll(row => row.Number == 0);
+    private const int ScopeDigits = 12; // hexadecimal; JSON keeps such a number exactly in every language
+
+    private readonly HashSet<(string? Name, string? Shape)> _shapes; // of the recorded calls
+    private int _stepCount;
     private Sends? _sends;
     private TaskSignals? _signals;
     private Subtasks? _subtasks;
 
-    public RunningTask Owner => task;
+    public Run(RunningTask task, StepStore store, long floor, IEnding ending)
+    {
+        (Owner, Store, Floor, IsCollecting) = (task, store, floor, ending is Cleanup);
+        var journal = new Journal([.. store.Rows], floor, store.RetriedAt);
+        _shapes = [.. journal.Records.Select(each => (each.Began.Name, each.Began.Shape))];
+        Waits = new(ending, this);
+        Writer = new(Link, store, Waits);
+        Dispatcher = new(this, new(journal, Link.Place.IsStrict, Link.Place.Version));
+        Trimming = new(this);
+        Ending = new(this);
+    }
 
-    public TaskLink Link => task.Link;
+    public RunningTask Owner { get; }
 
-    public StepStore Store => store;
+    public TaskLink Link => Owner.Link;
 
-    public History History => history;
+    public StepStore Store { get; }
 
-    public Waits Waits { get; } = new(ending, task.Link);
+    public Waits Waits { get; }
+
+    public RowWriter Writer { get; }
+
+    public Dispatcher Dispatcher { get; }
+
+    public Trimming Trimming { get; }
+
+    public RunEnd Ending { get; }
+
+    /// <summary>The snapshot replaces the rows up to this number.</summary>
+    public long Floor { get; set; }
+
+    public bool HasNewWork { get; set; }
+
+    /// <summary>The function of a step runs, perhaps after its time limit.</summary>
+    public bool HasSteps => Volatile.Read(ref _stepCount) > 0;
+
+    /// <summary>Hides the names and inputs of a sealed task.</summary>
+    public string Secret => Link.First.SealedId;
 
     public ConcurrentStack<StepPlan> Cleanups { get; } = [];
 
@@ -79,14 +136,30 @@ internal sealed class Run(RunningTask task, StepStore store, History history, IE
 
     public Subtasks Subtasks => LazyInitializer.EnsureInitialized(ref _subtasks, () => new(this));
 
-    /// <summary>The run does nothing new: it only finds the clean-up of a task that has ended.</summary>
-    public bool IsCollecting => ending is Cleanup;
+    /// <summary>The run only replays, for a clean-up or a check: it writes and executes nothing.</summary>
+    public bool IsCollecting { get; }
 
     /// <summary>The step in which the caller runs.</summary>
-    public StepTry? Step => Scope.StepOf(task);
+    public StepTry? Step => Scope.StepOf(Owner);
 
     /// <summary>Whether the function passes code that an earlier run has passed, and whose progress is known.</summary>
-    public bool IsRepeating => IsCollecting || (Waits.IsDurable && history.IsReplaying);
+    public bool IsRepeating => IsCollecting || (!HasNewWork && Dispatcher.With(replay => replay.IsBehind()));
+
+    /// <summary>At least 1.</summary>
+    public static long AgeMs(TimeSpan since) => (long)(Clock.Now - since).TotalMilliseconds + 1;
+
+    public void BecomeDurable()
+    {
+        Waits.BecomeDurable();
+        _ = Writer.FlushAsync();
+    }
+
+    /// <summary>Returns if a branch may continue. Otherwise throws what ends it.</summary>
+    public Task EnterAsync() => Dispatcher.Mismatch is null ? Waits.EnterAsync().AsTask() : Waits.HaltAsync<bool>();
+
+    public void CountSteps(int change) => Interlocked.Add(ref _stepCount, change);
+
+    public void OnSnapshotRead() => Dispatcher.With(replay => replay.Matcher.HasReadSnapshot = true);
 
     /// <summary>Throws an error if the function cannot wait here.</summary>
     public void BeginWait(string call)
@@ -103,106 +176,35 @@ internal sealed class Run(RunningTask task, StepStore store, History history, IE
     }
 
     /// <summary>Names a step for other systems: the same text in each run, and another one for each call.</summary>
-    public string StableKey(Call call) =>
-        Head.NewId($"{Link.Current.TaskId}\n{store.Round}\n{history.Floor}\n{call.Name}\n{call.Key}");
+    public string StableKey(Label call) => Head.NewId($"{Link.Current.TaskId}\n{Store.Round}\n{Floor}\n{call.Name}\n{call.Key}");
 
-    /// <summary><see cref="History.Take"/>, but another branch with the same input as the row goes first.</summary>
-    public async ValueTask<Row?> FindAsync(string kind, Call call)
+    /// <summary>A call that the caller is about to make.</summary>
+    public Call Describe(string kind, string name, byte[]? input = null)
     {
-        await Waits.EnterAsync().ConfigureAwait(false);
-        var row = history.TakeEqual(kind, call);
-        if (row is null && history.AtPlace(kind, call) is not null)
-        {
-            await Waits.LetOthersPassAsync(() => history.AtPlace(kind, call) is not null).ConfigureAwait(false);
-        }
-        return row ?? history.Take(kind, call);
+        var scope = Encoding.UTF8.GetBytes(Scope.PathOf(Owner) is { } path ? $"{path}\n" : "");
+        var digest = CallNames.Digest(Secret, [.. scope, .. input ?? []]);
+        return new(kind, CallNames.StoredName(Secret, name), digest) { Blind = input is null };
     }
 
-    /// <summary>The value of a row. Throws NOT_SEALED if the broker has invented it.</summary>
+    /// <summary>The cause of the calls in a named branch.</summary>
+    public long NumberFor(string path) =>
+        Convert.ToInt64(CallNames.Digest(Secret, Encoding.UTF8.GetBytes(path))[..ScopeDigits], 16) + 1;
+
+    /// <summary>Whether an earlier run has made a call with this name, and with the same fields in its input.</summary>
+    public bool KnowsShape(Call call) => _shapes.Contains((call.Name, call.Shape));
+
+    /// <inheritdoc cref="OpenCall.PerformAsync"/>
+    public Task<T> PerformAsync<T>(Call call, Func<OpenCall, Task<T>> body, CancellationToken cancellation) =>
+        OpenCall.PerformAsync(this, call, body, cancellation);
+
     public async ValueTask<RowValue> ValueAsync(Row row)
     {
         using var work = row.Stored is { Object: true } ? await Waits.BeginWorkAsync().ConfigureAwait(false) : null;
-        return await store.ValueAsync(row).ConfigureAwait(false);
+        return await Store.ValueAsync(row).ConfigureAwait(false);
     }
 
-    /// <summary>The caller has no row. This does not return if the run may do nothing new.</summary>
-    public async ValueTask BeginNewWorkAsync(CancellationToken cancellation)
-    {
-        if (IsCollecting)
-        {
-            await Waits.WaitForEndAsync<bool>(new(), cancellation).ConfigureAwait(false);
-        }
-        await Waits.EnterAsync().ConfigureAwait(false);
-        cancellation.ThrowIfCancellationRequested();
-        history.OnNewWork();
-    }
-
-    /// <summary>Stores a row in one commit with the messages, or keeps it until the run becomes durable.</summary>
-    public async Task<Row> RecordAsync(Row row, RowTimes times = default, IReadOnlyCollection<Outgoing>? sends = null)
-    {
-        history.Add(row);
-        if (!Waits.IsDurable)
-        {
-            lock (_unstored)
-            {
-                _unstored.Add(row);
-            }
-            return row;
-        }
-        using var work = await Waits.BeginStoringAsync().ConfigureAwait(false);
-        await StoreEarlierAsync().ConfigureAwait(false);
-        await Link.OwnCallAsync(() => store.AddAsync(row, times, sends)).ConfigureAwait(false);
-        return row;
-    }
-
-    /// <summary>A durable run stores the answers and results that only its snapshot or its memory has.</summary>
-    public async Task StoreEarlierAsync()
-    {
-        while (Waits.IsDurable && TakeUnstored() is { } row)
-        {
-            await store.AddAsync(row).ConfigureAwait(false);
-        }
-    }
-
-    /// <summary>The snapshot has replaced what the run has used.</summary>
-    public void OnSaved(long floor)
-    {
-        lock (_unstored)
-        {
-            _unstored.RemoveAll(row => row.IsUsed);
-        }
-        history.OnSaved(floor);
-    }
-
-    /// <summary>Returns when the clock of the broker has reached this time.</summary>
-    public async Task SleepUntilAsync(string name, long dueMs, CancellationToken cancellation)
-    {
-        var remaining = Clock.Bounded(TimeSpan.FromMilliseconds(Math.Max(dueMs - store.NowMs, 0)));
-        if (remaining == TimeSpan.Zero)
-        {
-            return;
-        }
-        await BeginNewWorkAsync(cancellation).ConfigureAwait(false);
-        using var work = remaining <= Link.Place.Linger ? await Waits.BeginWorkAsync().ConfigureAwait(false) : null;
-        var wait = new Wait { UntilMs = dueMs, Name = name };
-        await Waits.WaitAsync(wait, end => DelayAsync(dueMs, end), cancellation).ConfigureAwait(false);
-    }
-
-    /// <summary>A timer can end early, and cannot last for a year.</summary>
-    private async Task DelayAsync(long dueMs, CancellationToken cancellation)
-    {
-        while (dueMs - store.NowMs is > 0 and var remainingMs)
-        {
-            await Task.Delay(Clock.Bounded(TimeSpan.FromMilliseconds(remainingMs)), cancellation).ConfigureAwait(false);
-        }
-    }
-
-    private Row? TakeUnstored()
-    {
-        lock (_unstored)
-        {
-            var row = _unstored.FirstOrDefault();
-            return row is not null && _unstored.Remove(row) ? row : null;
-        }
-    }
+    /// <summary>A durable run stores the events that no row has carried.</summary>
+    public Task FlushAsync() => Waits.IsDurable && !IsCollecting && Dispatcher.With(replay => replay.HasEvents)
+        ? Dispatcher.WriteAsync(new(Row.Calls()))
+        : Writer.FlushAsync();
 }

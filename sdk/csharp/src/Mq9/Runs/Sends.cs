@@ -9,8 +9,11 @@ namespace Mq9.Runs;
 /// </remarks>
 internal sealed class Sends(Run run)
 {
-    private readonly List<Outgoing> _new = []; // its lock also protects the next field
-    private readonly List<(Outgoing Message, Row? Row)> _unsent = [];
+    private readonly List<Outgoing> _new = []; // its lock also protects the next fields
+    private readonly ILookup<string, Row> _sent = run.Store.All(Kind.Send).ToLookup(row => row.Label.Name); // by earlier runs
+    private readonly HashSet<Row> _taken = [];
+    private readonly Dictionary<(string Name, string Digest), long> _counts = [];
+    private readonly List<(Outgoing Message, Row Row)> _unsent = [];
 
     /// <summary>Adds a message from outside steps.</summary>
     public void Add(Outgoing message)
@@ -21,22 +24,16 @@ internal sealed class Sends(Run run)
         }
     }
 
-    /// <summary>The messages that no earlier run has sent. In a durable run, each has its new row.</summary>
+    /// <summary>The messages that no earlier run has sent. Each has its new row.</summary>
     /// <remarks>Each is counted once, because a run survives a refused wait. Equal payloads find their rows first.</remarks>
-    public (Outgoing Message, Row? Row)[] Unsent()
+    public (Outgoing Message, Row Row)[] Unsent()
     {
         lock (_new)
         {
-            if (!run.Waits.IsDurable)
-            {
-                return [.. _new.Select(message => (message, default(Row)))];
-            }
-            var changed = _new.ConvertAll(message => (Message: message, Call: CallOf(message)))
-                .FindAll(each => run.History.TakeEqual(Kind.Send, each.Call) is null);
-            foreach (var (message, call) in changed.Where(each => run.History.Take(Kind.Send, each.Call) is null))
-            {
-                _unsent.Add((message, call.Row(Kind.Send)));
-            }
+            var floorForKeys = run.Dispatcher.With(replay => replay.Matcher.UsesSaved) ? 0 : run.Floor;
+            var changed = _new.ConvertAll(message => (Message: message, Row: Counted(message)))
+                .FindAll(each => !TakeRow(each.Row, label => label.Key, floorForKeys));
+            _unsent.AddRange(changed.FindAll(each => !TakeRow(each.Row, label => label.Place, run.Floor)));
             _new.Clear();
             return [.. _unsent];
         }
@@ -48,16 +45,22 @@ internal sealed class Sends(Run run)
         lock (_new)
         {
             var taken = Array.ConvertAll(Unsent(), each => each.Message);
-            _new.Clear();
+            _counts.Clear();
             _unsent.Clear();
             return taken;
         }
     }
 
-    private Call CallOf(Outgoing message)
+    private Row Counted(Outgoing message)
     {
         var input = message.Options.SealFor is null ? (byte[])message.Value! : []; // the broker could guess a sealed payload
         input = [.. Encoding.UTF8.GetBytes(message.Selection), .. input];
-        return run.History.Count(Kind.Send, message.RowName, input, hasPlace: true);
+        var (name, digest) = (CallNames.StoredName(run.Secret, message.RowName), CallNames.Digest(run.Secret, input));
+        return new Label(name, $"{digest}.{Next((name, digest))}", Next((name, ""))).Row(Kind.Send);
+
+        long Next((string, string) index) => _counts[index] = _counts.GetValueOrDefault(index) + 1;
     }
+
+    private bool TakeRow<T>(Row wanted, Func<Label, T> field, long floor) where T : IEquatable<T> => _sent[wanted.Label.Name]
+        .Any(row => row.Number > floor && field(row.Label).Equals(field(wanted.Label)) && _taken.Add(row));
 }

@@ -25,16 +25,31 @@ internal static class Sleeps
 
     private static async Task SleepAsync(Run run, string name, RowTimes times, CancellationToken cancellation)
     {
-        History.CheckName(name, "a sleep");
+        CallNames.CheckName(name, "a sleep");
         run.BeginWait(nameof(RunningTask.SleepAsync));
-        run.Waits.BecomeDurable();
-        var call = run.History.Count(Kind.Sleep, name);
-        var row = await run.FindAsync(Kind.Sleep, call).ConfigureAwait(false);
-        if (row is null)
+        run.BecomeDurable();
+        var call = run.Describe(Kind.Sleep, name);
+        call.Hint = CallNames.Digest(run.Secret, CallInput.Of(Values.Default, times.DelayMs ?? times.AtMs));
+        await run.PerformAsync(call, opened => EndAsync(run, opened, times).WithoutResultAsync(), cancellation)
+            .ConfigureAwait(false);
+    }
+
+    private static async Task EndAsync(Run run, OpenCall opened, RowTimes times)
+    {
+        if (!opened.IsNew)
         {
-            await run.BeginNewWorkAsync(cancellation).ConfigureAwait(false);
+            return;
+        }
+        if (opened.Rows is [])
+        {
+            await opened.BeginNewWorkAsync().ConfigureAwait(false);
             var value = run.Link.IsSealed ? new RowValue { EndMs = times.AtMs ?? NowMs + times.DelayMs!.Value } : null;
-            row = await run.RecordAsync(call.Row(Kind.Sleep, value), times).ConfigureAwait(false);
+            await opened.NoteAsync(opened.Label.Row(Kind.Sleep, value), times).ConfigureAwait(false);
+        }
+        var row = opened.Rows[0];
+        if (run.IsCollecting && row.Order is [_, ..]) // the task has not seen its end. Format 1 does not say this
+        {
+            await opened.BeginNewWorkAsync().ConfigureAwait(false);
         }
         var dueMs = row.DueMs;
         if (run.Link.IsSealed) // the broker must not be able to shorten it
@@ -42,6 +57,8 @@ internal static class Sleeps
             var remainingMs = (await run.ValueAsync(row).ConfigureAwait(false)).EndMs - NowMs;
             dueMs = Math.Max(dueMs, run.Store.NowMs + remainingMs - ClockErrorMs);
         }
-        await run.SleepUntilAsync(call.Name, dueMs, cancellation).ConfigureAwait(false);
+        await opened.SleepUntilAsync(dueMs).ConfigureAwait(false);
+        var hasRivals = !run.IsCollecting && run.Dispatcher.With(replay => replay.Open.Count > 1);
+        await opened.EndAtAsync(dueMs, hasRivals ? Row.Calls() : null).ConfigureAwait(false);
     }
 }

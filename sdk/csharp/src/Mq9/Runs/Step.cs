@@ -1,5 +1,7 @@
 using System.Globalization;
+using System.Runtime.ExceptionServices;
 using System.Text.Json;
+using Mq9.Replays;
 
 namespace Mq9.Runs;
 
@@ -13,7 +15,7 @@ internal sealed record StepPlan(string Name, Func<CancellationToken, Task<object
     /// <summary>Throws INVALID_REQUEST.</summary>
     public static StepPlan Of(Values values, string name, Func<CancellationToken, Task<object?>> function, StepOptions? options)
     {
-        History.CheckName(name, "a step");
+        CallNames.CheckName(name, "a step");
         options ??= new();
         if (options.Attempts < 1)
         {
@@ -41,78 +43,125 @@ internal sealed record StepPlan(string Name, Func<CancellationToken, Task<object
 /// throws TaskFailedException   failure    the caller gets it, also in later runs
 /// throws RetryLaterException   -          the caller gets it
 /// throws another exception     failure    with Attempts: a pause and the next try, and after the last one TaskFailedException.
-///                                         Without: the caller gets it, and the next run tries again
+///                                         Without: the caller gets it, and so does a replay unless it has ended the attempt
 /// </code></remarks>
-internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellation)
+internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancellation)
 {
-    private const long LastTry = 1; // `ref` of a failure
-
+    private JsonElement[] _parts = []; // that an earlier run has emitted
     private bool _sharesKey; // see StepKeys
 
     private TaskLink Link => run.Link;
 
-    public async Task<T> ResultAsync<T>()
+    private Values Values => run.Link.Client.Values;
+
+    public async Task<T> ResultAsync()
     {
-        var hasRows = Link.HasTask && run.Step is null;
-        var value = await (hasRows ? StoredValueAsync() : TryWithoutRowsAsync()).ConfigureAwait(false);
+        if (!Link.HasTask || run.Step is not null)
+        {
+            return Converted(await TryWithoutRowsAsync().ConfigureAwait(false));
+        }
+        run.BecomeDurable();
+        var call = run.Describe(Kind.Step, plan.Name, plan.Input);
+        call.Shape = CallNames.Shape(run.Secret, plan.Input);
+        // A text or a number names an item, for example of a set whose order differs between runs.
+        call.Exact = plan.Input is [not ((byte)'{' or (byte)'['), ..] && run.KnowsShape(call);
+        var result = await run
+            .PerformAsync(call, opened => opened.IsNew ? TryUntilEndedAsync(opened) : ReplayedAsync(opened), cancellation)
+            .ConfigureAwait(false);
+        Array.ForEach(run.IsCollecting ? [] : _parts, part => run.Owner.Output!.Add(part, source: null));
+        return result;
+    }
+
+    /// <summary>Whether the type belongs to the program, so that its subclasses can be the cases of a union.</summary>
+    private static bool IsOwn(Type type) => !type.IsGenericType && !type.IsArray && !type.Assembly.IsDynamic
+        && type.Namespace?.Split('.')[0] != nameof(System);
+
+    private async Task<T> ReplayedAsync(OpenCall opened)
+    {
+        var value = await opened.ValueAsync().ConfigureAwait(false);
+        if (opened.Rows[^1].Kind == Kind.Failure)
+        {
+            var failure = value.Exception?.Restore(Values);
+            var isOfOtherClient = value.Reason is not null && failure is not TaskFailedException;
+            throw isOfOtherClient || failure is null ? value.ToFailure() : failure;
+        }
+        _parts = value.Parts ?? [];
         try
         {
-            return Link.Client.Values.Convert<T>(value.ToResult());
+            return Converted(value);
         }
-        catch (JsonException failure)
+        catch (TaskFailedException unfit) when (!value.Unfit)
+        {
+            return await opened.PauseForTypeAsync<T>(unfit.Reason).ConfigureAwait(false);
+        }
+    }
+
+    private T Converted(RowValue value)
+    {
+        try
+        {
+            if (value.Class is null || !IsOwn(typeof(T)))
+            {
+                return Values.Convert<T>(value.ToResult());
+            }
+            var type = StoredError.LoadedClass<T>(value.Class) ?? throw new JsonException($"it is a {value.Class}");
+            return (T)value.Result.Deserialize(Values.TypeInfo(type))!;
+        }
+        catch (Exception failure) // a constructor can throw anything
         {
             throw new TaskFailedException($"the result of the step {plan.Name} does not have its type: {failure.Message}");
         }
     }
 
-    private async Task<RowValue> StoredValueAsync()
+    private async Task<T> TryUntilEndedAsync(OpenCall opened)
     {
-        run.Waits.BecomeDurable();
-        var call = run.History.Count(Kind.Step, plan.Name, plan.Input); // before the first wait, so in the order of the calls
-        await run.Waits.EnterAsync().ConfigureAwait(false);
-        var row = run.History.Take(Kind.Step, call);
-        var failures = run.History.TakeAll(Kind.Failure, call, row);
-        if (row is null)
+        _sharesKey = opened.Rows is [var first, ..]
+            ? !(await run.ValueAsync(first).ConfigureAwait(false)).NestedKeys
+            : run.Owner.Stored.HasSharedKeys;
+        while (true)
         {
-            _sharesKey = failures is [var first, ..]
-                ? !(await run.ValueAsync(first).ConfigureAwait(false)).NestedKeys
-                : run.Owner.HasSharedKeys;
-            var sinceRetry = failures.FindAll(each => each.Number > run.Store.RetriedAt);
-            return await TryUntilStoredAsync(call, sinceRetry).ConfigureAwait(false);
-        }
-        var value = await run.ValueAsync(row).ConfigureAwait(false);
-        foreach (var part in run.IsCollecting ? [] : value.Parts ?? [])
-        {
-            run.Owner.Output!.Add(part, source: null);
-        }
-        return value;
-    }
-
-    private async Task<RowValue> TryUntilStoredAsync(Call call, List<Row> failures)
-    {
-        var last = failures.LastOrDefault();
-        if (last?.Ref == LastTry)
-        {
-            throw (await run.ValueAsync(last).ConfigureAwait(false)).ToFailure();
-        }
-        for (var number = failures.Count + 1; last?.Kind != Kind.Step; number++)
-        {
-            await run.SleepUntilAsync(call.Name, last?.DueMs ?? 0, cancellation).ConfigureAwait(false);
-            await run.BeginNewWorkAsync(cancellation).ConfigureAwait(false);
+            var failures = opened.Rows.FindAll(each => each.Number > run.Store.RetriedAt);
+            await opened.SleepUntilAsync(failures.LastOrDefault()?.DueMs ?? 0).ConfigureAwait(false);
+            await opened.BeginNewWorkAsync().ConfigureAwait(false);
+            if (Link.Place.IsDraining)
+            {
+                run.Waits.BecomeUrgent();
+                return await run.Waits.HaltAsync<T>().ConfigureAwait(false);
+            }
             using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
-            last = await TryAsync(call, number).ConfigureAwait(false);
+            if (await TryAsync(opened, failures.Count + 1).ConfigureAwait(false) is { } write)
+            {
+                return End(opened, write);
+            }
         }
-        return last.Value!;
     }
 
-    /// <summary>Calls the function once, and stores its row. Throws the failure unless there is a further try.</summary>
-    private async Task<Row> TryAsync(Call call, int number)
+    private T End(OpenCall opened, RowWrite write)
     {
-        var (step, start, output) = (new StepTry(run.StableKey(call)), Clock.Now, run.Owner.Output!);
+        try
+        {
+            return Converted(write.Row.Value!);
+        }
+        catch (TaskFailedException)
+        {
+            write.Row.Value!.Unfit = true;
+            throw;
+        }
+        finally // the work is done, also if its result has the wrong type
+        {
+            opened.End(write);
+        }
+    }
+
+    /// <summary>Calls the function once. Stores and throws a failure, or returns null if there is a further try.</summary>
+    private async Task<RowWrite?> TryAsync(OpenCall opened, int number)
+    {
+        var (step, start, output) = (new StepTry(run.StableKey(opened.Label)), Clock.Now, run.Owner.Output!);
         RowValue value;
         try
         {
-            value = await CallFunctionAsync(step, new(step.Key, _sharesKey)).ConfigureAwait(false);
+            value = await run.Writer.WhileRunningAsync(opened.Call, () => CallFunctionAsync(step, new(step.Key, _sharesKey)))
+                .ConfigureAwait(false);
         }
         catch (Exception failure)
         {
@@ -121,18 +170,12 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
             {
                 throw;
             }
-            var reason = Link.Deciding(failure);
-            var final = FinalFailure(reason, number);
-            var row = await RecordFailureAsync(call, number, reason, Clock.Now - start).ConfigureAwait(false);
-            if (final == failure || (final is null && plan.Options.Attempts is null))
-            {
-                throw;
-            }
-            return final is null ? row : throw final;
+            await OnFailureAsync(opened, number, failure, Clock.Now - start).ConfigureAwait(false);
+            return null;
         }
         value.Parts = output.PartsOf(step.Output) is [_, ..] parts ? parts : null;
         var times = new RowTimes(DurationMs: Wire.Milliseconds(Clock.Now - start));
-        return await run.RecordAsync(call.Row(Kind.Step, value), times, [.. step.Sends]).ConfigureAwait(false);
+        return new(opened.Label.Row(Kind.Step, value), times, [.. step.Sends]);
     }
 
     /// <summary>Not if the function was told to stop, or wants the whole task to wait.</summary>
@@ -142,21 +185,22 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
         return !isCanceled && !run.Waits.Over.IsCancellationRequested && Link.Deciding(failure) is not RetryLaterException;
     }
 
-    private Task<Row> RecordFailureAsync(Call call, int number, Exception reason, TimeSpan duration)
+    private async Task OnFailureAsync(OpenCall opened, int number, Exception failure, TimeSpan duration)
     {
-        var (row, times) = (call.Row(Kind.Failure), new RowTimes(DurationMs: Wire.Milliseconds(duration)));
+        var (reason, times) = (Link.Deciding(failure), new RowTimes(DurationMs: Wire.Milliseconds(duration)));
+        var final = FinalFailure(reason, number);
+        var value = (final is null ? new RowValue() : RowValue.Of(final)) with { NestedKeys = !_sharesKey };
+        var row = opened.Label.Row(Kind.Failure, value, final is null ? 0 : Row.LastTry);
         row.Error = Link.IsSealed ? reason.GetType().Name : Wire.Reason(Failures.Describe(reason));
-        if (FinalFailure(reason, number) is { } final)
+        if (final is null && plan.Options.Attempts is not null)
         {
-            (row.Ref, row.Value) = (LastTry, RowValue.Of(final));
+            Link.Client.Log.Warning($"try {number} of the step {row.Label.Name} has failed: {row.Error}");
+            await opened.NoteAsync(row, times with { DelayMs = Wire.Milliseconds(plan.Delay(number)) }).ConfigureAwait(false);
+            return;
         }
-        else if (plan.Options.Attempts is not null)
-        {
-            Link.Client.Log.Warning($"try {number} of the step {call.Name} has failed: {row.Error}");
-            times = times with { DelayMs = Wire.Milliseconds(plan.Delay(number)) };
-        }
-        row.Value = (row.Value ?? new()) with { NestedKeys = !_sharesKey };
-        return run.RecordAsync(row, times);
+        value.Exception = StoredError.Of(Values, final ?? failure);
+        opened.End(new(row, times), isFinal: final is not null);
+        ExceptionDispatchInfo.Throw(final ?? failure);
     }
 
     /// <summary>What the caller gets if the step has no further try.</summary>
@@ -191,11 +235,13 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
     {
         Scope.Current = new(run.Owner, step, keys);
         using var end = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
-        var running = plan.Options.Timeout is { Ticks: > 0 } limit ? CallWithLimitAsync(limit, end) : plan.Function(end.Token);
+        var running = plan.Options.Timeout is { Ticks: > 0 } limit ? CallWithLimitAsync(limit, end) : CallCountedAsync(end.Token);
         var result = await running.ConfigureAwait(false);
         try
         {
-            return RowValue.Of(Link.Client.Values, result, "its result");
+            var type = result?.GetType() ?? typeof(T);
+            var isCase = type != typeof(T) && IsOwn(typeof(T)) && IsOwn(type);
+            return RowValue.Of(Values, result, "its result") with { Class = isCase ? $"{type}" : null };
         }
         catch (RequestException invalid) // another try would repeat the work, and return the same kind of value
         {
@@ -203,11 +249,24 @@ internal sealed class Step(Run run, StepPlan plan, CancellationToken cancellatio
         }
     }
 
+    private async Task<object?> CallCountedAsync(CancellationToken end)
+    {
+        run.CountSteps(1);
+        try
+        {
+            return await plan.Function(end).ConfigureAwait(false);
+        }
+        finally
+        {
+            run.CountSteps(-1);
+        }
+    }
+
     /// <summary>The function may block its thread, or ignore its token.</summary>
     private async Task<object?> CallWithLimitAsync(TimeSpan limit, CancellationTokenSource end)
     {
         var token = end.Token;
-        var running = Task.Run(() => plan.Function(token), token);
+        var running = Task.Run(() => CallCountedAsync(token), token);
         if (await running.EndsWithinAsync(limit).ConfigureAwait(false))
         {
             return await running.ConfigureAwait(false);

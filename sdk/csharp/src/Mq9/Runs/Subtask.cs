@@ -1,86 +1,111 @@
 using System.Text.Json;
+using Mq9.Replays;
 
 namespace Mq9.Runs;
 
 /// <summary>A child as its parent has it: the run can end while it waits for the result, and a row keeps the result.</summary>
 /// <param name="run">That of the parent.</param>
-/// <param name="call">For the row of its result; null if it needs none.</param>
+/// <param name="label">That of the call for its result; null inside a step.</param>
 /// <param name="receipt">The reply to TASK.SUBMIT, if this run has sent one.</param>
-/// <param name="outcome">The value of that row, if an earlier run has stored it.</param>
-internal sealed class Subtask(Run run, Call? call, RunReply? receipt, RowValue? outcome)
+internal sealed class Subtask(Run run, Label? label, RunReply? receipt)
 {
-    private bool _hasRow;
+    private Task<Mq9TaskStatus>? _latest; // the call for the result
 
     /// <summary>False if the task has only a result.</summary>
     public bool HasOutput => !run.IsCollecting;
+
+    public static Call ResultCall(Label label) => new(Kind.Result, label.Name, label.Key) { Keyed = true };
 
     /// <summary>The run does not end meanwhile, because its task would not continue for a part or a file.</summary>
     public async ValueTask<IDisposable?> BeginReadingAsync() =>
         run.Link.HasEnded ? null : await run.Waits.BeginWorkAsync().ConfigureAwait(false);
 
     /// <summary>Throws a <see cref="TaskFailedException"/> if the task has no result.</summary>
-    public async Task<Mq9TaskStatus> WaitCompletedAsync(Mq9Task task, TimeSpan? timeout, CancellationToken cancellation)
+    public Task<Mq9TaskStatus> WaitCompletedAsync(Mq9Task task, TimeSpan? timeout, CancellationToken cancellation)
     {
-        if (outcome is { Result.ValueKind: not JsonValueKind.Undefined })
+        if (_latest is { IsCompletedSuccessfully: true } or { Exception.InnerException: TaskFailedException })
         {
-            return new(task.Id, TaskState.Completed, 0, 0, default, default, null, "", "", outcome.ToResult());
+            return _latest;
         }
-        if (outcome?.Reason is not null)
+        if (label is null || run.Step is not null || run.Link.HasEnded)
         {
-            throw outcome.ToFailure();
+            return FollowAsync(task, timeout, cancellation);
         }
-        if (run.Link.HasEnded)
+        return _latest = run.PerformAsync(
+            ResultCall(label), opened => opened.IsNew ? RecordEndAsync(opened, task, timeout) : ReplayedAsync(opened, task),
+            cancellation);
+    }
+
+    private async Task<Mq9TaskStatus> FollowAsync(Mq9Task task, TimeSpan? timeout, CancellationToken cancellation)
+    {
+        using var work = await BeginReadingAsync().ConfigureAwait(false);
+        var following = work is null
+            ? task.FollowAsync(timeout, cancellation)
+            : run.Waits.WaitAsync(new(), end => task.FollowAsync(timeout, end), cancellation);
+        return await following.ConfigureAwait(false);
+    }
+
+    private async Task<Mq9TaskStatus> ReplayedAsync(OpenCall opened, Mq9Task task) =>
+        await opened.ValueAsync().ConfigureAwait(false) switch
         {
-            return await task.FollowAsync(timeout, cancellation).ConfigureAwait(false);
-        }
+            { Exception: { } late } => throw late.Restore(Values.Default),
+            { Reason: not null } failure => throw failure.ToFailure(),
+            { Result.ValueKind: JsonValueKind.Undefined } => await FollowAsync(task, null, default).ConfigureAwait(false),
+            var outcome => new(task.Id, TaskState.Completed, 0, 0, default, default, null, "", "", outcome.ToResult()),
+        };
+
+    private async Task<Mq9TaskStatus> RecordEndAsync(OpenCall opened, Mq9Task task, TimeSpan? timeout)
+    {
+        await opened.BeginNewWorkAsync().ConfigureAwait(false);
+        var endMs = await EndMsAsync(task, opened.Cancellation).ConfigureAwait(false);
         Mq9TaskStatus status;
         try
         {
-            status = await WaitForEndAsync(task, timeout, cancellation).ConfigureAwait(false);
+            var ending = endMs is null ? WaitForEndAsync(opened, task, timeout) : FollowAsync(task, timeout, opened.Cancellation);
+            status = await ending.ConfigureAwait(false);
+        }
+        catch (RequestTimeoutException late)
+        {
+            var row = opened.Label.Row(Kind.Calls, new() { Exception = StoredError.Of(Values.Default, late) });
+            row.Error = late.Code;
+            opened.End(new(row));
+            throw;
         }
         catch (TaskFailedException failure)
         {
-            await RecordAsync(task, RowValue.Of(failure), Words.Of(failure.State)).ConfigureAwait(false);
+            await EndAsync(RowValue.Of(failure)).ConfigureAwait(false);
             throw;
         }
         var isPlain = !status.ResultFiles && !status.ResultObject; // others stay with the child
-        var value = isPlain ? RowValue.Of(Values.Default, status.Result, "result") : new();
-        await RecordAsync(task, value, error: null).ConfigureAwait(false);
+        await EndAsync(isPlain ? RowValue.Of(Values.Default, status.Result, "result") : new()).ConfigureAwait(false);
         return status;
+
+        Task EndAsync(RowValue value)
+        {
+            var isSecret = task.IsSealed && !run.Link.IsSealed; // the rows of a plain parent are plain
+            var shown = (isSecret ? new RowValue() : value) with { Id = task.Id, Node = receipt?.Node };
+            return opened.EndAtAsync(
+                endMs ?? run.Store.NowMs, new(Kind.Result, opened.Label) { Value = shown, Error = value.State });
+        }
     }
 
-    private async Task<Mq9TaskStatus> WaitForEndAsync(Mq9Task task, TimeSpan? timeout, CancellationToken cancellation)
+    private Task<Mq9TaskStatus> WaitForEndAsync(OpenCall opened, Mq9Task task, TimeSpan? timeout)
     {
-        var wait = new Wait { Child = Wire.Optional(receipt?.Node) };
-        if (run.IsCollecting && outcome is null)
-        {
-            return await run.Waits.WaitForEndAsync<Mq9TaskStatus>(wait, cancellation).ConfigureAwait(false);
-        }
-        var needsWorker = timeout is not null || run.Step is not null || wait.Child is null;
-        var isWork = needsWorker || await HasEndedAsync(task, cancellation).ConfigureAwait(false);
-        using var work = isWork ? await run.Waits.BeginWorkAsync().ConfigureAwait(false) : null;
-        return await run.Waits.WaitAsync(wait, end => task.FollowAsync(timeout, end), cancellation).ConfigureAwait(false);
+        opened.BeginWaiting();
+        return timeout is null && Wire.Optional(receipt?.Node) is { } node
+            ? run.Waits.WaitAsync(new() { Child = node }, end => task.FollowAsync(timeout, end), opened.Cancellation)
+            : FollowAsync(task, timeout, opened.Cancellation);
     }
 
     /// <summary>On a slow connection, each run would otherwise end before it has the result of a child that has ended.</summary>
-    private async Task<bool> HasEndedAsync(Mq9Task task, CancellationToken cancellation)
+    private async Task<long?> EndMsAsync(Mq9Task task, CancellationToken cancellation)
     {
-        if (receipt is not { Duplicate: true } || !run.Waits.IsDurable)
+        if (receipt is not { Duplicate: true })
         {
-            return false;
+            return null;
         }
         using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
-        return (await task.CurrentAsync(cancellation).ConfigureAwait(false)).ToStatus(task.Id).HasEnded;
-    }
-
-    private async Task RecordAsync(Mq9Task task, RowValue value, string? error)
-    {
-        if (call is not null && !Interlocked.Exchange(ref _hasRow, true))
-        {
-            var isSecret = task.IsSealed && !run.Link.IsSealed; // the rows of a plain parent are plain
-            var row = call.Row(Kind.Result, (isSecret ? new RowValue() : value) with { Id = task.Id });
-            row.Error = error;
-            await run.RecordAsync(row).ConfigureAwait(false);
-        }
+        var reply = await task.CurrentAsync(cancellation).ConfigureAwait(false);
+        return reply.ToStatus(task.Id).HasEnded ? reply.UpdatedMs : null;
     }
 }

@@ -1,9 +1,9 @@
-using System.Collections.Concurrent;
 using System.Security.Cryptography;
 using System.Text;
 using System.Text.Json;
 using System.Text.Json.Nodes;
 using Mq9.Objects;
+using Mq9.Replays;
 using Mq9.Sealing;
 
 namespace Mq9.Runs;
@@ -16,7 +16,7 @@ namespace Mq9.Runs;
 /// neither         a hash of the payload, with a count of equal calls
 /// </code>
 /// The position of a call would not do: a run that continues from a snapshot skips calls, and would get another result.
-/// The description of a capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the same branch.
+/// The description of a capability stands for the address. A refusal, such as NO_AGENT, is stored like a failure.
 /// </remarks>
 internal sealed class Subtasks(Run run)
 {
@@ -24,8 +24,7 @@ internal sealed class Subtasks(Run run)
     private static readonly TimeSpan FirstCheck = TimeSpan.FromMilliseconds(50);
     private static readonly TimeSpan CheckMax = TimeSpan.FromSeconds(1);
 
-    private readonly ConcurrentDictionary<(string Address, string Key), bool> _usedKeys = [];
-    private long _number = run.History.All(Kind.Subtask).Select(row => row.Ref).DefaultIfEmpty().Max();
+    private long _number = run.Store.All(Kind.Subtask).Select(row => row.Ref).DefaultIfEmpty().Max();
     private bool _isWatched;
 
     private TaskLink Link => run.Link;
@@ -35,20 +34,19 @@ internal sealed class Subtasks(Run run)
     /// <summary>Starts a child, or finds it.</summary>
     public async Task<Mq9Task> SubmitAsync(Outgoing given, CancellationToken cancellation)
     {
-        var options = given.Options;
-        Check(options);
-        var named = options.Name is null || run.Step is not null
-            ? null
-            : await ReserveAsync(given, options.Name, cancellation).ConfigureAwait(false);
-        using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
-        using var ending = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
-        var stop = ending.Token;
-        var input = await Client.InputOfAsync(given with { Parent = Link }, stop).ConfigureAwait(false);
-        input = input.At(await Link.RepeatAsync(_ => Client.VerifyAsync(given.Address, stop), stop).ConfigureAwait(false));
-        var finding = named is not null ? ChildAsync(input, $"{named.Name}.{named.Key}", named, stop)
-            : Wire.Optional(options.MsgId) is { } msgId ? ChildAsync(input, msgId, ResultCall(input, msgId), stop)
-            : CountedChildAsync(input, (options.Name ?? Hash(input)) + input.Selection, stop);
-        return await finding.ConfigureAwait(false);
+        Check(given.Options);
+        if (run.Step is { } step)
+        {
+            return await SubmitInStepAsync(await InputOfAsync(given, cancellation).ConfigureAwait(false), step, cancellation)
+                .ConfigureAwait(false);
+        }
+        var finding = given.Options.Name is { } name
+            ? SubmitNamedAsync(given, name, cancellation)
+            : SubmitUnnamedAsync(given, cancellation);
+        var found = await finding.ConfigureAwait(false);
+        return found.Task ?? await run
+            .PerformAsync(Subtask.ResultCall(found.Result), opened => ThrowRefusalAsync(opened, found.Refusal), cancellation)
+            .ConfigureAwait(false);
     }
 
     /// <summary>Without what differs between processes: the order of the keys in a dictionary, and the ids of files.</summary>
@@ -78,22 +76,40 @@ internal sealed class Subtasks(Run run)
         }
     }
 
-    /// <summary>The call for the result of a child with a name. Its key is the number of the child.</summary>
-    private async Task<Call> ReserveAsync(Outgoing message, string name, CancellationToken cancellation)
+    /// <summary>Uploads the files of a message, and finds its address.</summary>
+    private async Task<Outgoing> InputOfAsync(Outgoing given, CancellationToken cancellation)
     {
-        History.CheckName(name, "a subtask");
-        run.Waits.BecomeDurable();
-        byte[] input = [.. CallInput.Of(Client.Values, message.RowName + message.Selection), (byte)',', .. Outline(message)];
-        var call = run.History.Count(Kind.Subtask, name, input, hasPlace: true);
-        var row = await run.FindAsync(Kind.Subtask, call).ConfigureAwait(false);
-        if (row is null)
+        using var ending = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
+        var stop = ending.Token;
+        var input = await Client.InputOfAsync(given with { Parent = Link }, stop).ConfigureAwait(false);
+        return input.At(await Link.RepeatAsync(_ => Client.VerifyAsync(given.Address, stop), stop).ConfigureAwait(false));
+    }
+
+    private Task<Found> SubmitNamedAsync(Outgoing message, string name, CancellationToken cancellation)
+    {
+        CallNames.CheckName(name, "a subtask");
+        run.BecomeDurable();
+        var outline = Outline(message);
+        byte[] input = [.. CallInput.Of(Client.Values, message.RowName + message.Selection), (byte)',', .. outline];
+        var call = run.Describe(Kind.Subtask, name, input);
+        (call.Placed, call.Shape) = (true, CallNames.Shape(run.Secret, outline));
+        call.Blind = outline is [] || message.Options.SealFor is not null;
+        return run.PerformAsync(call, OutcomeAsync, cancellation);
+
+        async Task<Found> OutcomeAsync(OpenCall opened)
         {
-            await run.BeginNewWorkAsync(cancellation).ConfigureAwait(false);
-            var number = Interlocked.Increment(ref _number);
-            row = await run.RecordAsync(call.Row(Kind.Subtask, reference: number)).ConfigureAwait(false);
+            if (opened.IsNew)
+            {
+                await opened.BeginNewWorkAsync().ConfigureAwait(false);
+                var next = run.Dispatcher.With(_ => _number = Math.Max(_number + 1, call.Id));
+                var write = new RowWrite(opened.Label.Row(Kind.Subtask, reference: next));
+                opened.End(write);
+                await write.Stored.Task.ConfigureAwait(false);
+            }
+            var result = new Label(call.Name, $"{opened.Rows[^1].Ref}");
+            return await FindAsync(result, () => InputOfAsync(message, CancellationToken.None), $"{result.Name}.{result.Key}")
+                .ConfigureAwait(false);
         }
-        await run.ValueAsync(row).ConfigureAwait(false); // checks the seal
-        return new(call.Name, $"{row.Ref}");
     }
 
     /// <summary>A hash would let the broker guess a sealed payload. One with files has no JSON before their upload.</summary>
@@ -117,65 +133,92 @@ internal sealed class Subtasks(Run run)
             : $"bytes {Convert.ToBase64String(payload.Span)}");
     }
 
-    /// <summary>Null inside a step, whose own row contains what it has made of the result.</summary>
-    private Call? ResultCall(Outgoing input, string stem) =>
-        run.Step is null ? run.History.Count(Kind.Result, input.RowName, Encoding.UTF8.GetBytes(stem)) : null;
+    /// <summary>The start of the key of a child that has no row.</summary>
+    private string Stem(Outgoing input) =>
+        Wire.Optional(input.Options.MsgId) ?? (input.Options.Name ?? Hash(input)) + input.Selection;
 
-    /// <summary>A step that is skipped must not change the counts of other calls. Neither must a snapshot.</summary>
-    private async Task<Mq9Task> CountedChildAsync(Outgoing input, string stem, CancellationToken cancellation)
+    /// <summary>A snapshot must not change the counts of other calls. Neither must a named branch.</summary>
+    private async Task<Found> SubmitUnnamedAsync(Outgoing given, CancellationToken cancellation)
     {
-        var (step, floor) = (run.Step, run.History.Floor);
-        var start = step is not null ? $"{step.Key}.{stem}" : floor != 0 ? $"{stem}.{floor}" : stem;
-        var (used, address) = (step?.Subtasks ?? _usedKeys, input.RowName);
-        var key = Enumerable.InfiniteSequence(1, 1).Select(count => $"{start}.{count}")
-            .First(each => used.TryAdd((address, each), true));
+        var preparing = run.Owner.IsChecking && Outline(given) is []
+            ? run.Waits.HaltAsync<Outgoing>() // it must not upload files
+            : run.Dispatcher.HoldingAsync(() => InputOfAsync(given, cancellation));
+        var input = await preparing.ConfigureAwait(false);
+        var stem = Stem(input);
+        var call = run.Describe(Kind.Subtask, input.RowName, Encoding.UTF8.GetBytes(stem));
+        call.Exact = true;
+        return await run.PerformAsync(call, OutcomeAsync, cancellation).ConfigureAwait(false);
+
+        async Task<Found> OutcomeAsync(OpenCall opened)
+        {
+            var scope = opened.Path is null ? "" : $".{call.Input}";
+            var floor = run.Floor == 0 ? "" : $".{run.Floor}";
+            var key = Wire.Optional(input.Options.MsgId) ?? $"{stem}{scope}{floor}{opened.Label.Key[call.Input.Length..]}";
+            var found = await FindAsync(opened.Label, () => Task.FromResult(input), key).ConfigureAwait(false);
+            if (opened.IsNew)
+            {
+                opened.End(null);
+            }
+            return found;
+        }
+    }
+
+    /// <summary>The row of the step has what it makes of the result. If it is skipped, other calls keep their counts.</summary>
+    private async Task<Mq9Task> SubmitInStepAsync(Outgoing input, StepTry step, CancellationToken cancellation)
+    {
+        var start = $"{step.Key}.{Stem(input)}";
+        var key = Wire.Optional(input.Options.MsgId) ?? Enumerable.InfiniteSequence(1, 1).Select(count => $"{start}.{count}")
+            .First(each => step.Subtasks.TryAdd((input.RowName, each), true));
         try
         {
-            return await ChildAsync(input, key, ResultCall(input, stem), cancellation).ConfigureAwait(false);
+            return await StartAsync(input, key, result: null, cancellation).ConfigureAwait(false);
         }
         catch // the same call must have the same key again
         {
-            used.TryRemove((address, key), out _);
+            step.Subtasks.TryRemove((input.RowName, key), out _);
             throw;
         }
     }
 
-    /// <summary>An earlier run may have seen the end of the child. After a retry, one without a result runs again.</summary>
-    private async Task<Mq9Task> ChildAsync(Outgoing input, string key, Call? call, CancellationToken cancellation)
+    /// <summary>This needs no request if an earlier run has seen the end of the child.</summary>
+    private async Task<Found> FindAsync(Label result, Func<Task<Outgoing>> prepare, string key)
     {
-        while (call is not null && run.History.TakeEqual(Kind.Result, call) is { } row)
+        var record = run.Dispatcher.With(replay => replay.Matcher.Keyed(Subtask.ResultCall(result)));
+        var id = record is { Ended: not null, Dropped: null, Rows: [.., var row] }
+            ? (await run.ValueAsync(row).ConfigureAwait(false)).Id
+            : null;
+        id ??= run.IsCollecting ? $"{Link.Address}/unknown" : null; // the function may need nothing but the object
+        if (id is not null)
         {
-            if (row.Error is null || row.Number > run.Store.RetriedAt)
-            {
-                var outcome = await run.ValueAsync(row).ConfigureAwait(false);
-                if (row.Error == NotFoundException.NoAgent)
-                {
-                    throw RefusalIn(outcome);
-                }
-                return new(Client, outcome.Id ?? "") { AsChild = new(run, call: null, receipt: null, outcome) };
-            }
+            return new(result, id is "" ? null : new(Client, id) { AsChild = new(run, result, receipt: null) });
         }
-        if (run.IsCollecting) // the function may need nothing but the object
-        {
-            var id = $"{(input.IsCapability ? Link.Address : Wire.PublicAddress(input.Address))}/unknown";
-            return new(Client, id) { AsChild = new(run, call, receipt: null, outcome: null) };
-        }
+        using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
         try
         {
-            return await StartAsync(input, KeyInRound(key, input.Options), call, cancellation).ConfigureAwait(false);
+            var input = await prepare().ConfigureAwait(false);
+            return new(result, await StartAsync(input, key, result, run.Waits.Over).ConfigureAwait(false));
         }
-        catch (NotFoundException failure) when (failure.Code == NotFoundException.NoAgent && call is not null)
+        catch (Mq9Exception refusal) when (refusal is RequestException or CapacityException && !run.Waits.IsOver)
         {
-            var outcome = new RowValue { Id = "", State = "failed", Reason = failure.Text, Candidates = [.. failure.Candidates] };
-            var row = call.Row(Kind.Result, outcome);
-            row.Error = failure.Code;
-            await run.RecordAsync(row).ConfigureAwait(false);
-            throw RefusalIn(outcome);
+            return new(result, Task: null, refusal);
         }
     }
 
-    private Mq9Exception RefusalIn(RowValue outcome) => Link.AsFinal(
-        new NotFoundException(NotFoundException.NoAgent, outcome.Reason ?? "") { Candidates = outcome.Candidates ?? [] });
+    private async Task<Mq9Task> ThrowRefusalAsync(OpenCall opened, Mq9Exception? refusal)
+    {
+        if (opened.IsNew && refusal is not null)
+        {
+            var candidates = (refusal as NotFoundException)?.Candidates.ToArray();
+            var value = new RowValue { Id = "", State = "failed", Reason = refusal.Text, Candidates = candidates };
+            var row = opened.Label.Row(Kind.Result, value);
+            row.Error = refusal.Code;
+            opened.End(new(row), isFinal: refusal.Code == NotFoundException.NoAgent);
+        }
+        var (code, outcome) = (opened.Rows[^1].Error ?? "", await opened.ValueAsync().ConfigureAwait(false));
+        throw code == NotFoundException.NoAgent
+            ? Link.AsFinal(new NotFoundException(code, outcome.Reason ?? "") { Candidates = outcome.Candidates ?? [] })
+            : refusal ?? Errors.Create(code, outcome.Reason ?? "");
+    }
 
     /// <summary>After a retry from a step, a child is new unless the task has kept the row of its submission.</summary>
     private string KeyInRound(string first, SendOptions options)
@@ -183,16 +226,17 @@ internal sealed class Subtasks(Run run)
         var round = run.Store.Round;
         if (round != 0)
         {
-            var kept = run.History.All(Kind.Subtask).FirstOrDefault(row => first == $"{row.Call.Name}.{row.Ref}");
+            var kept = run.Store.All(Kind.Subtask).FirstOrDefault(row => first == $"{row.Label.Name}.{row.Ref}");
             round = kept?.Stored?.Round ?? round;
         }
         var key = round == 0 ? first : $"{first}.r{round}";
-        var isTooLong = Encoding.UTF8.GetByteCount(key) > History.NameBytesMax && key != options.MsgId;
+        var isTooLong = Encoding.UTF8.GetByteCount(key) > CallNames.NameBytesMax && key != options.MsgId;
         return isTooLong ? Convert.ToHexStringLower(SHA256.HashData(Encoding.UTF8.GetBytes(key))) : key;
     }
 
-    private async Task<Mq9Task> StartAsync(Outgoing input, string key, Call? call, CancellationToken cancellation)
+    private async Task<Mq9Task> StartAsync(Outgoing input, string firstKey, Label? result, CancellationToken cancellation)
     {
+        var key = KeyInRound(firstKey, input.Options);
         // Without the priority, all waiting parents would start before the first child.
         var isOwn = Wire.PublicAddress(input.Address) == Link.Address;
         var message = input.WithHeader("mq9-priority", isOwn ? "urgent" : null) with
@@ -212,7 +256,7 @@ internal sealed class Subtasks(Run run)
             _ = MakeRoomWhenBlockedAsync();
         }
         var child = Client.Submitted(message, reply.Task, input.IsCapability ? reply.MailAddress : null);
-        return new(Client, child.Id) { AsChild = new(run, call, reply, outcome: null) };
+        return new(Client, child.Id) { AsChild = new(run, result, reply) };
     }
 
     /// <summary>A run that cannot end while it waits must not stop its agent, for example while a child asks a person.</summary>
@@ -232,4 +276,7 @@ internal sealed class Subtasks(Run run)
             }
         }
     }
+
+    /// <summary>What a run knows of a child: the task, or the refusal of the broker, or nothing if a row has that.</summary>
+    private sealed record Found(Label Result, Mq9Task? Task, Mq9Exception? Refusal = null);
 }

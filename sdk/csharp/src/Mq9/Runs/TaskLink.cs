@@ -25,6 +25,15 @@ internal interface IWorkplace
     /// <summary>A larger value of a row becomes an object.</summary>
     int InlineBytesMax { get; }
 
+    /// <summary>The configured version of its code.</summary>
+    string? Version => null;
+
+    /// <inheritdoc cref="ConsumeOptions.Strict"/>
+    bool IsStrict => false;
+
+    /// <summary>It begins no further step.</summary>
+    bool IsDraining => false;
+
     /// <summary>Null if the lease has ended.</summary>
     Lease? LeaseOf(Message message);
 
@@ -38,7 +47,7 @@ internal interface IWorkplace
 /// <summary>The reply to a TASK.GET, a TASK.UPDATE or a TASK.SUBMIT of a worker.</summary>
 internal sealed record RunReply(
     JsonElement? Snapshot, bool SnapshotObject, long Steps, bool Backlog, bool Blocked, long? LastStep, long NowMs, string? Task,
-    string? Node, bool Duplicate, bool SharedKeys, string? MailAddress) : Reply;
+    string? Node, bool Duplicate, bool SharedKeys, string? MailAddress, int? Journal) : Reply;
 
 /// <summary>The requests of one run about its task, with the fencing token. Their values are sealed if the task is.</summary>
 /// <remarks>While the broker is not available, all methods wait and retry. They give up only when the lease has ended.</remarks>

@@ -11,10 +11,10 @@ internal sealed class TaskSignals(Run run)
 {
     private const long NoSignal = 0;
 
-    private readonly HashSet<long> _takenEarlier = [.. run.History.All(Kind.Signal).Select(row => row.Ref)];
     private readonly Lock _gate = new(); // protects the next fields
     private readonly Dictionary<long, WireSignal> _byNumber = [];
     private readonly Dictionary<string, SortedSet<long>> _untaken = []; // their numbers, by name
+    private readonly HashSet<long> _taken = [.. ReadRows(run).Select(row => row.Ref)];
     private readonly HashSet<string> _envelopes = [];
     private long _last; // the number of the newest signal
 
@@ -22,36 +22,101 @@ internal sealed class TaskSignals(Run run)
 
     public async Task<T> WaitForAsync<T>(string name, TimeSpan? timeout, T otherwise, CancellationToken cancellation)
     {
-        History.CheckName(name, "a signal");
+        CallNames.CheckName(name, "a signal");
         long? timeoutMs = timeout is { } time ? Sleeps.CheckedMs(time, "the wait for a signal") : null;
         run.BeginWait(nameof(RunningTask.WaitForAsync));
-        run.Waits.BecomeDurable();
-        var call = run.History.Count(Kind.Signal, name);
-        var row = await run.FindAsync(Kind.Signal, call).ConfigureAwait(false);
-        var begun = run.History.TakeAll(Kind.Wait, call, row).LastOrDefault();
-        if (row is null)
+        run.BecomeDurable();
+        return await run.PerformAsync(run.Describe(Kind.Signal, name), OutcomeAsync, cancellation).ConfigureAwait(false);
+
+        async Task<T> OutcomeAsync(OpenCall opened)
         {
-            await run.BeginNewWorkAsync(cancellation).ConfigureAwait(false);
-            var number = await NextAsync<T>(call, timeoutMs, begun, cancellation).ConfigureAwait(false);
-            row = await run.RecordAsync(call.Row(Kind.Signal, reference: number)).ConfigureAwait(false);
+            if (opened.IsNew)
+            {
+                await opened.BeginNewWorkAsync().ConfigureAwait(false);
+                await EndAsync(opened, await NextAsync<T>(opened, timeoutMs).ConfigureAwait(false)).ConfigureAwait(false);
+            }
+            return opened.Rows[^1].Ref == NoSignal ? otherwise : await ValueAsync<T>(opened).ConfigureAwait(false);
         }
-        await run.ValueAsync(row).ConfigureAwait(false); // checks the seal
-        if (row.Ref > Last)
+    }
+
+    /// <summary>The numbers of the signals that the calls of these rows have got.</summary>
+    public List<long> TakenIn(List<Row> rows)
+    {
+        lock (_gate)
+        {
+            var numbers = rows.Where(row => row is { Kind: Kind.Signal, Ref: not NoSignal }).Select(row => row.Ref);
+            return [.. numbers.Where(_taken.Contains)];
+        }
+    }
+
+    /// <summary>A snapshot has replaced these rows.</summary>
+    public void Forget(List<Row> rows)
+    {
+        lock (_gate)
+        {
+            var numbers = TakenIn(rows);
+            _taken.ExceptWith(numbers);
+            numbers.ForEach(number => _byNumber.Remove(number));
+        }
+    }
+
+    /// <summary>The signal of a canceled call is free again.</summary>
+    private static IEnumerable<Row> ReadRows(Run run)
+    {
+        var dropped = run.Dispatcher.With(replay => replay.Journal.Records.FindAll(each => each.Dropped is not null));
+        return run.Store.All(Kind.Signal).Except(dropped.SelectMany(each => each.Rows));
+    }
+
+    private WireSignal Find(long number)
+    {
+        lock (_gate)
+        {
+            return _byNumber[number];
+        }
+    }
+
+    private async Task EndAsync(OpenCall opened, long number)
+    {
+        var timeMs = number == NoSignal ? opened.Rows.LastOrDefault()?.DueMs ?? run.Store.NowMs : Find(number).TimeMs;
+        try
+        {
+            await opened.EndAtAsync(timeMs, opened.Label.Row(Kind.Signal, reference: number)).ConfigureAwait(false);
+        }
+        catch (OperationCanceledException) when (number != NoSignal)
+        {
+            lock (_gate)
+            {
+                _taken.Remove(number);
+                Untaken(opened.Call.Name).Add(number);
+            }
+            run.Waits.Wake(opened.Call.Name);
+            throw;
+        }
+    }
+
+    private async Task<T> ValueAsync<T>(OpenCall opened)
+    {
+        if (opened.Rows[^1].Ref > Last)
         {
             await ReadAllAsync().ConfigureAwait(false);
         }
-        lock (_gate)
+        try
         {
-            return row.Ref == NoSignal ? otherwise : Converted<T>(_byNumber[row.Ref]);
+            return Converted<T>(Find(opened.Rows[^1].Ref));
+        }
+        catch (JsonException failure)
+        {
+            return await opened.PauseForTypeAsync<T>(failure.Message).ConfigureAwait(false);
         }
     }
 
     /// <summary>The number of the signal for a call. It has a row if a run has begun this wait.</summary>
-    private async Task<long> NextAsync<T>(Call call, long? timeoutMs, Row? begun, CancellationToken cancellation)
+    private async Task<long> NextAsync<T>(OpenCall opened, long? timeoutMs)
     {
         await ReadAllAsync().ConfigureAwait(false);
         while (true)
         {
+            var (call, begun) = (opened.Call, opened.Rows.LastOrDefault());
             var wait = new Wait { Signal = call.Name, SignalsAfter = Last, UntilMs = begun?.DueMs ?? 0 };
             var number = Take<T>(call.Name, wait.UntilMs);
             var isOnlyLooking = begun is null && timeoutMs == 0;
@@ -62,11 +127,12 @@ internal sealed class TaskSignals(Run run)
             }
             if (begun is null)
             {
-                begun = await run.RecordAsync(call.Row(Kind.Wait), new(DelayMs: timeoutMs)).ConfigureAwait(false);
+                await opened.NoteAsync(opened.Label.Row(Kind.Wait), new(DelayMs: timeoutMs)).ConfigureAwait(false);
             }
             else
             {
-                await run.Waits.WaitAsync(wait, end => WaitForNameAsync(wait, end), cancellation).ConfigureAwait(false);
+                opened.BeginWaiting();
+                await run.Waits.WaitAsync(wait, end => WaitForNameAsync(wait, end), opened.Cancellation).ConfigureAwait(false);
             }
         }
     }
@@ -79,6 +145,7 @@ internal sealed class TaskSignals(Run run)
             var inTime = Untaken(name).TakeWhile(each => dueMs == 0 || _byNumber[each].TimeMs <= dueMs);
             var number = inTime.FirstOrDefault(each => Fits<T>(_byNumber[each]), NoSignal);
             Untaken(name).Remove(number);
+            _taken.Add(number);
             return number;
         }
     }
@@ -156,7 +223,7 @@ internal sealed class TaskSignals(Run run)
 
     private void Add(WireSignal? signal)
     {
-        if (signal is not null && _byNumber.TryAdd(signal.Number, signal) && !_takenEarlier.Contains(signal.Number))
+        if (signal is not null && _byNumber.TryAdd(signal.Number, signal) && !_taken.Contains(signal.Number))
         {
             Untaken(signal.Name ?? "").Add(signal.Number);
         }

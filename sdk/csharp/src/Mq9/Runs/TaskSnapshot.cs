@@ -16,13 +16,38 @@ internal sealed record TaskRecord(
 
 /// <summary>What a record knows of a question beside its text. Without a ref, that of its row is its position, from 1.</summary>
 internal sealed record Marks(
-    string? Name = null, string? Key = null, long Place = 0, long Ref = 0, long UntilMs = 0, bool Saved = false);
+    string? Name = null, string? Key = null, long Place = 0, long Ref = 0, long UntilMs = 0, bool Saved = false, long Call = 0);
 
-/// <summary>A question of the task. Its row has a value if it has an answer. It has rules if this run asks it.</summary>
-internal sealed record Asked(JsonElement Question, Row Row, long UntilMs, JsonObject? Rules = null)
+/// <summary>A question of the task. Its row has a value if it has an answer.</summary>
+internal sealed class Asked(JsonElement question, Row row)
 {
     public const string Base64 = "base64";
     public const string Default = "default";
+
+    public JsonElement Question => question;
+
+    public Row Row { get; set; } = row;
+
+    /// <summary>Its deadline.</summary>
+    public long UntilMs { get; set; }
+
+    /// <summary>Its id in the journal, or 0.</summary>
+    public long Call { get; set; }
+
+    /// <summary>That of the answer, if it has started this run.</summary>
+    public long? TimeMs { get; set; }
+
+    /// <summary>The field <c>ask</c>, if this run asks it.</summary>
+    public JsonObject? Rules { get; set; }
+
+    /// <summary>The previous run has asked it too.</summary>
+    public bool IsOpen { get; set; }
+
+    /// <summary>A run has used the answer before it saved the snapshot.</summary>
+    public bool IsSaved { get; set; }
+
+    /// <summary>This run has used the answer.</summary>
+    public bool IsUsed { get; set; }
 
     /// <summary>Its element of <c>questions</c>.</summary>
     public JsonArray ToEntry() => Row.Value switch
@@ -33,11 +58,12 @@ internal sealed record Asked(JsonElement Question, Row Row, long UntilMs, JsonOb
     };
 
     public Marks ToMarks(int position, bool isSaving) =>
-        (Row.Call.Place == 0 ? new Marks() : new(Row.Call.Name, Row.Call.Key, Row.Call.Place)) with
+        (Row.Label.Place == 0 ? new Marks() : new(Row.Label.Name, Row.Label.Key, Row.Label.Place)) with
         {
             Ref = Row.Ref == position ? 0 : Row.Ref,
             UntilMs = Row.Value is null ? UntilMs : 0,
-            Saved = Row.IsSaved || (isSaving && Row.IsUsed),
+            Saved = IsSaved || (isSaving && IsUsed),
+            Call = Call,
         };
 }
 
@@ -49,9 +75,21 @@ internal sealed class TaskSnapshot(TaskLink link)
     public const string DefaultHeader = "mq9-default"; // of an answer that the broker has given at the deadline
 
     private readonly List<Asked> _answered = []; // only loading changes it
-    private Asked? _interrupted; // another wait has ended before the answer has come
-    private long _floor;
-    private volatile bool _isRead;
+    private readonly SemaphoreSlim _saving = new(1);
+
+    public List<Asked> Answered => _answered;
+
+    /// <summary>Another wait has ended before its answer has come.</summary>
+    public Asked? Interrupted { get; private set; }
+
+    /// <summary>The snapshot replaces the rows up to this number.</summary>
+    public long Floor { get; private set; }
+
+    /// <summary>Only then the function can skip the steps and questions before the snapshot.</summary>
+    public bool IsRead { get; set; }
+
+    /// <summary>The value that belongs to the floor. A replay passes earlier ones.</summary>
+    public JsonElement? StoredValue { get; private set; }
 
     /// <summary>That of the function.</summary>
     public JsonElement? Value { get; set; }
@@ -70,43 +108,26 @@ internal sealed class TaskSnapshot(TaskLink link)
             ? record.Deserialize(RunJson.Default.TaskRecord)
             : null;
 
-    /// <summary>The value for the function. Only after this call, it can skip the steps and questions before it.</summary>
-    public object? Read()
-    {
-        _isRead = true;
-        return Values.FromJson(Value);
-    }
-
-    /// <summary>The deadline of the question with this name, if the previous run has asked it too.</summary>
-    public long? EarlierDeadlineMs(string name) =>
-        _interrupted?.Row.Call.Name == name ? Wire.Optional(_interrupted.UntilMs) : null;
-
     /// <summary>The snapshot can have answers that are rows too: the previous run has stored them, and has not saved.</summary>
-    public History HistoryWith(List<Row> rows)
+    public void ForgetAnswersIn(StepStore store)
     {
-        var known = rows.Where(row => row.Kind == Kind.Answer).Select(row => row.Ref).ToHashSet();
+        var known = store.All(Kind.Answer).Select(row => row.Ref).ToHashSet();
         _answered.RemoveAll(each => known.Contains(each.Row.Ref));
-        return new([.. rows, .. _answered.Select(each => each.Row)], _floor, link.First.SealedId, maySkip: () => _isRead);
     }
 
     /// <summary>Stores the value, which replaces what the run has used.</summary>
     public async Task SaveAsync(Run run, CancellationToken cancellation)
     {
-        using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
-        await run.StoreEarlierAsync().ConfigureAwait(false);
-        var (sends, floor) = (run.Sends.Take(), run.History.FloorForSnapshot());
-        if (!run.IsCollecting)
+        await run.EnterAsync().ConfigureAwait(false);
+        if (run.IsRepeating)
         {
-            var body = new JsonObject
-            {
-                ["snapshot"] = Stored(question: null, needsMessage: link.First != link.Current, newFloor: floor),
-                ["sends"] = Wire.List(await link.EncodeAsync(sends).ConfigureAwait(false)),
-            };
-            await link.UpdateAsync(body, cancellation).ConfigureAwait(false);
-            _floor = floor;
-            _answered.ForEach(each => each.Row.IsSaved |= each.Row.IsUsed);
+            run.Floor = run.IsCollecting ? run.Floor : run.Dispatcher.With(run.Trimming.RecordedFloor);
         }
-        run.OnSaved(floor);
+        else
+        {
+            await run.Dispatcher.HoldingAsync(() => StoreAsync(run, cancellation).WithoutResultAsync()).ConfigureAwait(false);
+        }
+        run.Dispatcher.RestartCounts();
     }
 
     /// <summary>For the end of a run. Without a question, the next run gets the first message, and no answer.</summary>
@@ -120,42 +141,77 @@ internal sealed class TaskSnapshot(TaskLink link)
         {
             link.Current.Headers = Wire.Without(link.Current.Headers, ContinuedHeader);
         }
+        RunReply? reply = null;
         if (link.HasTask && link.Current.Attempt != 1)
         {
             var command = new Command("TASK.GET", new() { ["limit"] = 0, ["objects"] = true });
-            var reply = await link.CommandAsync(command, link.Stopping).ConfigureAwait(false);
-            Value = reply.SnapshotObject ? await link.DownloadJsonAsync(reply.Snapshot).ConfigureAwait(false) : reply.Snapshot;
+            reply = await link.CommandAsync(command, link.Stopping).ConfigureAwait(false);
             HasRows = reply.Steps > 0;
             HasSharedKeys = reply.SharedKeys;
         }
+        await LoadAsync(reply?.Snapshot, reply?.SnapshotObject ?? false, isContinued).ConfigureAwait(false);
+    }
+
+    /// <summary>The same from a reply. If the task is continued, the current message is the first one, and no answer.</summary>
+    public async Task LoadAsync(JsonElement? stored, bool isObject, bool isContinued)
+    {
+        Value = isObject ? await link.DownloadJsonAsync(stored).ConfigureAwait(false) : stored;
         var firstId = Open(isContinued);
         if (RecordIn(Value) is { } record)
         {
             await LoadRecordAsync(record, firstId, isContinued).ConfigureAwait(false);
         }
+        StoredValue = Value;
     }
 
     private static Asked AskedOf(JsonElement[] entry, Marks marks, int position, string secret)
     {
-        var call = marks.Name is null ? History.UnnamedQuestion(secret, entry[0]) : new(marks.Name, marks.Key ?? "", marks.Place);
+        var call = marks.Name is null
+            ? CallNames.UnnamedQuestion(secret, entry[0])
+            : new(marks.Name, marks.Key ?? "", marks.Place);
         var remark = entry is [_, _, var word] ? word.GetString() : null;
         var value = entry is [_, var answer, ..]
             ? new RowValue { Result = answer, Bytes = remark == Asked.Base64, Default = remark == Asked.Default }
             : null;
-        var row = new Row(Kind.Answer, call) { Value = value, Ref = Wire.Optional(marks.Ref) ?? position, IsSaved = marks.Saved };
-        return new(entry[0], row, marks.UntilMs);
+        var row = new Row(Kind.Answer, call) { Value = value, Ref = Wire.Optional(marks.Ref) ?? position };
+        return new(entry[0], row) { UntilMs = marks.UntilMs, Call = marks.Call, IsSaved = marks.Saved };
+    }
+
+    private async Task StoreAsync(Run run, CancellationToken cancellation)
+    {
+        await _saving.WaitAsync(cancellation).ConfigureAwait(false);
+        try
+        {
+            var sends = await link.EncodeAsync(run.Sends.Take()).ConfigureAwait(false);
+            var floor = await run.Trimming.NewFloorAsync().ConfigureAwait(false);
+            var (replaced, value) = (run.Trimming.ReplacedRows(floor), Value);
+            var body = new JsonObject
+            {
+                ["snapshot"] = Stored(question: null, needsMessage: link.First != link.Current, newFloor: floor),
+                ["sends"] = Wire.List(sends),
+                ["free"] = await run.Trimming.FreeFieldsAsync(replaced).ConfigureAwait(false),
+            };
+            await link.UpdateAsync(body, link.Stopping).ConfigureAwait(false); // the journal has its mark, so it is too late to cancel
+            (StoredValue, Floor, run.Floor) = (value, floor, floor);
+            _answered.ForEach(each => each.IsSaved |= each.IsUsed);
+            run.Trimming.OnFreed(replaced);
+        }
+        finally
+        {
+            _saving.Release();
+        }
     }
 
     /// <summary>The record, or only the value if the record would say nothing else. With a new floor, the run saves.</summary>
     private JsonNode Stored(Asked? question, bool needsMessage, long? newFloor)
     {
         // The record needs no answer that has a row in the broker, or whose question the function has skipped.
-        var kept = _answered.FindAll(each => each.Row.Number == 0 && (each.Row.IsUsed || !each.Row.IsSaved));
+        var kept = _answered.FindAll(each => each.Row.Number == 0 && (each.IsUsed || !each.IsSaved));
         kept.AddRange(question is null ? [] : [question]);
-        var floor = newFloor ?? _floor;
+        var (floor, value) = newFloor is null ? (Floor, StoredValue) : (newFloor.Value, Value);
         if (kept.Count == 0 && floor == 0 && !needsMessage)
         {
-            return Wire.Raw(Value);
+            return Wire.Raw(value);
         }
         var marks = kept.Select((each, index) => each.ToMarks(index + 1, isSaving: newFloor is not null)).ToArray();
         var needsMarks = marks.Any(each => each != new Marks());
@@ -163,7 +219,7 @@ internal sealed class TaskSnapshot(TaskLink link)
         {
             ["message"] = needsMessage ? WireMessage.From(link.First) : null,
             ["questions"] = Wire.List(kept.Select(each => each.ToEntry())) ?? [],
-            ["snapshot"] = Wire.Raw(Value),
+            ["snapshot"] = Wire.Raw(value),
             ["marks"] = needsMarks ? JsonSerializer.SerializeToNode(marks, RunJson.Default.MarksArray) : null,
             ["steps"] = Wire.Optional(floor),
         };
@@ -172,7 +228,7 @@ internal sealed class TaskSnapshot(TaskLink link)
 
     private async Task LoadRecordAsync(TaskRecord record, string firstId, bool isContinued)
     {
-        (IsRecord, Value, _floor) = (true, record.Snapshot, record.Steps);
+        (IsRecord, Value, Floor) = (true, record.Snapshot, record.Steps);
         if (record.Message is { } first && !isContinued)
         {
             link.First = first.ToMessage(link.Client);
@@ -187,11 +243,12 @@ internal sealed class TaskSnapshot(TaskLink link)
         }
         if (isContinued)
         {
-            _interrupted = open;
+            Interrupted = open;
             _answered.RemoveAt(_answered.Count - 1);
             return;
         }
         var answer = await link.Current.LoadAsync<object?>(link.Stopping).ConfigureAwait(false);
+        open.TimeMs = link.Current.CreateTime.ToUnixTimeMilliseconds();
         open.Row.Value = RowValue.Of(Values.Default, answer, "answer");
         open.Row.Value.Default = !link.IsSealed && link.Current.Headers.ContainsKey(DefaultHeader);
     }

@@ -25,6 +25,13 @@ internal sealed class Wait
 
     public bool HasOutcome { get; set; }
 
+    /// <summary>The wait ends early, so that its branch looks again.</summary>
+    public bool IsWoken { get; set; }
+
+    /// <summary>The question that is open, or else the oldest. Later runs ask the others.</summary>
+    public static Wait? FirstQuestion(IEnumerable<Wait> waits) =>
+        waits.Where(wait => wait.Question is not null).MinBy(wait => wait.Question!.IsOpen ? 0 : wait.Question.Call);
+
     /// <summary>The field <c>wait</c>. The results of children can wait for an answer, but a time and a signal cannot.</summary>
     public static JsonObject? Fields(Wait[] waits, bool isAsking)
     {
@@ -42,6 +49,17 @@ internal sealed class Wait
     }
 }
 
+/// <summary>What a function does beside its waits.</summary>
+internal enum Activity
+{
+    Blocked,
+    Unknown,
+    Busy,
+
+    /// <summary>A call has not reached its work, its wait or its outcome.</summary>
+    Replaying,
+}
+
 /// <summary>Who gets the waits of a run.</summary>
 internal interface IEnding
 {
@@ -57,22 +75,21 @@ internal interface IEnding
 
 /// <summary>Ends a run when only waits remain, so that the task continues in the broker and needs no worker.</summary>
 /// <remarks>
-/// A function can have branches that run at the same time. Each one either works, for example in a step, or waits. What a branch
-/// does between these calls is invisible. So the run ends only after a pause in which no work or wait has begun or ended.
+/// A function can have branches that run at the same time. Each one either works, for example in a step, or waits.
+/// The run ends only after a pause in which no work or wait has begun or ended. Its length depends on the <see cref="Activity"/>.
 /// </remarks>
-internal sealed class Waits(IEnding ending, TaskLink link)
+internal sealed class Waits(IEnding ending, Run run)
 {
     public static readonly TimeSpan Settle = TimeSpan.FromMilliseconds(20); // enough to get from one step to the next
     public static readonly TimeSpan Linger = TimeSpan.FromSeconds(1); // a shorter wait costs less than a new run
-    private const int PausesMax = 3000; // a minute for other branches. Their steps could wait for the branch that lets them pass
+    public static readonly TimeSpan BusyMax = TimeSpan.FromMinutes(1); // then a function probably waits in an invisible way
+    private static readonly TimeSpan BusyInAHurry = TimeSpan.FromSeconds(2); // somebody waits for a question, or for a test
 
-    private readonly CancellationTokenSource _over = CancellationTokenSource.CreateLinkedTokenSource(link.Stopping);
+    private readonly CancellationTokenSource _over = CancellationTokenSource.CreateLinkedTokenSource(run.Link.Stopping);
     private readonly Lock _gate = new(); // protects the next fields
     private readonly Dictionary<Wait, CancellationTokenSource> _waits = []; // with the ends of their outcomes
     private readonly Signal _hasNoWork = new();
     private int _workCount;
-    private int _patientCount; // the part of this work that is in LetOthersPassAsync
-    private int _quietCount; // how often only such work was left
     private CancellationTokenSource? _pause; // news cancels it
     private Task? _handOver; // the broker is getting the waits
     private bool _isClosed;
@@ -81,6 +98,13 @@ internal sealed class Waits(IEnding ending, TaskLink link)
     public CancellationToken Over => _over.Token;
 
     public bool IsSuspended { get; private set; }
+
+    public bool IsOver => IsSuspended || _isClosed || run.Link.Stopping.IsCancellationRequested;
+
+    /// <summary>The run ends as soon as its running steps are stored: it pauses, or its worker shuts down.</summary>
+    public bool IsUrgent { get; private set; }
+
+    public bool HasWork => _workCount > 0;
 
     /// <summary>Only a question ends a run that is not durable.</summary>
     public bool IsDurable { get; private set; }
@@ -96,50 +120,23 @@ internal sealed class Waits(IEnding ending, TaskLink link)
         }
     }
 
+    public void BecomeUrgent() => Change(() => IsUrgent = true);
+
+    /// <summary>The pause begins again.</summary>
+    public void OnNews() => AddWork(0);
+
     /// <summary>Returns if a branch may continue. Otherwise throws what ends it.</summary>
     public ValueTask EnterAsync() => AfterHandOverAsync(ThrowIfClosed);
 
     /// <summary>The run does not end until the caller disposes the result.</summary>
-    public ValueTask<Work> BeginWorkAsync() => BeginAsync(ThrowIfClosed);
-
-    /// <summary>The same for storing what is done, which is also possible while the worker finishes a failed run.</summary>
-    public ValueTask<Work> BeginStoringAsync() => BeginAsync(ThrowIfSuspended);
-
-    /// <summary>Waits until the other branches have had no work for a pause. All that do this continue together.</summary>
-    public async Task LetOthersPassAsync(Func<bool> isNeeded)
+    public async ValueTask<Work> BeginWorkAsync()
     {
-        using var work = await BeginWorkAsync().ConfigureAwait(false);
-        var (quietCount, wasQuiet) = (0, false);
-        Change(() =>
+        await AfterHandOverAsync(() =>
         {
-            _patientCount++;
-            quietCount = _quietCount;
-        });
-        try
-        {
-            for (var pauses = 0; pauses < PausesMax && isNeeded() && !MayContinue(); pauses++)
-            {
-                await Task.Delay(Settle, Over).ConfigureAwait(false);
-            }
-        }
-        finally
-        {
-            Change(() => _patientCount--);
-        }
-
-        bool MayContinue()
-        {
-            lock (_gate)
-            {
-                var isQuiet = _workCount == _patientCount;
-                if (isQuiet && wasQuiet && quietCount == _quietCount)
-                {
-                    _quietCount++;
-                }
-                wasQuiet = isQuiet;
-                return quietCount != _quietCount;
-            }
-        }
+            ThrowIfClosed();
+            AddWork(1);
+        }).ConfigureAwait(false);
+        return new(this);
     }
 
     /// <summary>Returns the outcome if it arrives while the run lasts.</summary>
@@ -153,6 +150,10 @@ internal sealed class Waits(IEnding ending, TaskLink link)
         wait.HasOutcome = true;
         await AfterHandOverAsync(() => Change(() => _waits.Remove(wait))).ConfigureAwait(false);
         await EnterAsync().ConfigureAwait(false);
+        if (wait.IsWoken)
+        {
+            return default!;
+        }
         return await (wait.Failure is { } failure ? Task.FromException<T>(failure) : result).ConfigureAwait(false);
     }
 
@@ -163,6 +164,19 @@ internal sealed class Waits(IEnding ending, TaskLink link)
     /// <summary>Waits for the end of the run, which it throws.</summary>
     public Task<T> WaitForEndAsync<T>(Wait wait, CancellationToken cancellation) =>
         WaitAsync(wait, end => new TaskCompletionSource<T>().Task.WaitAsync(end), cancellation);
+
+    /// <summary>The branch may do nothing more. This throws the end of the run.</summary>
+    public Task<T> HaltAsync<T>() => WaitForEndAsync<T>(new(), CancellationToken.None);
+
+    /// <summary>The waits for this signal return without an outcome.</summary>
+    public void Wake(string signal) => Change(() =>
+    {
+        foreach (var (wait, end) in _waits.Where(each => each.Key.Signal == signal))
+        {
+            (wait.IsWoken, wait.HasOutcome) = (true, true);
+            _ = end.CancelAsync();
+        }
+    });
 
     /// <summary>The function has ended. Begins nothing new, and gives the steps that still run this time to end.</summary>
     public async Task FinishAsync(TimeSpan time)
@@ -178,6 +192,7 @@ internal sealed class Waits(IEnding ending, TaskLink link)
     public void Close() => Change(() =>
     {
         _isClosed = true;
+        run.Dispatcher.WakeAll();
         foreach (var end in _waits.Values)
         {
             _ = end.CancelAsync();
@@ -195,24 +210,14 @@ internal sealed class Waits(IEnding ending, TaskLink link)
     private void ThrowIfClosed()
     {
         ThrowIfSuspended();
-        link.Stopping.ThrowIfCancellationRequested();
+        run.Link.Stopping.ThrowIfCancellationRequested();
         if (_isClosed)
         {
             throw new OperationCanceledException("The function has ended.");
         }
     }
 
-    private async ValueTask<Work> BeginAsync(Action check)
-    {
-        await AfterHandOverAsync(() =>
-        {
-            check();
-            AddWork(1);
-        }).ConfigureAwait(false);
-        return new(this);
-    }
-
-    private void AddWork(int count) => Change(() =>
+    public void AddWork(int count) => Change(() =>
     {
         _workCount += count;
         if (_workCount == 0)
@@ -270,9 +275,9 @@ internal sealed class Waits(IEnding ending, TaskLink link)
     {
         const ConfigureAwaitOptions Later = ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding;
         await Task.Delay(Settle, news).ConfigureAwait(Later);
-        if (!news.IsCancellationRequested && !HasQuestion() && !await ending.IsInAHurryAsync().ConfigureAwait(false))
+        if (!news.IsCancellationRequested && !IsUrgent)
         {
-            await Task.Delay(Clock.Bounded(link.Place.Linger - Settle), news).ConfigureAwait(Later);
+            await LingerAsync(news).ConfigureAwait(false);
         }
         lock (_gate)
         {
@@ -284,11 +289,46 @@ internal sealed class Waits(IEnding ending, TaskLink link)
         }
     }
 
-    private bool HasQuestion()
+    /// <summary>Returns when the run may end, or there is news.</summary>
+    private async Task LingerAsync(CancellationToken news)
     {
+        Wait[] waits;
         lock (_gate)
         {
-            return _waits.Keys.Any(wait => wait.Question is not null);
+            waits = [.. _waits.Keys];
+        }
+        var (place, hasQuestion) = (run.Link.Place, Wait.FirstQuestion(waits) is not null);
+        var isInAHurry = hasQuestion || await ending.IsInAHurryAsync().ConfigureAwait(false);
+        var busyMax = hasQuestion || place.Linger == TimeSpan.Zero || run.IsCollecting ? BusyInAHurry : BusyMax;
+        for (var (start, active) = (Clock.Now, Clock.Now); !news.IsCancellationRequested && !IsOver;)
+        {
+            var activity = run.Dispatcher.ActivityBeside(waits.Length);
+            var isActive = activity is Activity.Busy or Activity.Replaying;
+            active = isActive ? Clock.Now : active;
+            var hasLingered = !isActive && Clock.Now - active >= place.Linger - Settle;
+            var isOverdue = activity == Activity.Busy && Clock.Now - start >= busyMax;
+            if (hasLingered || isOverdue || (isInAHurry && activity == Activity.Blocked))
+            {
+                return;
+            }
+            if (activity == Activity.Busy && Clock.Now - start >= BusyInAHurry)
+            {
+                OnLongBusy(isInAHurry);
+            }
+            await Task.Delay(Settle, news).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        }
+    }
+
+    /// <summary>The function may only seem busy, so it must hold up neither a shutdown nor other tasks.</summary>
+    private void OnLongBusy(bool hasBacklog)
+    {
+        if (run.Link.Place.IsDraining)
+        {
+            BecomeUrgent();
+        }
+        else if (hasBacklog && run.Link.Place.YieldsPlace)
+        {
+            run.Link.GiveUpPlace();
         }
     }
 
@@ -311,7 +351,7 @@ internal sealed class Waits(IEnding ending, TaskLink link)
         }
         catch (Exception failure) // the branches get it
         {
-            Change(() => Refuse(Array.Find(waits, wait => wait.Question is not null) is { } asking ? [asking] : waits, failure));
+            Change(() => Refuse(Wait.FirstQuestion(waits) is { } asking ? [asking] : waits, failure));
         }
         Change(() => _handOver = null);
     }

@@ -2,6 +2,7 @@ using System.Text.Json;
 using System.Text.Json.Nodes;
 using System.Text.Json.Serialization;
 using Mq9.Nats;
+using Mq9.Replays;
 using Mq9.Runs;
 using Mq9.Sealing;
 
@@ -17,7 +18,7 @@ internal sealed partial class RequestJson : JsonSerializerContext;
 /// <summary>The fields that the commands of a running task can have.</summary>
 internal sealed record RequestBody(
     JsonElement[]? Steps, SentItem[]? Sends, WaitFields? Wait, AskFields? Ask, string? State, string? Key, JsonElement Event,
-    JsonElement Snapshot, JsonElement? Result, long After, int MaxWaitMs);
+    JsonElement Snapshot, JsonElement? Result, long After, int MaxWaitMs, JsonElement? Pause);
 
 internal sealed record SentItem(string To, string Payload, string? Encoding, Dictionary<string, string> Headers)
 {
@@ -44,7 +45,7 @@ internal sealed class SimulatedTask(string name)
     /// <summary>The value of the message for the next run, and a header that the broker adds.</summary>
     public (object? Value, string? Header)? Next { get; set; }
 
-    public List<TaskStep> Steps() => Rows.ConvertAll(TaskStep.From);
+    public List<TaskStep> Steps() => [.. TaskStep.AllIn(Rows)];
 }
 
 /// <summary>Answers the commands of a running task from memory. Its clock jumps to the end of each wait.</summary>
@@ -126,6 +127,7 @@ internal sealed class SimulatedBroker : IWorkplace
             Payload = Client.Values.Encode(value, headers),
             Headers = headers,
             TaskId = $"{MailAddress}/{task.Name}",
+            CreateTime = Reply.Time(NowMs),
             Attempt = ++task.Runs,
             Client = Client,
         };
@@ -135,6 +137,10 @@ internal sealed class SimulatedBroker : IWorkplace
     public void EndWait(SimulatedTask task)
     {
         var update = task.LastUpdate!;
+        if (update.Pause is { } pause)
+        {
+            throw new ScriptException($"The task is paused: {pause}");
+        }
         var isAsking = update.State == Words.Of(TaskState.InputRequired);
         if (isAsking && AnswerTo(update) is { } answer)
         {
@@ -191,13 +197,17 @@ internal sealed class SimulatedBroker : IWorkplace
         {
             reply = ReplyTo(command, name, body);
             reply["now_ms"] = NowMs;
+            reply["journal"] = Journal.Format;
         }
         // After a failed try, a crash would let the step begin again for ever.
-        if (body is { Steps: [var row], Wait: null, State: null } && !row.GetProperty("kind").ValueEquals(Kind.Failure))
+        if (body is { Steps: { } rows, Wait: null, State: null } && rows.Any(IsProgress))
         {
             OnRow?.Invoke();
         }
         return Wire.Body(reply);
+
+        static bool IsProgress(JsonElement row) =>
+            !row.TryGetProperty("error", out _) && !row.GetProperty("kind").ValueEquals(Kind.Calls);
     }
 
     private JsonObject ReplyTo(string command, string name, RequestBody body)
@@ -237,7 +247,7 @@ internal sealed class SimulatedBroker : IWorkplace
             Sent.Add((item.Recipient(), Values.Decode(data, item.Headers)));
         }
         task.Snapshot = body.Snapshot.ValueKind == JsonValueKind.Undefined ? task.Snapshot : body.Snapshot;
-        task.LastUpdate = body;
+        task.LastUpdate = body is { State: null, Wait: null, Pause: null } ? task.LastUpdate : body;
         return task.Rows.Count;
     }
 

@@ -4,7 +4,7 @@ using Mq9.Runs;
 
 namespace Mq9.Testing;
 
-/// <summary>The function has needed something that the script of its <see cref="Simulation"/> does not have.</summary>
+/// <summary>The function needs something that the script of its <see cref="Simulation"/> lacks, or its task pauses.</summary>
 public sealed class ScriptException(string message) : Exception(message);
 
 /// <summary>What has happened to the task of a <see cref="Simulation"/>.</summary>
@@ -98,7 +98,7 @@ public sealed record Simulation
             Exception? failure = null;
             try
             {
-                var result = await task.ExecuteAsync(function).ConfigureAwait(false);
+                var result = await Task.Run(() => task.ExecuteAsync(function)).ConfigureAwait(false);
                 task.Link.HasEnded = true;
                 _ = hasCrashed || task.IsSuspended || await task.CompleteAsync(result).ConfigureAwait(false);
             }

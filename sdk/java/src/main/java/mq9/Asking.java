@@ -1,77 +1,184 @@
 package mq9;
 
-import java.lang.reflect.Type;
+import java.util.List;
 import java.util.Map;
+import java.util.Set;
+import java.util.HashMap;
+import java.util.HashSet;
 import java.util.concurrent.ThreadLocalRandom;
-import mq9.Row.Call;
+import java.lang.reflect.Type;
+import mq9.Mq9Exception.TaskFailed;
+import mq9.Snapshot.Asked;
 
 /** A question of a function: it gets a stored answer, or ends the run. {@link Snapshot} says how the answer reaches the next run. */
 final class Asking {
     private static final long REF_MAX = 1L << 48; // JSON keeps such a number exactly in every language
+    private static final String FITS = "fits"; // the run that has stored the answer has accepted it
 
     private final Run run;
     private final Snapshot snapshot;
+    private final Object question;
+    private final Type type;
+    private final AskOptions options;
+    private final Map<String, Object> rules;
+    private final Row.Label unnamed;
 
-    Asking(Run run, Snapshot snapshot) {
+    Asking(Run run, Object given, Type type, AskOptions options) {
+        if (!run.link.hasTask()) {
+            throw new TaskFailed("nobody can answer, because the message was not sent with submit");
+        }
         this.run = run;
-        this.snapshot = snapshot;
+        this.snapshot = run.task.snapshot;
+        this.rules = options.forBroker(run.link.isSealed());
+        this.question = Json.normalized(given, "question"); // as the next run finds it
+        this.type = type;
+        this.options = options;
+        this.unnamed = CallNames.unnamedQuestion(run.secret, question);
     }
 
-    <T> T ask(Object given, Type type, AskOptions options) {
-        if (!run.link.hasTask()) {
-            throw new Mq9Exception.TaskFailed("nobody can answer, because the message was not sent with submit");
-        }
-        Map<String, Object> rules = options.forBroker(run.link.isSealed());
-        Object question = Json.normalized(given, "question"); // as the next run finds it
+    <T> T answer() {
         run.beginWait("ask");
-        Call call = callOf(question, options.name);
-        for (Row row = run.find(Row.ANSWER, call); row != null; row = run.find(Row.ANSWER, call)) {
-            Fields value = run.value(row);
-            run.flush();
-            Object answer = Row.resultIn(value);
-            if (value.flag("default") || options.accepts(answer)) { // otherwise the caller gets the question again
-                return converted(answer, type);
+        if (options.name != null) {
+            CallNames.checkName(options.name, "ask");
+            run.becomeDurable();
+        }
+        while (true) {
+            Fields saved = savedAnswer();
+            Fields value = saved == null ? run.perform(newCall(), this::outcome) : saved;
+            if (isAllowed(value)) { // otherwise the caller gets the question again
+                return converted(value);
             }
         }
-        boolean hasBranches = run.function.hasBranches() || !run.isInFunction();
-        if (hasBranches && !run.waits.isDurable()) {
-            Event.sleep(Waits.SETTLE); // a branch beside this one may begin with a step
-        }
-        run.beginNewWork();
-        Wait wait = new Wait();
-        wait.question = newQuestion(question, call, rules);
-        return run.waits.awaitEnd(wait);
     }
 
-    private Call callOf(Object question, String name) {
-        if (name == null) {
-            return History.unnamedQuestion(run.link.first.sealedId, question);
+    private Call newCall() {
+        Call call = run.describe(Row.ANSWER, options.name == null ? CallNames.QUESTION : options.name, CallNames.input(question));
+        call.isPlaced = options.name != null;
+        call.isExact = options.name == null;
+        call.isBlind = true; // equal words can concern different things
+        return call;
+    }
+
+    private Fields outcome(OpenCall opened) {
+        if (!opened.isNew) {
+            Fields value = opened.value();
+            String problem = value.flag(FITS) ? problemOf(value) : null;
+            return problem == null ? value : opened.pauseForType(problem);
         }
-        History.checkName(name, "ask");
-        run.waits.becomeDurable();
-        return run.history.callWithPlace(Row.ANSWER, name, History.input(question));
+        opened.beginNewWork();
+        Asked asked = takeAnswer(opened.call);
+        if (asked == null) {
+            return ask(opened);
+        }
+        Row row = opened.label().referring(Row.ANSWER, asked.row.ref);
+        row.value = new HashMap<>(asked.row.value);
+        row.value.put(FITS, problemOf(new Fields(row.value)) == null);
+        asked.row = row;
+        opened.endAt(asked.timeMs == 0 ? snapshot.answered.indexOf(asked) : asked.timeMs, row);
+        return opened.value();
+    }
+
+    /** Null if the snapshot has none. */
+    private Asked takeAnswer(Call call) {
+        synchronized (snapshot.answered) {
+            for (Asked asked : snapshot.answered) {
+                if (belongsTo(asked, call)) {
+                    asked.isUsed = true;
+                    return asked;
+                }
+            }
+            return null;
+        }
+    }
+
+    private boolean belongsTo(Asked asked, Call call) {
+        JournalEvent began = call.record.began;
+        Row.Label label = asked.row.label;
+        if (asked.isUsed || asked.isSaved || !label.name().equals(began.name)) {
+            return false;
+        }
+        if (asked.call != 0) {
+            return asked.call == began.id;
+        }
+        boolean hasItsPlace = call.isMain && label.place() != 0 && label.place() == began.place;
+        return label.key().equals(began.key) || label.equals(unnamed) || hasItsPlace;
+    }
+
+    /** For a function that has saved before it became durable, and does not skip the question. Null in a loop, which asks again. */
+    private Fields savedAnswer() {
+        List<Asked> saved = snapshot.answered.stream().filter(each -> each.isSaved).toList();
+        Asked asked = saved.stream().filter(each -> !each.isUsed && each.row.label.equals(unnamed)).findFirst().orElse(null);
+        if (asked == null || options.name != null) {
+            return null;
+        }
+        Set<String> newer = new HashSet<>();
+        run.store.rows.values().forEach(row -> newer.add(inputOf(row)));
+        snapshot.answered.stream().filter(each -> !each.isSaved).forEach(each -> newer.add(inputOf(each.row)));
+        boolean isLoop = newer.isEmpty() || saved.stream().anyMatch(each -> newer.contains(inputOf(each.row)));
+        if (snapshot.isRead && (isLoop || run.dispatcher.with(replay -> replay.position != 0))) {
+            return null;
+        }
+        asked.isUsed = true;
+        return new Fields(asked.row.value);
+    }
+
+    private static String inputOf(Row row) {
+        return row.label.key().split("\\.", -1)[0];
+    }
+
+    private boolean isAllowed(Fields value) {
+        return value.flag("default") || options.accepts(Row.resultIn(value));
+    }
+
+    /** Null if the function gets this answer. */
+    private String problemOf(Fields value) {
+        try {
+            converted(value);
+            return isAllowed(value) ? null : "the question does not allow its answer";
+        } catch (TaskFailed invalid) {
+            return invalid.text();
+        }
     }
 
     /** Another run would get the same answer, so one of the wrong type ends the task. */
-    private <T> T converted(Object answer, Type type) {
+    private <T> T converted(Fields value) {
         try {
-            return Json.as(answer, type, run.link.isSealed());
+            return Json.as(Row.resultIn(value), type, run.link.isSealed());
         } catch (Mq9Exception.RequestError invalid) {
-            throw new Mq9Exception.TaskFailed("invalid answer: " + invalid.text());
+            throw new TaskFailed("invalid answer: " + invalid.text());
         }
     }
 
+    /** Ends the run. */
+    private Fields ask(OpenCall opened) {
+        opened.beginWaiting();
+        if (run.branches.hasForked() && !run.waits.isDurable()) {
+            Event.sleep(Waits.SETTLE); // a branch beside this one may begin with a step
+            boolean followsResults = run.writer.queue.stream().anyMatch(each -> each.row().kind.equals(Row.RESULT));
+            if (followsResults || !opened.branch.scope.isEmpty()) { // only a journal can tell whose answer it is
+                run.becomeDurable();
+            }
+        }
+        Wait wait = new Wait();
+        wait.question = newQuestion(opened);
+        return run.waits.awaitEnd(wait);
+    }
+
     /** A question that another wait has interrupted keeps its deadline. */
-    private Snapshot.Asked newQuestion(Object question, Call call, Map<String, Object> rules) {
+    private Asked newQuestion(OpenCall opened) {
         boolean isDurable = run.waits.isDurable();
         // The record of a run that is not durable has no marks unless it needs them.
         long ref = isDurable ? ThreadLocalRandom.current().nextLong(1, REF_MAX) : snapshot.nextRef();
-        long untilMs = 0;
+        Asked asked = new Asked(question, opened.label().referring(Row.ANSWER, ref));
+        asked.rules = rules;
+        asked.call = isDurable ? opened.call.record.began.id : 0;
+        asked.isOpen = snapshot.interrupted != null && belongsTo(snapshot.interrupted, opened.call);
         if (isDurable && rules.get("timeout_ms") instanceof Long timeoutMs) {
             long nowMs = run.store.nowMs();
-            untilMs = Math.min(nowMs + timeoutMs, snapshot.earlierDeadlineMs(call.name()));
-            rules.put("timeout_ms", Math.max(untilMs - nowMs, 1));
+            boolean hasDeadline = asked.isOpen && snapshot.interrupted.untilMs != 0;
+            asked.untilMs = Math.min(nowMs + timeoutMs, hasDeadline ? snapshot.interrupted.untilMs : Long.MAX_VALUE);
+            rules.put("timeout_ms", Math.max(asked.untilMs - nowMs, 1));
         }
-        return new Snapshot.Asked(question, call.referring(Row.ANSWER, ref), untilMs, rules);
+        return asked;
     }
 }

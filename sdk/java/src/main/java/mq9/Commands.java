@@ -637,6 +637,19 @@ public class Commands {
         return new TaskSearch(this, mailAddress).bulk(action, filter, options);
     }
 
+    /**
+     * Replays the open tasks of a mailbox against a function, for example before a release. It executes no step and changes no task,
+     * but the code between the steps runs. Returns a report for each task with steps.
+     */
+    public List<ReplayReport> checkReplay(String mailAddress, WorkFunction function) {
+        return checkReplay(mailAddress, function, false);
+    }
+
+    /** The same for a worker with {@link ConsumeOptions#strict}. */
+    public List<ReplayReport> checkReplay(String mailAddress, WorkFunction function, boolean isStrict) {
+        return new ReplayCheck(this, names.verify(mailAddress), function, isStrict).run();
+    }
+
     // --- Schedules and webhooks -------------------------------------------------------------------------------------
 
     /** Lets the broker send a message at the times of a cron expression, in UTC. */

@@ -23,6 +23,16 @@ public final class ConsumeOptions extends GroupOptions<ConsumeOptions> {
         return set("concurrency", count);
     }
 
+    /** Names the code of a worker; by default {@code MQ9_WORKER_VERSION}. A paused task continues with another version. */
+    public ConsumeOptions version(String text) {
+        return set("version", text);
+    }
+
+    /** A task pauses at the first difference from its journal. Otherwise, a difference with only one meaning is a warning. */
+    public ConsumeOptions strict(boolean value) {
+        return set("strict", value);
+    }
+
     /** The consumer ends when no message waits for its group, for example in a program that a webhook starts. */
     public ConsumeOptions untilEmpty(boolean value) {
         return set("until_empty", value);

@@ -74,6 +74,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private final ConsumeOptions options;
     private final AckSender acks = new AckSender(this);
     private final Workers workers;
+    private final Workplace.Release release;
+    private final String version; // random unless it is configured, so that each new worker tries a paused task
     private final MailboxPattern pattern; // null for one mailbox
     volatile MailboxPattern loop; // not null for a member in a loop over a pattern
     private final java.util.function.Consumer<Consumer> onStart;
@@ -85,6 +87,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         this.onStart = client::onConsumerStarted;
         this.mailAddress = mailAddress;
         this.options = options;
+        this.release = Workplace.Release.of(options);
+        this.version = release.version().isEmpty() ? Wire.randomHex(8) : release.version();
         this.groupName = options.get("group_name", Client.DEFAULT_GROUP);
         this.ackWait = Duration.ofMillis(options.get("ack_wait_ms", LEASE.toMillis()));
         this.isAutoAck = options.get("auto_ack", true);
@@ -187,7 +191,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
      * Finishes the running work, then stops.
      *
      * <p>The consumer fetches no more messages and returns the buffered ones to the group. It waits until the functions
-     * have finished their current messages, and acknowledges them. If a function itself calls this, it does not wait.
+     * have finished their current messages, and acknowledges them. A task with steps goes to another worker before its
+     * next step. If a function itself calls this, it does not wait.
      */
     public void drain() {
         drain(Thread.currentThread());
@@ -358,8 +363,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     }
 
     /** What a FETCH says about the program, for the attempts of tasks. */
-    Map<String, String> identity() {
-        return workers == null ? Map.of() : Map.of("worker", Workers.name());
+    Map<String, Object> identity() {
+        return workers == null ? Map.of() : Map.of("worker", Workers.name(), "journal", Journal.FORMAT, "version", version);
     }
 
     /** Other members of the group can have the buffered messages while all workers are busy. The caller holds the lock. */
@@ -438,7 +443,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         });
         FetchOptions request = new FetchOptions();
         request.fields.putAll(options.fields);
-        request.fields.keySet().removeAll(List.of("auto_ack", "concurrency", "sealed_only", "until_empty"));
+        request.fields.keySet().removeAll(List.of("auto_ack", "concurrency", "sealed_only", "until_empty", "version", "strict"));
         request.fields.putAll(identity());
         request.groupName(groupName)
                 .numMsgs(count)
@@ -652,7 +657,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 this::addWorker,
                 !isLimit,
                 Waits.LINGER,
-                StepStore.INLINE_BYTES_MAX);
+                StepStore.INLINE_BYTES_MAX, release, this::isStopping);
     }
 
     /** A run waits for a subtask that needs a worker here, or that is blocked. */

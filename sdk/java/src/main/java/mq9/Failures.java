@@ -1,5 +1,7 @@
 package mq9;
 
+import java.util.Objects;
+import java.util.stream.Stream;
 import java.util.List;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
@@ -8,6 +10,8 @@ import java.util.concurrent.ExecutionException;
 final class Failures {
     /** The exceptions in which the JDK wraps those of a function that uses other threads. */
     private static final List<Class<?>> WRAPPERS = List.of(CompletionException.class, ExecutionException.class);
+
+    private static final int CAUSES_MAX = 32; // a chain can be a circle
 
     private Failures() {}
 
@@ -18,6 +22,16 @@ final class Failures {
             reason = reason.getCause();
         }
         return reason;
+    }
+
+    /** Whether the caller has this exception because its thread was interrupted. */
+    static boolean isInterrupt(Throwable failure) {
+        return Thread.currentThread().isInterrupted() || chain(failure).stream().anyMatch(InterruptedException.class::isInstance);
+    }
+
+    /** The exception and its causes. */
+    static List<Throwable> chain(Throwable failure) {
+        return Stream.iterate(failure, Objects::nonNull, Throwable::getCause).limit(CAUSES_MAX).toList();
     }
 
     /** Throws an exception unchanged, through code that does not declare it. The public method above this code does. */

@@ -8,10 +8,10 @@ import java.util.concurrent.FutureTask;
 
 /** One call of the function of the program, with the threads that it has got from {@link RunningTask#executor}. */
 final class FunctionCall {
+    final long createdNs = System.nanoTime();
     private final FutureTask<Void> call;
     private final Set<Thread> branches = ConcurrentHashMap.newKeySet();
     private volatile Thread thread;
-    private volatile boolean hasBranches;
     private boolean isOver; // the monitor protects it, so that no interrupt reaches a thread after its branch
     private Object result;
     private Throwable failure;
@@ -47,12 +47,11 @@ final class FunctionCall {
         return thread == other;
     }
 
-    boolean hasBranches() {
-        return hasBranches;
+    Thread thread() {
+        return thread;
     }
 
     void startBranch(Executor executor, Runnable branch) {
-        hasBranches = true;
         executor.execute(() -> {
             onBranchStarted();
             try {

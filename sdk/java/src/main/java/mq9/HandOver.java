@@ -1,41 +1,51 @@
 package mq9;
 
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 
-/** Gives a task back to the broker, with what it waits for. */
+/** Gives a task back to the broker, with what it waits for. Or it is paused, or goes to another worker. */
 record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
     @Override
     public void handOver(List<Wait> waits) {
         Run run = task.ownRun();
+        if (run.dispatcher.mismatch() != null) {
+            run.ending.pause(run.dispatcher.mismatch());
+            return;
+        }
+        run.flush();
+        if (run.waits.isUrgent()) {
+            run.ending.release = new RetryLater(Duration.ZERO, "its worker shuts down");
+        } else {
+            suspend(run, waits);
+        }
+    }
+
+    private void suspend(Run run, List<Wait> waits) {
         Wait asking = Wait.firstQuestion(waits);
         boolean isDurable = run.waits.isDurable();
-        Map<String, Object> body =
-                isDurable ? durableFields(run, waits, asking != null) : Send.request(List.copyOf(run.sends));
+        List<Sends.Unsent> unsent = run.sends.unsent();
+        Map<String, Object> body = Send.request(unsent.stream().map(Sends.Unsent::send).toList());
+        if (isDurable) {
+            body.put("steps", unsent.stream().map(each -> run.store.item(each.row())).toList());
+            body.put("wait", Wait.fields(waits, asking != null));
+        }
         if (asking != null) {
-            body.put("ask", asking.question.rules());
+            Snapshot.Asked asked = asking.question;
+            asked.call = run.store.isUnordered() ? 0 : asked.call;
+            body.put("ask", asked.rules);
+            body.put("question_key", asked.call == 0 || run.link.isSealed() ? "" : run.store.round + "." + asked.call);
         }
         Fields.removeEmpty(body);
         if (asking != null) {
             body.put("state", "input-required");
-            body.put("event", asking.question.question());
+            body.put("event", asking.question.question);
         }
         if (asking != null || snapshot.isRecord) {
             body.put("snapshot", snapshot.forNextRun(asking == null ? null : asking.question, isDurable));
         }
         task.flushOutput();
         run.link.update(body, Map.of());
-    }
-
-    private static Map<String, Object> durableFields(Run run, List<Wait> waits, boolean isAsking) {
-        run.storeEarlier();
-        List<Send.Unsent> unsent = run.unsent();
-        Map<String, Object> body =
-                Send.request(unsent.stream().map(Send.Unsent::send).toList());
-        body.put(
-                "steps", unsent.stream().map(each -> run.store.item(each.row())).toList());
-        body.put("wait", Wait.fields(waits, isAsking));
-        return body;
     }
 
     /** Other tasks wait for a worker. */

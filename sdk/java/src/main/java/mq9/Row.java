@@ -1,5 +1,6 @@
 package mq9;
 
+import java.util.List;
 import java.util.Base64;
 import java.util.HashMap;
 import java.util.Map;
@@ -16,18 +17,20 @@ final class Row {
     static final String RESULT = "result";
     static final String SEND = "send";
     static final String CLEANUP = "cleanup";
+    static final String CALLS = "calls";
+    static final String WARNING = "warning";
+    static final long LAST_TRY = 1; // `ref` of a failure
 
     /**
      * Names one call of a function in all its runs.
      *
      * @param place with 0, only a row with the same key belongs to the call
      */
-    record Call(String name, String key, long place) {
+    record Label(String name, String key, long place) {
         /** A new row for this call. The value can be null. */
         Row row(String kind, Map<String, Object> value) {
             Row row = new Row(kind, this);
             row.value = value;
-            row.isUsed = true;
             row.isOwn = true;
             return row;
         }
@@ -41,30 +44,40 @@ final class Row {
     }
 
     final String kind;
-    final Call call;
+    final Label label;
+    List<JournalEvent> order = List.of();
     long ref;
     Long round; // in which a subtask was submitted, or null
     Map<String, Object> value; // or null
     String error = "";
     boolean isObject; // the value is a reference
-    boolean isOwn; // this run has made the row, so its value is plain
+    boolean isOwn; // this run has made or opened the row, so its value is plain
     volatile long number; // 0 while the broker does not have the row
     volatile long dueMs;
-    volatile boolean isSaved; // a run has used the row before it saved the snapshot
-    volatile boolean isUsed; // by this run
 
-    private Row(String kind, Call call) {
+    private Row(String kind, Label label) {
         this.kind = kind;
-        this.call = call;
+        this.label = label;
+    }
+
+    /** A row that only carries events. */
+    static Row calls() {
+        return new Label(CALLS, "", 0).row(CALLS, null);
+    }
+
+    /** An older broker does not know these kinds. */
+    boolean isAboutReplay() {
+        return kind.equals(CALLS) || kind.equals(WARNING);
     }
 
     /** A row in the reply to TASK.STEPS. */
     static Row from(Fields item) {
-        Row row = new Row(item.text("kind"), new Call(item.text("name"), item.text("key"), item.number("place")));
+        Row row = new Row(item.text("kind"), new Label(item.text("name"), item.text("key"), item.number("place")));
         row.ref = item.number("ref");
         row.round = item.has("round") ? item.number("round") : null;
         row.value =
                 item.map().get("value") instanceof Map ? item.object("value").map() : null;
+        row.order = item.list("order").stream().map(JournalEvent::from).toList();
         row.error = item.text("error");
         row.isObject = item.flag("object");
         row.number = item.number("number");

@@ -1,45 +1,64 @@
 package mq9;
 
+import java.util.Set;
+import java.util.HashSet;
+import java.util.function.Function;
+import java.util.concurrent.TimeUnit;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
-import mq9.Row.Call;
 
 /**
- * What the steps, sleeps, signals, questions and subtasks of one run share: its rows and its waits.
+ * What the steps, sleeps, signals, questions and subtasks of one run share: its replay, its rows and its waits.
  *
  * <p>A run is durable if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
  * and ends when it only waits. docs/decisions/0094 has the reasons.
  */
 final class Run {
+    private static final int SCOPE_DIGITS = 12; // hexadecimal; JSON keeps such a number exactly in every language
+
     final RunningTask task;
     final TaskLink link;
     final FunctionCall function;
     final StepStore store;
-    final History history;
+    final Branches branches;
     final Waits waits;
-    /** The run does nothing new: it only finds the clean-up of a task that has ended. */
+    final RowWriter writer;
+    final Dispatcher dispatcher;
+    final Sends sends;
+    final Trimming trimming = new Trimming(this);
+    final RunEnd ending = new RunEnd(this);
+    /** Hides the names and inputs of a sealed task. */
+    final String secret;
+    /** The run only replays, for a clean-up or a check: it writes and executes nothing. */
     final boolean isCollecting;
 
-    final Queue<Send> sends = new ConcurrentLinkedQueue<>(); // outside steps
     final Queue<Step.Plan> cleanups = new ConcurrentLinkedQueue<>();
-    private final Queue<Row> unstored = new ConcurrentLinkedQueue<>();
-    private final List<Send.Unsent> unsent = new ArrayList<>();
+    volatile long floor; // the snapshot replaces the rows up to this number
+    volatile boolean hasNewWork;
+    private final Set<List<String>> shapes = new HashSet<>(); // of the recorded calls, with their names
     private Signals signals;
     private Subtasks subtasks;
 
-    Run(RunningTask task, FunctionCall function, StepStore store, History history, Waits.Ending ending) {
+    Run(RunningTask task, FunctionCall function, StepStore store, long floor, Waits.Ending receiver) {
         this.task = task;
         this.link = task.link;
         this.function = function;
         this.store = store;
-        this.history = history;
-        this.waits = new Waits(ending, function, link);
-        this.isCollecting = !store.name.equals(link.name());
-        history.unused(Row.ANSWER).stream().filter(row -> row.number == 0).forEach(unstored::add);
+        this.floor = floor;
+        this.secret = link.first.sealedId;
+        this.isCollecting = !(receiver instanceof HandOver);
+        this.branches = new Branches(function);
+        this.waits = new Waits(receiver, this);
+        this.writer = new RowWriter(link, store, waits);
+        this.sends = new Sends(this);
+        Journal journal = new Journal(List.copyOf(store.rows.values()), floor, store.retriedAt);
+        journal.records.forEach(record -> shapes.add(List.of(record.began.name, record.began.shape)));
+        Workplace.Release release = link.place.release();
+        this.dispatcher = new Dispatcher(this, new Replay(journal, release.isStrict(), release.version()));
     }
 
     synchronized Signals signals() {
@@ -57,14 +76,26 @@ final class Run {
         return Scope.stepOf(task);
     }
 
-    /** Whether the function itself makes a call, and not one of its branches. Such calls have the same order in each run. */
-    boolean isInFunction() {
-        return function.runsIn(Thread.currentThread());
+    void becomeDurable() {
+        waits.becomeDurable();
+        writer.start();
+    }
+
+    /** Returns if a branch may continue. Otherwise throws what ends it. */
+    void enter() {
+        waits.enter();
+        if (dispatcher.mismatch() != null) {
+            waits.halt();
+        }
+    }
+
+    void onSnapshotRead() {
+        dispatcher.with(replay -> replay.matcher.hasReadSnapshot = true);
     }
 
     /** Whether the function passes code that an earlier run has passed, and whose progress is known. */
     boolean isRepeating() {
-        return isCollecting || (waits.isDurable() && history.isReplaying());
+        return isCollecting || (!hasNewWork && dispatcher.with(Replay::isBehind));
     }
 
     /** Throws an error if the function cannot wait here. */
@@ -79,112 +110,57 @@ final class Run {
     }
 
     /** Names a step for other systems: the same text in each run, and another one for each call. */
-    String stableKey(Call call) {
-        String position = store.round + "\n" + history.floor();
-        return Head.idFrom(String.join("\n", link.current.task(), position, call.name(), call.key()));
+    String stableKey(Row.Label label) {
+        return Head.idFrom(String.join("\n", link.current.task(), store.round + "\n" + floor, label.name(), label.key()));
     }
 
-    /** The messages that no earlier run has sent. Each is counted once, because a run continues after a refused wait. */
-    synchronized List<Send.Unsent> unsent() {
-        unsent.addAll(Send.unsent(history, drainSends()));
-        return List.copyOf(unsent);
+    /** At least 1. */
+    static long ageMs(long sinceNs) {
+        return TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - sinceNs) + 1;
     }
 
-    /** For a request after which no run calls {@code send} for these messages again. */
-    synchronized List<Send> takeSends() {
-        List<Send> taken =
-                waits.isDurable() ? unsent().stream().map(Send.Unsent::send).toList() : drainSends();
-        unsent.clear();
-        return taken;
+    // --- Calls and rows ---------------------------------------------------------------------------------------------
+
+    /** A call that this thread is about to make. */
+    Call describe(String kind, String name, byte[] input) {
+        String scope = branches.current().scope;
+        byte[] scoped = scope.isEmpty() ? input : Bytes.join(Bytes.utf8(scope + "\n"), input);
+        Call call = new Call(kind, CallNames.storedName(secret, name), CallNames.digest(secret, scoped));
+        call.isBlind = input.length == 0;
+        return call;
     }
 
-    private List<Send> drainSends() {
-        List<Send> taken = new ArrayList<>();
-        for (Send send = sends.poll(); send != null; send = sends.poll()) {
-            taken.add(send);
+    /** Whether an earlier run has made a call with this name, and with the same fields in its input. */
+    boolean knowsShape(Call call) {
+        return shapes.contains(List.of(call.name, call.shape));
+    }
+
+    /** Makes a call: see {@link OpenCall#perform}. */
+    <T> T perform(Call call, Function<OpenCall, T> body) {
+        Branches.Branch branch = branches.current();
+        branch.firstName = branch.firstName == null ? call.name : branch.firstName;
+        boolean isNextJob = branch.isForeign && branch.scope.isEmpty() && branch.firstName.equals(call.name);
+        call.follows = isNextJob ? null : branch.last;
+        call.isMain = branches.isMain(branch) && branch.scope.isEmpty();
+        call.lateMs = ageMs(branch.sinceNs);
+        if (!branch.scope.isEmpty()) {
+            call.cause = Long.parseLong(CallNames.digest(secret, Bytes.utf8(branch.scope)), 0, SCOPE_DIGITS, 16) + 1;
+        } else if (branch.last != null && !branch.isForeign) {
+            call.cause = branch.last.record.began.id;
         }
-        return taken;
+        return new OpenCall(this, call).perform(body);
     }
 
-    // --- Rows -------------------------------------------------------------------------------------------------------
-
-    /** {@link History#take} for a call that any branch can make. A branch with the same input as the row goes first. */
-    Row find(String kind, Call call) {
-        waits.enter();
-        Row row = history.takeEqual(kind, call);
-        if (row == null && !isInFunction() && history.atPlace(kind, call) != null) {
-            waits.letOthersPass(() -> history.atPlace(kind, call) != null);
-        }
-        return row == null ? history.take(kind, call) : row;
-    }
-
-    /** The value of a row. Throws NOT_SEALED if the broker has invented it. */
+    /** The value of a row. */
     Fields value(Row row) {
         return row.isObject ? waits.work(() -> store.value(row)) : store.value(row);
     }
 
-    /** The caller has no row. This does not return if the run may do nothing new. */
-    void beginNewWork() {
-        if (isCollecting) {
-            waits.awaitEnd(new Wait());
-        }
-        waits.enter();
-        history.onNewWork();
-    }
-
-    /** Stores a row, or keeps it until the run becomes durable. */
-    Row record(Row row) {
-        return record(row, Map.of(), List.of());
-    }
-
-    /** The same with the times of the row, and with messages for the same commit. */
-    Row record(Row row, Map<String, Long> times, List<Send> messages) {
-        history.add(row);
-        if (!waits.isDurable()) {
-            unstored.add(row);
-            return row;
-        }
-        flush();
-        waits.complete(() -> link.ownCall(Waits.withoutResult(() -> store.add(row, times, messages))));
-        return row;
-    }
-
-    /** A durable run stores the answers and results that only its snapshot or its memory has. */
+    /** A durable run stores the events that no row has carried. */
     void flush() {
-        if (waits.isDurable() && !unstored.isEmpty()) {
-            waits.complete(this::storeEarlier);
+        if (waits.isDurable() && !isCollecting && dispatcher.with(Replay::hasEvents)) {
+            dispatcher.write(new RowWriter.Write(Row.calls())).await();
         }
-    }
-
-    /** The same while nothing else can use the run. */
-    void storeEarlier() {
-        for (Row row = unstored.poll(); row != null; row = unstored.poll()) {
-            store.add(row, Map.of(), List.of());
-        }
-    }
-
-    /** The snapshot has replaced what the run has used. */
-    void onSaved(long floor) {
-        unstored.removeIf(row -> row.isUsed);
-        history.onSaved(floor);
-    }
-
-    // --- Time -------------------------------------------------------------------------------------------------------
-
-    /** Returns when the clock of the broker has reached this time. */
-    void sleepUntil(String name, long dueMs) {
-        Duration remaining = Duration.ofMillis(dueMs - store.nowMs());
-        if (remaining.isNegative() || remaining.isZero()) {
-            return;
-        }
-        beginNewWork();
-        if (remaining.compareTo(link.place.linger()) <= 0) {
-            waits.run(() -> Event.sleep(remaining));
-            return;
-        }
-        Wait wait = new Wait();
-        wait.untilMs = dueMs;
-        wait.name = name;
-        waits.await(wait, Waits.withoutResult(() -> Event.sleep(remaining)));
+        writer.flush();
     }
 }

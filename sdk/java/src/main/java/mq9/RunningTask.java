@@ -1,5 +1,8 @@
 package mq9;
 
+import java.util.stream.Stream;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicReference;
 import com.google.gson.JsonElement;
 import java.lang.reflect.Type;
 import java.time.Duration;
@@ -16,7 +19,8 @@ import mq9.Mq9Exception.TaskFailed;
  * What a function can do while it processes a message: run steps, wait, ask, call other agents, and report progress.
  *
  * <p>After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input. Each
- * call then returns what it has returned before. A call that ends a run throws an {@link Error}, which the function must not catch.
+ * call then returns or throws what it has before, in the same order. If the function differs from its journal, the task pauses.
+ * A call that ends a run throws an {@link Error}, which the function must not catch.
  *
  * <p>If the message belongs to no task, it has no caller and cannot wait, and {@code step} and {@link #save} store nothing.
  *
@@ -30,11 +34,14 @@ public final class RunningTask {
     final TaskLink link;
     final RunOutput output; // null without a task
     final Snapshot snapshot;
+    final ClassLoader loader; // finds the classes of stored exceptions and results
     private final FunctionCall call;
     private final FutureTask<Void> watcher = new FutureTask<>(this::waitForEnd, null);
     private final Object lock = new Object(); // the function may use the monitor of its task
     private volatile Run run; // most functions need none
-    private volatile Run collecting; // if this is the clean-up of another task
+    private volatile Run collecting; // if this is the clean-up of another task, or a replay check
+    private final AtomicReference<Lease> lease = new AtomicReference<>(); // of a run, until it has been stopped
+    private Throwable failure;
     private boolean isLoaded;
     private boolean isReplaced; // another worker has taken the place of this one
     private int watchTicks;
@@ -43,6 +50,7 @@ public final class RunningTask {
     RunningTask(
             Workplace place, Message message, WorkFunction function, java.util.function.Consumer<RunningTask> onStart) {
         this.link = new TaskLink(place, message, this::onStop);
+        this.loader = function.getClass().getClassLoader();
         this.snapshot = new Snapshot(link);
         this.output = link.hasTask() ? new RunOutput(link) : null;
         this.call = new FunctionCall(() -> {
@@ -91,12 +99,20 @@ public final class RunningTask {
 
     /** What an earlier run has saved, or null. */
     public <T> T snapshot(Class<T> type) {
-        return Json.as(snapshot.read(), type, link.isSealed());
+        return Json.as(readSnapshot(), type, link.isSealed());
     }
 
     /** The same for a type with parameters. */
     public <T> T snapshot(JsonType<T> type) {
-        return Json.as(snapshot.read(), type.type, link.isSealed());
+        return Json.as(readSnapshot(), type.type, link.isSealed());
+    }
+
+    private Object readSnapshot() {
+        synchronized (lock) {
+            snapshot.isRead = true;
+            Stream.of(run, collecting).filter(Objects::nonNull).forEach(Run::onSnapshotRead);
+        }
+        return snapshot.value;
     }
 
     // --- Steps and waits --------------------------------------------------------------------------------------------
@@ -104,8 +120,8 @@ public final class RunningTask {
     /**
      * Calls a function, and stores its result for all later runs: {@code task.step("draft", String.class, () -> write(topic))}.
      *
-     * <p>The result passes through JSON, also in the first run. Steps with the same name and {@link StepOptions#input} get their
-     * results in the order of their calls.
+     * <p>The result passes through JSON, also in the first run. Steps with the same name in several threads need a {@link
+     * StepOptions#input} or a {@link #branch}.
      */
     public <T, E extends Exception> T step(String name, Class<T> type, StepFunction<? extends T, E> function) throws E {
         return runStep(name, type, new StepOptions(), function);
@@ -141,7 +157,7 @@ public final class RunningTask {
 
     private <T> T runStep(String name, Type type, StepOptions options, StepFunction<?, ?> function) {
         Step.Plan plan = get("step", () -> Step.Plan.of("step", name, options, function));
-        return new Step(runOfCaller(), plan).result(type);
+        return new Step(runOfCaller(), plan, type).result();
     }
 
     private static StepFunction<Object, Exception> functionOf(StepAction<?> action) {
@@ -168,8 +184,39 @@ public final class RunningTask {
      */
     public Executor executor() {
         Scope scope = new Scope(this, Scope.stepOf(this));
-        FunctionCall function = runOfCaller().function;
-        return branch -> function.startBranch(link.executor, () -> scope.call(Waits.withoutResult(branch)));
+        Run current = runOfCaller();
+        String path = scope.step() == null ? current.branches.current().scope : "";
+        return branch -> {
+            Runnable work = () -> scope.call(Waits.withoutResult(branch));
+            current.function.startBranch(link.executor, scope.step() == null ? current.branches.fork(path, work) : work);
+        };
+    }
+
+    /**
+     * Runs code in this thread, and tells its calls from equal ones of other threads: {@code pool.submit(() -> task.branch(customer,
+     * () -> write(customer)))}. The name must be the same in each run. {@link #current} works in the code.
+     */
+    public <T, E extends Exception> T branch(String name, StepFunction<T, E> code) throws E {
+        perform("branch", () -> CallNames.checkName(name, "branch"));
+        if (Scope.stepOf(this) != null) {
+            return code.call();
+        }
+        return new Scope(this, null).call(() -> runOfCaller().branches.current().inScope(name, code));
+    }
+
+    /**
+     * Waits until one of the futures has ended, and returns its index. Each replay gets the same one. The others continue, and the
+     * task needs no worker while all of them only wait.
+     */
+    public int first(String name, List<? extends CompletableFuture<?>> futures) {
+        return get("first", () -> Races.first(runOfCaller(), name, futures));
+    }
+
+    /** Marks a deliberate change: {@code if (task.patched("fraud check")) ...}. False if the task has passed here without it. */
+    public boolean patched(String name) {
+        perform("patched", () -> CallNames.checkName(name, "patched"));
+        Run current = runOfCaller();
+        return current.step() != null || current.dispatcher.with(replay -> replay.patched(CallNames.storedName(current.secret, name)));
     }
 
     /** Waits for up to a year. The task needs no worker meanwhile: the run ends here, and in the next one this call returns. */
@@ -235,7 +282,7 @@ public final class RunningTask {
     }
 
     private <T> T answerTo(Object question, Type type, AskOptions options) {
-        return get("ask", () -> new Asking(runOfCaller(), snapshot).ask(question, type, options));
+        return get("ask", () -> new Asking(runOfCaller(), question, type, options).answer());
     }
 
     /**
@@ -267,7 +314,11 @@ public final class RunningTask {
     public void send(String mailAddress, Object payload, SendOptions options) {
         Send send = get("send", () -> Send.of(link, mailAddress, payload, options));
         Scope.Try step = Scope.stepOf(this);
-        (step == null ? runOfCaller().sends : step.sends).add(send);
+        if (step == null) {
+ runOfCaller().sends.add(send);
+} else {
+ step.sends.add(send);
+}
     }
 
     /** Opens a subtask. */
@@ -340,23 +391,24 @@ public final class RunningTask {
     }
 
     private static TaskFailed failureOfChild(String mailAddress, TaskFailed failure) {
-        return new TaskFailed(
+        TaskFailed own = new TaskFailed(
                 "subtask of " + Capability.rowName(mailAddress) + " is " + failure.state() + ": " + failure.text());
+        own.initCause(failure);
+        return own;
     }
 
     // --- Progress and output ----------------------------------------------------------------------------------------
 
     /**
      * Stores the state of the work, which JSON can represent. After a crash, the next run gets it. Null removes the earlier
-     * state. For a run that has read it, it replaces the steps and answers before it. So the function must continue from there.
+     * state. For a run that has read it, it replaces the steps and answers before it, and the broker frees them.
+     * So the function must continue from there.
      */
     public void save(Object state) {
         perform("save", () -> {
             snapshot.value = Json.normalized(state, "snapshot");
             if (link.hasTask()) {
-                Run current = runOfCaller();
-                JsonElement json = Json.tree(snapshot.value, "snapshot");
-                current.waits.run(() -> snapshot.save(current, json));
+                snapshot.save(runOfCaller(), Json.tree(snapshot.value, "snapshot"));
             }
         });
     }
@@ -367,7 +419,12 @@ public final class RunningTask {
             Map<String, Object> body = Map.of("event", Json.tree(value, "progress"));
             Run current = runOfCaller();
             if (link.hasTask() && !current.isRepeating()) {
-                current.waits.run(() -> link.update(body, Map.of()));
+                Supplier<Void> request = Waits.withoutResult(() -> link.update(body, Map.of()));
+                if (current.step() == null) {
+                    current.dispatcher.holding(request);
+                } else {
+                    current.waits.work(request);
+                }
             }
         });
     }
@@ -423,14 +480,37 @@ public final class RunningTask {
     Run ownRun() {
         synchronized (lock) {
             if (run == null) {
-                run = newRun(new StepStore(link, link.name()), List.of());
+                run = newRun(new StepStore(link, link.name()));
             }
             return run;
         }
     }
 
-    private Run newRun(StepStore store, List<Row> rows) {
-        return new Run(this, call, store, snapshot.history(rows), new HandOver(this, snapshot));
+    private Run newRun(StepStore store) {
+        snapshot.forgetAnswersIn(store);
+        lease.set(link.place.lease().get());
+        Run own = new Run(this, call, store, snapshot.floor, new HandOver(this, snapshot));
+        if (snapshot.isRead) {
+            own.onSnapshotRead();
+        }
+        if (!store.rows.isEmpty()) {
+            own.becomeDurable();
+        }
+        return own;
+    }
+
+    boolean isCleanup() {
+        return collecting != null && !isChecking();
+    }
+
+    boolean isChecking() {
+        return collecting != null && collecting.store.name.equals(link.name());
+    }
+
+    /** Replays this task in place of {@link #run}. Returns why it would pause, or null. */
+    Mismatch check(Cleanup replay) {
+        collecting = replay.collecting;
+        return new Scope(this, null).call(replay::collect);
     }
 
     /** Another task needs the place of this one, such as its child. A new worker begins, and the old one ends with the run. */
@@ -448,6 +528,7 @@ public final class RunningTask {
     /** Runs the function in this thread. */
     void run() {
         new Scope(this, null).call(Waits.withoutResult(call::run));
+        failure = call.failure();
         if (run != null) {
             finish(run);
         }
@@ -460,19 +541,14 @@ public final class RunningTask {
     private Object execute(WorkFunction function) throws Exception {
         snapshot.load();
         if (snapshot.stepCount != 0) {
-            StepStore store = new StepStore(link, link.name());
-            var rows = store.load();
-            run = newRun(store, rows);
-            if (!rows.isEmpty()) {
-                run.waits.becomeDurable();
-            }
+            run = newRun(new StepStore(link, link.name()).load());
         }
         isLoaded = true;
         String aborted = link.hasTask() ? Wire.header(link.current.headers(), Cleanup.HEADER, null) : null;
         if (aborted == null) {
             return function.run(this);
         }
-        Cleanup cleanup = new Cleanup(this, aborted, function);
+        Cleanup cleanup = Cleanup.of(this, aborted, function);
         collecting = cleanup.collecting;
         link.throwIfStopped();
         cleanup.run(ownRun());
@@ -480,14 +556,37 @@ public final class RunningTask {
     }
 
     private void finish(Run own) {
-        Throwable failure = failure() == null ? null : Failures.unwrapped(failure());
-        boolean isLastRun = failure instanceof TaskFailed && own.cleanups.isEmpty();
-        boolean needsSteps = failure instanceof Exception && own.waits.isDurable() && !isLastRun;
+        boolean isCutOff = own.waits.isOver();
+        Throwable reason = failure == null ? null : Failures.unwrapped(failure);
+        boolean isLastRun = reason instanceof TaskFailed && own.cleanups.isEmpty();
+        boolean needsSteps = reason instanceof Exception && own.waits.isDurable() && !isLastRun;
         own.waits.finish(needsSteps ? FINISH : Duration.ZERO);
-        boolean isCompleted = failure == null && own.waits.isDurable() && !isSuspended();
-        if (isCompleted && !own.history.unused(Row.ANSWER).isEmpty()) {
+        if (isCutOff || !own.waits.isDurable() || isSuspended() || link.isStopped()) {
+            return;
+        }
+        try {
+            closeJournal(own);
+        } catch (Mq9Exception refusal) {
+            Connection.log("the end of a run of " + link.address() + " is not in its journal", refusal);
+            failure = failure == null ? refusal : failure;
+        }
+    }
+
+    private void closeJournal(Run own) {
+        Mismatch mismatch = own.ending.mismatch(failure);
+        own.writer.flush();
+        if (mismatch != null) {
+            own.ending.pause(mismatch);
+        } else if (failure != null) {
+            failure = own.ending.recordFailure(failure);
+        } else if (snapshot.answered.stream().anyMatch(each -> !each.isUsed && !each.isSaved)) {
             Connection.log("a task ends without using all of its answers: its questions have changed", null);
         }
+    }
+
+    /** Not null if the worker must return the message without an attempt. */
+    RetryLater release() {
+        return run == null ? null : run.ending.release;
     }
 
     Object result() {
@@ -496,12 +595,12 @@ public final class RunningTask {
 
     /** What the function has thrown, or null. */
     Throwable failure() {
-        return call.failure();
+        return failure;
     }
 
     /** See {@link TaskEnd#complete}. */
     boolean complete() {
-        return new TaskEnd(link).complete(result(), run == null ? List.of() : run.takeSends());
+        return new TaskEnd(link).complete(result(), run == null ? List.of() : run.sends.take());
     }
 
     private void onStop() {
@@ -513,6 +612,11 @@ public final class RunningTask {
             }
         }
         call.interrupt();
+        Lease last = lease.getAndSet(null);
+        boolean hasCleanup = run != null && !(run.cleanups.isEmpty() && run.store.all(Row.CLEANUP).isEmpty());
+        if (last != null && hasCleanup && !isSuspended()) {
+            link.executor.execute(() -> Cleanup.hold(run, last));
+        }
     }
 
     /** The attempt has a time limit, which ends at this value of System.nanoTime. */
@@ -537,9 +641,9 @@ public final class RunningTask {
         }
     }
 
-    /** Whether the broker has the task back, because it asks or waits. Then it does not matter how the function has ended. */
+    /** Whether the broker has the task back, because it asks, waits or is paused. Then it does not matter how the function has ended. */
     boolean isSuspended() {
-        return run != null && run.waits.isSuspended();
+        return run != null && (run.waits.isSuspended() || run.ending.isPaused);
     }
 
     /** Whether the function has begun. */

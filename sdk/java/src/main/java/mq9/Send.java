@@ -4,7 +4,6 @@ import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
-import mq9.Row.Call;
 
 /**
  * A message from {@link RunningTask#send}. It leaves in the commit of something else, so it arrives exactly once: with the row
@@ -15,9 +14,6 @@ import mq9.Row.Call;
  * @param input what distinguishes it from other messages for this address
  */
 record Send(SendItem item, String address, byte[] input) {
-    /** A message with its new row. */
-    record Unsent(Send send, Row row) {}
-
     static Send of(TaskLink link, String mailAddress, Object payload, SendOptions options) {
         // A seal contains the address. Other names can wait until the message is sent.
         String address =
@@ -25,7 +21,7 @@ record Send(SendItem item, String address, byte[] input) {
         Values.Encoded encoded = Values.encode(payload);
         SendItem item = new SendItem(address, encoded, options, link.client);
         // A hash would let the broker guess a sealed payload.
-        byte[] input = options.recipient == null ? encoded.data() : History.NO_INPUT;
+        byte[] input = options.recipient == null ? encoded.data() : CallNames.NO_INPUT;
         return new Send(
                 item,
                 Capability.rowName(mailAddress),
@@ -39,19 +35,5 @@ record Send(SendItem item, String address, byte[] input) {
             fields.put("sends", sends.stream().map(send -> send.item.fields()).toList());
         }
         return fields;
-    }
-
-    /** The messages that no earlier run has sent. Equal payloads find their rows first. */
-    static List<Unsent> unsent(History history, List<Send> sends) {
-        List<Unsent> changed = new ArrayList<>();
-        for (Send send : sends) {
-            Call call = history.callWithPlace(Row.SEND, send.address, send.input);
-            if (history.takeEqual(Row.SEND, call) == null) {
-                changed.add(new Unsent(send, call.row(Row.SEND, null)));
-            }
-        }
-        return changed.stream()
-                .filter(each -> history.take(Row.SEND, each.row.call) == null)
-                .toList();
     }
 }

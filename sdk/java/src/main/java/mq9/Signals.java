@@ -1,5 +1,7 @@
 package mq9;
 
+import java.util.stream.Collectors;
+import java.util.concurrent.CancellationException;
 import java.lang.reflect.Type;
 import java.time.Duration;
 import java.util.HashMap;
@@ -9,7 +11,6 @@ import java.util.Map;
 import java.util.NavigableMap;
 import java.util.Set;
 import java.util.TreeMap;
-import mq9.Row.Call;
 
 /** Gives the signals of a task to its function, each to one call of {@code waitFor}. A row says which signal a call has got. */
 final class Signals {
@@ -21,44 +22,81 @@ final class Signals {
     // The monitor protects the next fields.
     private final Map<Long, Signal> byNumber = new HashMap<>();
     private final Map<String, NavigableMap<Long, Signal>> untaken = new HashMap<>(); // by name and number
-    private final Set<Long> takenEarlier = new HashSet<>();
+    private final Set<Long> taken = new HashSet<>();
     private final Set<String> envelopes = new HashSet<>();
     private long last; // the number of the newest signal
 
     Signals(Run run) {
         this.run = run;
-        run.history.all(Row.SIGNAL).forEach(row -> takenEarlier.add(row.ref));
+        Set<Row> unread = run.dispatcher.with(replay -> replay.journal.records.stream().filter(record -> record.dropped != null).flatMap(record -> record.rows.stream()).collect(Collectors.toSet()));
+        run.store.all(Row.SIGNAL).stream().filter(row -> !unread.contains(row)).forEach(row -> taken.add(row.ref));
     }
 
     /** The timeout can be null. */
     <T> T waitFor(String name, Type type, Duration timeout, T otherwise) {
-        History.checkName(name, "waitFor");
+        CallNames.checkName(name, "waitFor");
         Long timeoutMs = timeout == null ? null : Sleeps.checkedMs(timeout, "the wait for a signal");
         run.beginWait("waitFor");
-        run.waits.becomeDurable();
-        Call call = run.history.call(Row.SIGNAL, name, History.NO_INPUT);
-        Row row = run.find(Row.SIGNAL, call);
-        List<Row> begun = run.history.takeAll(Row.WAIT, call, row);
-        if (row == null) {
-            run.beginNewWork();
-            long number = await(call, type, timeoutMs, begun.isEmpty() ? null : begun.get(begun.size() - 1));
-            row = run.record(call.referring(Row.SIGNAL, number));
-        } else {
-            run.value(row); // checks the seal
-        }
-        if (row.ref > last()) {
-            readAll();
-        }
-        return row.ref == NO_SIGNAL ? otherwise : converted(signal(row.ref), type);
+        run.becomeDurable();
+        return run.perform(run.describe(Row.SIGNAL, name, CallNames.NO_INPUT), opened -> {
+            if (opened.isNew) {
+                opened.beginNewWork();
+                end(opened, await(opened, type, timeoutMs));
+            }
+            return opened.lastRow().ref == NO_SIGNAL ? otherwise : value(opened, type);
+        });
     }
 
-    /** The number of the signal for a call. {@code earlier} is null if no run has begun this wait. */
-    private long await(Call call, Type type, Long timeoutMs, Row earlier) {
+    private void end(OpenCall opened, long number) {
+        long deadlineMs = opened.rows().isEmpty() ? run.store.nowMs() : opened.lastRow().dueMs;
+        try {
+            opened.endAt(number == NO_SIGNAL ? deadlineMs : signal(number).timeMs, opened.label().referring(Row.SIGNAL, number));
+        } catch (CancellationException canceled) {
+            giveBack(opened.call.name, number);
+            throw canceled;
+        }
+    }
+
+    private synchronized void giveBack(String name, long number) {
+        if (number != NO_SIGNAL) {
+            taken.remove(number);
+            untaken(name).put(number, signal(number));
+            run.waits.wake(name);
+        }
+    }
+
+    private <T> T value(OpenCall opened, Type type) {
+        if (opened.lastRow().ref > last()) {
+            readAll();
+        }
+        Signal signal = signal(opened.lastRow().ref);
+        try {
+            return converted(signal, type);
+        } catch (Mq9Exception.RequestError invalid) {
+            return opened.pauseForType(invalid.text());
+        }
+    }
+
+    /** The numbers of the signals that the calls of these rows have got. */
+    synchronized List<Long> takenIn(List<Row> rows) {
+        return rows.stream().filter(row -> row.kind.equals(Row.SIGNAL) && row.ref != NO_SIGNAL).map(row -> row.ref).filter(taken::contains).toList();
+    }
+
+    /** A snapshot has replaced these rows. */
+    synchronized void forget(List<Row> rows) {
+        for (long number : takenIn(rows)) {
+            taken.remove(number);
+            byNumber.remove(number);
+        }
+    }
+
+    /** The number of the signal for a call. */
+    private long await(OpenCall opened, Type type, Long timeoutMs) {
         readAll();
-        Row begun = earlier;
         while (true) {
+            Row begun = opened.lastRow();
             Wait wait = new Wait();
-            wait.signal = call.name();
+            wait.signal = opened.call.name;
             wait.signalsAfter = last();
             wait.untilMs = begun == null ? 0 : begun.dueMs;
             long number = take(wait, type);
@@ -69,8 +107,9 @@ final class Signals {
             }
             if (begun == null) {
                 Map<String, Long> times = timeoutMs == null ? Map.of() : Map.of("delay_ms", timeoutMs);
-                begun = run.record(call.row(Row.WAIT, null), times, List.of());
+                opened.note(opened.label().row(Row.WAIT, null), times);
             } else {
+                opened.beginWaiting();
                 run.waits.await(wait, Waits.withoutResult(() -> awaitName(wait)));
             }
         }
@@ -85,6 +124,7 @@ final class Signals {
             }
             try {
                 converted(signal, type);
+                taken.add(signal.number);
                 return signals.remove(signal.number).number;
             } catch (Mq9Exception.RequestError invalid) {
                 Connection.log("signal " + signal.number + " of a task is ignored: " + invalid.text(), null);
@@ -143,7 +183,7 @@ final class Signals {
         if (content != null) {
             Signal signal = new Signal(number, content.map().get("value"), item.number("time_ms"));
             byNumber.put(number, signal);
-            if (!takenEarlier.contains(number)) {
+            if (!taken.contains(number)) {
                 untaken(item.text("name")).put(number, signal);
             }
         }

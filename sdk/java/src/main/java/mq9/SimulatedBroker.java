@@ -29,7 +29,7 @@ final class SimulatedBroker extends Connection {
         }
 
         List<TaskStep> steps() {
-            return rows.stream().map(row -> TaskStep.from(new Fields(row))).toList();
+            return TaskStep.allIn(new Fields(Map.of("steps", rows)));
         }
     }
 
@@ -83,7 +83,7 @@ final class SimulatedBroker extends Connection {
                 number,
                 content.data(),
                 Priority.NORMAL,
-                Instant.now(),
+                Instant.ofEpochMilli(nowMs()),
                 headers,
                 "",
                 List.of(),
@@ -97,6 +97,9 @@ final class SimulatedBroker extends Connection {
     /** Prepares the message that continues a task that asks or waits. */
     synchronized void endWait(Stored stored) {
         Fields update = stored.lastUpdate;
+        if (update.has("pause")) {
+            throw new AssertionError("the task is paused: " + update.map().get("pause"));
+        }
         Fields wait = update.object("wait");
         boolean isAsking = update.text("state").equals("input-required");
         stored.next = isAsking ? answerTo(update, wait.number("until_ms")) : null;
@@ -162,7 +165,7 @@ final class SimulatedBroker extends Connection {
         byte[] reply = reply(command, tokens.get(tokens.size() - 1), body);
         // After a failed try, a crash would let the step begin again for ever.
         boolean hasRow =
-                body.list("steps").stream().anyMatch(row -> !row.text("kind").equals(Row.FAILURE));
+                body.list("steps").stream().anyMatch(row -> !row.has("error") && !row.text("kind").equals(Row.CALLS));
         if (hasRow && !body.has("wait") && !body.has("state")) {
             onRow.run();
         }
@@ -171,7 +174,7 @@ final class SimulatedBroker extends Connection {
 
     private synchronized byte[] reply(String command, String name, Fields body) {
         Stored stored = name.equals(cleanup.name) ? cleanup : task;
-        Map<String, Object> reply = new HashMap<>(Map.of("now_ms", nowMs()));
+        Map<String, Object> reply = new HashMap<>(Map.of("now_ms", nowMs(), "journal", Journal.FORMAT));
         switch (command) {
             case "TASK.UPDATE" -> reply.put("last_step", update(stored, body));
             case "TASK.STEPS" -> reply.put("steps", stored.rows);
@@ -204,8 +207,10 @@ final class SimulatedBroker extends Connection {
                     .add(Values.decode(data, item.texts("headers")));
         }
         stored.snapshot = body.map().getOrDefault("snapshot", stored.snapshot);
-        stored.result = body.map().get("result");
-        stored.lastUpdate = body;
+        if (body.has("state") || body.has("wait") || body.has("pause")) {
+            stored.result = body.map().get("result");
+            stored.lastUpdate = body;
+        }
         return stored.rows.size();
     }
 

@@ -19,15 +19,13 @@ import mq9.Mq9Exception.TaskFailed;
  * }</pre>
  *
  * <p>An exception of the function fails the task, without further attempts. If the function needs something that the script does
- * not have, {@link #run} throws an {@link AssertionError}. Files and sealed messages need a broker.
+ * not have, or the task would pause, {@link #run} throws an {@link AssertionError}. Files and sealed messages need a broker.
  */
 public final class Simulation {
     /** For {@link #subtask}: no agent fits this capability. */
     public static final Object NO_AGENT = new Object();
 
     private static final int RUNS_MAX = 10_000; // a function with more probably never ends
-    private static final Lease LEASE =
-            new Lease(SimulatedBroker.ADDRESS, Client.DEFAULT_GROUP, Consumer.LEASE, "1", (id, reason) -> {}, 0, 0);
 
     /** What has happened to a task. */
     public static final class Outcome {
@@ -148,8 +146,7 @@ public final class Simulation {
         Sealer sealer = new Sealer(new ConnectOptions());
         Commands client = new Commands(
                 broker, Task.WAIT, new Wire.IdSource(), new AtomicBoolean(), OwnAgents.of(broker.where), sealer);
-        Workplace place = new Workplace(
-                client, SimulatedBroker.ADDRESS, () -> LEASE, () -> {}, false, Duration.ZERO, Integer.MAX_VALUE);
+        Workplace place = Workplace.withoutWorker(client, SimulatedBroker.ADDRESS, false);
         while (stored.runs < RUNS_MAX) {
             RunningTask task = new RunningTask(place, broker.deliver(stored), function, started -> {});
             AtomicBoolean hasCrashed = new AtomicBoolean();

@@ -4,7 +4,6 @@ import java.time.Duration;
 import java.time.Instant;
 import java.util.List;
 import java.util.Map;
-import mq9.Row.Call;
 
 /** A sleep of a task: its row fixes the end, so each run waits for the same time. */
 final class Sleeps {
@@ -37,21 +36,35 @@ final class Sleeps {
     }
 
     private static void sleep(Run run, String name, long endMs, Map<String, Long> times) {
-        History.checkName(name, "sleep");
+        CallNames.checkName(name, "sleep");
         run.beginWait("sleep");
-        run.waits.becomeDurable();
-        Call call = run.history.call(Row.SLEEP, name, History.NO_INPUT);
-        Row row = run.find(Row.SLEEP, call);
-        if (row == null) {
-            run.beginNewWork();
-            row = run.record(
-                    call.row(Row.SLEEP, run.link.isSealed() ? Map.of("end_ms", endMs) : null), times, List.of());
+        run.becomeDurable();
+        Call call = run.describe(Row.SLEEP, name, CallNames.NO_INPUT);
+        call.hint = CallNames.digest(run.secret, CallNames.input(times));
+        run.perform(call, opened -> {
+            if (opened.isNew && opened.rows().isEmpty()) {
+                opened.beginNewWork();
+                opened.note(opened.label().row(Row.SLEEP, run.link.isSealed() ? Map.of("end_ms", endMs) : null), times);
+            }
+            if (opened.isNew) {
+                awaitEnd(run, opened);
+            }
+            return null;
+        });
+    }
+
+    private static void awaitEnd(Run run, OpenCall opened) {
+        Row row = opened.rows().get(0);
+        if (run.isCollecting && !row.order.isEmpty()) { // the task has not seen its end. Format 1 does not say this
+            opened.beginNewWork();
         }
         long dueMs = row.dueMs;
         if (run.link.isSealed()) { // the broker must not be able to shorten it
             long remainingMs = run.value(row).number("end_ms") - System.currentTimeMillis();
             dueMs = Math.max(dueMs, run.store.nowMs() + remainingMs - CLOCK_ERROR_MS);
         }
-        run.sleepUntil(call.name(), dueMs);
+        opened.sleepUntil(dueMs);
+        boolean hasRivals = !run.isCollecting && run.dispatcher.with(replay -> replay.open.size() > 1);
+        opened.endAt(dueMs, hasRivals ? Row.calls() : null);
     }
 }

@@ -8,7 +8,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.stream.Collectors;
-import mq9.Row.Call;
 
 /**
  * The snapshot of a task as the broker stores it: that of the function, or a record that contains it.
@@ -17,7 +16,7 @@ import mq9.Row.Call;
  * {"$mq9": {"snapshot": ...,
  *           "message": ...,                      the first message, if the next run gets an answer in its place
  *           "questions": [[question, answer]],   the last one has no answer while the task asks; BASE64 or DEFAULT can follow
- *           "marks": [{...}],                    for each question: name, key, place, ref, until_ms and saved
+ *           "marks": [{...}],                    for each question: name, key, place, ref, until_ms, saved and call
  *           "steps": 7}}                         the snapshot replaces the rows up to this number
  * </pre>
  *
@@ -30,12 +29,23 @@ final class Snapshot {
     static final String IS_DEFAULT = "mq9-default"; // the header of such an answer
     static final String CONTINUED = "mq9-continued"; // the header of the first message, if the task has waited
 
-    /**
-     * A question of the task. Its row has a value if it has an answer.
-     *
-     * @param rules {@code ask} of the TASK.UPDATE, if this run asks it
-     */
-    record Asked(Object question, Row row, long untilMs, Map<String, Object> rules) {
+    /** A question of the task. Its row has a value if it has an answer. */
+    static final class Asked {
+        final Object question;
+        volatile Row row;
+        long untilMs; // its deadline
+        long call; // its id in the journal, or 0
+        long timeMs; // of the answer, if that has started this run
+        Map<String, Object> rules = Map.of(); // `ask` of the TASK.UPDATE, if this run asks it
+        boolean isOpen; // the previous run has asked it too
+        volatile boolean isSaved; // a run has used the answer before it saved the snapshot
+        volatile boolean isUsed; // by this run
+
+        Asked(Object question, Row row) {
+            this.question = question;
+            this.row = row;
+        }
+
         /** Its element of {@code questions}. */
         List<Object> entry() {
             List<Object> entry = new ArrayList<>();
@@ -52,12 +62,13 @@ final class Snapshot {
         /** Its element of {@code marks}. Without a {@code ref}, that of its row is its position, from 1. */
         Map<String, Object> marks(int position, boolean isSaving) {
             Map<String, Object> marks = new HashMap<>();
-            if (row.call.place() != 0) {
-                marks.putAll(Map.of("name", row.call.name(), "key", row.call.key(), "place", row.call.place()));
+            if (row.label.place() != 0) {
+                marks.putAll(Map.of("name", row.label.name(), "key", row.label.key(), "place", row.label.place()));
             }
             marks.put("ref", row.ref == position ? 0L : row.ref);
             marks.put("until_ms", row.value == null ? untilMs : 0L);
-            marks.put("saved", row.isSaved || (isSaving && row.isUsed));
+            marks.put("saved", isSaved || (isSaving && isUsed));
+            marks.put("call", call);
             Fields.removeEmpty(marks);
             return marks;
         }
@@ -70,61 +81,56 @@ final class Snapshot {
     long stepCount;
     boolean hasSharedKeys; // an earlier release has begun the task: see Scope.Try
     private final TaskLink link;
-    private final List<Asked> answered = new ArrayList<>(); // only loading changes it
-    private Asked interrupted; // another wait has ended before the answer has come
-    private volatile JsonElement json = JsonNull.INSTANCE; // the value before the function could change it
-    private volatile long floor;
-    private volatile boolean isRead;
+    final List<Asked> answered = new ArrayList<>(); // only loading changes it
+    Asked interrupted; // another wait has ended before the answer has come
+    volatile JsonElement json = JsonNull.INSTANCE; // the value before the function could change it
+    volatile long floor;
+    volatile boolean isRead; // only then the function can skip the steps and questions before the snapshot
 
     Snapshot(TaskLink link) {
         this.link = link;
     }
 
-    /** The value for the function. Only after this call, it can skip the steps and questions before the snapshot. */
-    Object read() {
-        isRead = true;
-        return value;
-    }
-
     /** The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again. */
-    History history(List<Row> rows) {
-        Set<Long> known = rows.stream()
-                .filter(row -> row.kind.equals(Row.ANSWER))
-                .map(row -> row.ref)
-                .collect(Collectors.toSet());
+    void forgetAnswersIn(StepStore store) {
+        Set<Long> known = store.all(Row.ANSWER).stream().map(row -> row.ref).collect(Collectors.toSet());
         answered.removeIf(each -> known.contains(each.row.ref));
-        List<Row> all = new ArrayList<>(rows);
-        answered.forEach(each -> all.add(each.row));
-        return new History(all, floor, link.first.sealedId, () -> isRead);
     }
 
     long nextRef() {
         return answered.stream().mapToLong(each -> each.row.ref).max().orElse(0) + 1;
     }
 
-    /** The deadline of the question with this name, if the previous run has asked it too. */
-    long earlierDeadlineMs(String name) {
-        boolean isSame = interrupted != null && interrupted.row.call.name().equals(name);
-        return isSame && interrupted.untilMs != 0 ? interrupted.untilMs : Long.MAX_VALUE;
-    }
-
     // --- Writing ----------------------------------------------------------------------------------------------------
 
     /** Stores the state of the function, which replaces what the run has used. */
     void save(Run run, JsonElement state) {
-        run.flush();
-        Map<String, Object> body = Send.request(run.takeSends());
-        long newFloor = run.history.floorForSnapshot();
-        if (!run.isCollecting) {
-            Map<String, Object> record = record(state, null, true);
-            record.put("steps", newFloor);
-            body.put("snapshot", stored(record, link.first != link.current));
-            link.update(body, Map.of());
-            json = state;
-            floor = newFloor;
-            answered.forEach(each -> each.row.isSaved = each.row.isSaved || each.row.isUsed);
+        run.enter();
+        if (!run.isRepeating()) {
+            run.dispatcher.holding(Waits.withoutResult(() -> store(run, state)));
+        } else if (!run.isCollecting) {
+            run.floor = run.dispatcher.with(run.trimming::recordedFloor);
         }
-        run.onSaved(newFloor);
+        run.dispatcher.apply(replay -> replay.matcher.restartCounts()); // as in a run that starts from the snapshot
+        run.branches.current().last = null;
+    }
+
+    private synchronized void store(Run run, JsonElement state) {
+        Map<String, Object> body = Send.request(run.sends.take());
+        long newFloor = run.trimming.newFloor();
+        List<Row> replaced = run.trimming.replacedRows(newFloor);
+        if (!replaced.isEmpty()) {
+            body.put("free", run.trimming.freeFields(replaced));
+        }
+        Map<String, Object> record = record(state, null, true);
+        record.put("steps", newFloor);
+        body.put("snapshot", stored(record, link.first != link.current));
+        link.update(body, Map.of());
+        json = state;
+        floor = newFloor;
+        run.floor = newFloor;
+        answered.forEach(each -> each.isSaved |= each.isUsed);
+        run.trimming.onFreed(replaced);
     }
 
     /** The snapshot for the end of a run. Without a question, the next run gets the first message, and no answer. */
@@ -138,7 +144,7 @@ final class Snapshot {
     private Map<String, Object> record(Object state, Asked question, boolean isSaving) {
         List<Asked> kept = new ArrayList<>(answered);
         // The record needs no answer that has a row in the broker, or whose question the function has skipped.
-        kept.removeIf(each -> each.row.number != 0 || (each.row.isSaved && !each.row.isUsed));
+        kept.removeIf(each -> each.row.number != 0 || (each.isSaved && !each.isUsed));
         if (question != null) {
             kept.add(question);
         }
@@ -174,17 +180,23 @@ final class Snapshot {
         if (isContinued) {
             current.headers().remove(CONTINUED);
         }
+        Fields reply = new Fields(Map.of());
         if (link.hasTask() && current.attempt() != 1) {
-            Fields reply = link.command("TASK.GET", Map.of("limit", 0, "objects", true), Map.of());
-            value = reply.map().get("snapshot");
-            value = reply.flag("snapshot_object") ? link.downloadJson(value) : value;
+            reply = link.command("TASK.GET", Map.of("limit", 0, "objects", true), Map.of());
             stepCount = reply.number("steps");
             hasSharedKeys = reply.flag("shared_keys");
         }
+        loadFrom(reply, isContinued);
+    }
+
+    /** {@code isContinued}: the current message is the first one, and no answer. */
+    void loadFrom(Fields reply, boolean isContinued) {
+        value = reply.map().get("snapshot");
+        value = reply.flag("snapshot_object") ? link.downloadJson(value) : value;
         if (!link.isSealed() && Sealer.isSealedValue(value)) {
             throw new Mq9Exception.NotSealed("a message of a sealed task is plain");
         }
-        String firstId = link.isSealed() ? open(current.head, isContinued) : "";
+        String firstId = link.isSealed() ? open(link.current.head, isContinued) : "";
         Fields record = recordIn(value);
         if (record != null) {
             loadRecord(record, firstId, isContinued);
@@ -212,6 +224,7 @@ final class Snapshot {
             interrupted = answered.remove(answered.size() - 1);
             return;
         }
+        last.timeMs = link.current.createTime().toEpochMilli();
         last.row.value = Row.valueOf(link.current.load(Object.class), "answer");
         if (link.current.has(IS_DEFAULT) && !link.isSealed()) {
             last.row.value.put(DEFAULT, true);
@@ -219,19 +232,21 @@ final class Snapshot {
     }
 
     private Asked asked(List<?> entry, Fields mark, String secret) {
-        Call call = mark.has("name")
-                ? new Call(mark.text("name"), mark.text("key"), mark.number("place"))
-                : History.unnamedQuestion(secret, entry.get(0));
-        Row row = call.referring(Row.ANSWER, mark.has("ref") ? mark.number("ref") : answered.size() + 1);
-        row.isUsed = false;
-        row.isSaved = mark.flag("saved");
+        Row.Label label = mark.has("name")
+                ? new Row.Label(mark.text("name"), mark.text("key"), mark.number("place"))
+                : CallNames.unnamedQuestion(secret, entry.get(0));
+        Row row = label.referring(Row.ANSWER, mark.has("ref") ? mark.number("ref") : answered.size() + 1);
         if (entry.size() > 1) {
             row.value = Row.valueOf(entry.get(1), "answer");
         }
         if (entry.size() > 2) {
             row.value.put(BASE64.equals(entry.get(2)) ? "bytes" : DEFAULT, true);
         }
-        return new Asked(entry.get(0), row, mark.number("until_ms"), Map.of());
+        Asked asked = new Asked(entry.get(0), row);
+        asked.untilMs = mark.number("until_ms");
+        asked.call = mark.number("call");
+        asked.isSaved = mark.flag("saved");
+        return asked;
     }
 
     private Message firstMessage(Object item, String firstId) {

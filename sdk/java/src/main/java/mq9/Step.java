@@ -1,5 +1,7 @@
 package mq9;
 
+import java.util.ArrayList;
+import java.util.HashMap;
 import java.lang.reflect.Type;
 import java.math.BigDecimal;
 import java.time.Duration;
@@ -11,7 +13,6 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import java.util.stream.LongStream;
 import mq9.Mq9Exception.TaskFailed;
-import mq9.Row.Call;
 
 /**
  * Runs one step: it returns the stored result, or calls the function of the step and stores its result.
@@ -22,11 +23,12 @@ import mq9.Row.Call;
  * throws TaskFailed           failure    the caller gets it, also in later runs
  * throws RetryLater           -          the caller gets it
  * throws another exception    failure    with attempts: a pause and the next try, and after the last one TaskFailed.
- *                                        Without: the caller gets it, and the next run tries again
+ *                                        Without: the caller gets it. So does a replay, unless it has ended the attempt
  * </pre>
  */
 final class Step {
-    private static final long LAST_TRY = 1; // `ref` of a failure
+    private static final String UNFIT = "unfit"; // the result has never had its type
+    private static final String CLASS = "class"; // of the result, if that extends the declared one
     private static final String NESTED_KEYS = "nested_keys"; // in the value of a failure
     /** Those of the attempts of an agent. */
     private static final List<Duration> RETRY_DELAYS =
@@ -47,7 +49,7 @@ final class Step {
             Duration timeout) {
         /** Throws INVALID_REQUEST. */
         static Plan of(String call, String name, StepOptions options, StepFunction<?, ?> function) {
-            History.checkName(name, call);
+            CallNames.checkName(name, call);
             Map<String, Object> fields = options.fields;
             if (options.get("attempts", 1) < 1) {
                 throw Mq9Exception.invalidRequest("`attempts` of a step must be at least 1");
@@ -58,7 +60,7 @@ final class Step {
             List<Duration> delays = options.get("retry_delay", RETRY_DELAYS);
             delays.forEach(pause -> Sleeps.checkedMs(pause, "`retryDelay`"));
             long timeoutMs = Sleeps.checkedMs(options.get("timeout", Duration.ZERO), "`timeout`");
-            byte[] input = fields.containsKey("input") ? History.input(fields.get("input")) : History.NO_INPUT;
+            byte[] input = fields.containsKey("input") ? CallNames.input(fields.get("input")) : CallNames.NO_INPUT;
             return new Plan(name, function, input, options.get("attempts", 0), delays, Duration.ofMillis(timeoutMs));
         }
 
@@ -70,82 +72,113 @@ final class Step {
 
     private final Run run;
     private final Plan plan;
+    private final Type type;
     private boolean sharesKey; // see Scope.Try
 
-    Step(Run run, Plan plan) {
+    Step(Run run, Plan plan, Type type) {
+        this.type = type;
         this.run = run;
         this.plan = plan;
     }
 
     /** Throws the exceptions of the function unchanged, also checked ones. */
-    <T> T result(Type type) {
-        boolean hasRows = run.link.hasTask() && run.step() == null;
-        Fields value = new Fields(hasRows ? storedValue() : tryWithoutRows());
-        try {
-            return Json.as(Row.resultIn(value), type, run.link.isSealed());
-        } catch (Mq9Exception.RequestError invalid) {
-            throw new TaskFailed("the result of the step " + plan.name + " does not have its type: " + invalid.text());
+    <T> T result() {
+        if (!run.link.hasTask() || run.step() != null) {
+            return converted(new Fields(tryWithoutRows()));
         }
-    }
-
-    private Map<String, Object> storedValue() {
-        run.waits.becomeDurable();
-        Call call = run.history.call(Row.STEP, plan.name, plan.input);
-        run.waits.enter();
-        Row row = run.history.take(Row.STEP, call);
-        List<Row> failures = run.history.takeAll(Row.FAILURE, call, row);
-        if (row == null) {
-            sharesKey = failures.isEmpty()
-                    ? run.task.snapshot.hasSharedKeys
-                    : !run.value(failures.get(0)).flag(NESTED_KEYS);
-            return tryUntilStored(
-                    call,
-                    failures.stream()
-                            .filter(each -> each.number > run.store.retriedAt)
-                            .toList());
-        }
-        Map<String, Object> value = run.value(row).map();
-        if (!run.isCollecting && value.get("parts") instanceof List<?> parts) {
+        run.becomeDurable();
+        Call call = run.describe(Row.STEP, plan.name, plan.input);
+        call.shape = CallNames.shape(run.secret, plan.input);
+        // A text or a number names an item, for example of a set whose order differs between runs.
+        call.isExact = plan.input.length > 0 && "{[".indexOf(plan.input[0]) < 0 && run.knowsShape(call);
+        List<Object> parts = new ArrayList<>();
+        T result = run.perform(call, opened -> opened.isNew ? tryUntilEnded(opened) : replayed(opened, parts));
+        if (!run.isCollecting) {
             parts.forEach(part -> run.task.output.add(Json.tree(part, "part"), null));
         }
-        return value;
+        return result;
     }
 
-    private Map<String, Object> tryUntilStored(Call call, List<Row> failures) {
-        Row last = failures.isEmpty() ? null : failures.get(failures.size() - 1);
-        if (last != null && last.ref == LAST_TRY) {
-            Fields value = run.value(last);
-            throw new TaskFailed(value.text("reason"), value.text("state"));
+    private <T> T replayed(OpenCall opened, List<Object> parts) {
+        Fields value = opened.value();
+        if (opened.lastRow().kind.equals(Row.FAILURE)) {
+            Throwable failure = StoredException.restore(value.object("exception"), run.task.loader);
+            boolean isOfOtherClient = value.has("reason") && !(failure instanceof TaskFailed);
+            throw Failures.<RuntimeException>rethrow(isOfOtherClient ? new TaskFailed(value.text("reason"), value.text("state")) : failure);
         }
-        for (int count = failures.size(); last == null || !last.kind.equals(Row.STEP); count++) {
-            int number = count + 1;
-            run.sleepUntil(call.name(), last == null ? 0 : last.dueMs);
-            run.beginNewWork();
-            last = run.waits.work(() -> tryOnce(call, number));
+        parts.addAll(value.items("parts", Object.class));
+        try {
+            return converted(value);
+        } catch (TaskFailed unfit) {
+            if (value.flag(UNFIT)) {
+                throw unfit;
+            }
+            return opened.pauseForType(unfit.text());
         }
-        return last.value;
     }
 
-    /** Calls the function once, and stores its row. Throws the failure unless there is a further try. */
-    private Row tryOnce(Call call, int number) {
-        Scope.Try step = new Scope.Try(run.stableKey(call), sharesKey);
+    private <T> T converted(Fields value) {
+        try {
+            Type actual = type;
+            if (value.has(CLASS) && type instanceof Class<?> declared && isOwnClass(declared)) {
+                actual = Class.forName(value.text(CLASS), false, run.task.loader).asSubclass(declared);
+            }
+            return Json.as(Row.resultIn(value), actual, run.link.isSealed());
+        } catch (ClassNotFoundException | RuntimeException invalid) { // a constructor can throw anything
+            String text = invalid instanceof Mq9Exception error ? error.text() : Wire.describe(invalid);
+            throw new TaskFailed("the result of the step " + plan.name + " does not have its type: " + text);
+        }
+    }
+
+    private static boolean isOwnClass(Class<?> type) {
+        return type.getClassLoader() != null && type.getCanonicalName() != null && !type.isEnum();
+    }
+
+    private <T> T tryUntilEnded(OpenCall opened) {
+        sharesKey = opened.rows().isEmpty() ? run.task.snapshot.hasSharedKeys : !run.value(opened.rows().get(0)).flag(NESTED_KEYS);
+        while (true) {
+            int failures = (int) opened.rows().stream().filter(row -> row.number > run.store.retriedAt).count();
+            opened.sleepUntil(failures == 0 ? 0 : opened.lastRow().dueMs);
+            opened.beginNewWork();
+            if (run.link.place.isDraining().getAsBoolean()) {
+                run.waits.becomeUrgent();
+                run.waits.halt();
+            }
+            T result = run.waits.work(() -> tryOnce(opened, failures + 1));
+            if (opened.lastRow().kind.equals(Row.STEP)) {
+                return result;
+            }
+        }
+    }
+
+    /** Calls the function once, and stores its row. Throws the failure, or returns null if there is a further try. */
+    private <T> T tryOnce(OpenCall opened, int number) {
+        Scope.Try step = new Scope.Try(run.stableKey(opened.label()), sharesKey);
         long startNs = System.nanoTime();
         Map<String, Object> value;
         try {
-            value = callFunction(new Scope(run.task, step));
+            value = run.writer.whileRunning(opened.call, () -> callFunction(new Scope(run.task, step)));
         } catch (Throwable failure) {
             run.task.output.withdraw(step.output);
             if (!isFailedTry(failure)) {
                 throw failure;
             }
-            return onFailure(call, number, failure, elapsedMs(startNs));
+            onFailure(opened, number, failure, elapsedMs(startNs));
+            return null;
         }
         List<?> parts = run.task.output.partsOf(step.output);
         if (!parts.isEmpty()) {
             value.put("parts", parts);
         }
-        return run.record(
-                call.row(Row.STEP, value), Map.of("duration_ms", elapsedMs(startNs)), List.copyOf(step.sends));
+        Map<String, Long> times = Map.of("duration_ms", elapsedMs(startNs));
+        try {
+            return converted(new Fields(value));
+        } catch (TaskFailed unfit) {
+            value.put(UNFIT, true);
+            throw unfit;
+        } finally { // the work is done, also if its result has the wrong type
+            opened.end(new RowWriter.Write(opened.label().row(Row.STEP, value), times, List.copyOf(step.sends)), false);
+        }
     }
 
     private static long elapsedMs(long startNs) {
@@ -155,27 +188,27 @@ final class Step {
     /** Not if the function was told to stop, or wants the whole task to wait. */
     private boolean isFailedTry(Throwable failure) {
         Throwable reason = Failures.unwrapped(failure);
-        boolean isInterrupted =
-                reason instanceof InterruptedException || Thread.currentThread().isInterrupted();
         boolean isError = reason instanceof Exception && !(reason instanceof RetryLater);
-        return isError && !isInterrupted && !run.link.isStopped();
+        return isError && !Failures.isInterrupt(failure) && !run.link.isStopped();
     }
 
-    private Row onFailure(Call call, int number, Throwable failure, long durationMs) {
+    private void onFailure(OpenCall opened, int number, Throwable failure, long durationMs) {
         Throwable reason = Failures.unwrapped(failure);
-        Row row = call.row(Row.FAILURE, Map.of(NESTED_KEYS, !sharesKey));
+        Row row = opened.label().row(Row.FAILURE, new HashMap<>(Map.of(NESTED_KEYS, !sharesKey)));
         row.error = run.link.isSealed() ? reason.getClass().getName() : Wire.shortReason(Wire.describe(reason));
         TaskFailed last = finalFailure(reason, number);
         if (last == null && plan.attempts != 0) {
-            Connection.log("try " + number + " of the step " + call.name() + " has failed: " + row.error, null);
+            Connection.log("try " + number + " of the step " + opened.call.name + " has failed: " + row.error, null);
             long delayMs = Wire.millis(plan.delay(number));
-            return run.record(row, Map.of("duration_ms", durationMs, "delay_ms", delayMs), List.of());
+            opened.note(row, Map.of("duration_ms", durationMs, "delay_ms", delayMs));
+            return;
         }
         if (last != null) {
-            row.ref = LAST_TRY;
-            row.value = Map.of("reason", Wire.shortReason(last.text()), "state", last.state(), NESTED_KEYS, !sharesKey);
+            row.ref = Row.LAST_TRY;
+            row.value.putAll(Map.of("reason", Wire.shortReason(last.text()), "state", last.state()));
         }
-        run.record(row, Map.of("duration_ms", durationMs), List.of());
+        row.value.put("exception", StoredException.of(last == null ? failure : last));
+        opened.end(new RowWriter.Write(row, Map.of("duration_ms", durationMs), List.of()), last != null);
         throw Failures.<RuntimeException>rethrow(last == null ? failure : last);
     }
 
@@ -217,17 +250,25 @@ final class Step {
     private Map<String, Object> callFunction(Scope scope) {
         Object result = plan.timeout.isZero() ? scope.call(this::callHere) : callWithLimit(scope);
         try {
-            return Row.valueOf(result, "its result");
+            Map<String, Object> value = Row.valueOf(result, "its result");
+            boolean mayBeUnion = type instanceof Class<?> declared && isOwnClass(declared);
+            if (mayBeUnion && result != null && result.getClass() != type && isOwnClass(result.getClass())) {
+                value.put(CLASS, result.getClass().getName());
+            }
+            return value;
         } catch (Mq9Exception invalid) { // another try would repeat the work, and return the same kind of value
             throw new TaskFailed("the step " + plan.name + " has ended, but cannot be stored: " + invalid.text());
         }
     }
 
     private Object callHere() {
+        run.waits.addSteps(1);
         try {
             return plan.function.call();
         } catch (Exception failure) {
             throw Failures.<RuntimeException>rethrow(failure);
+        } finally {
+            run.waits.addSteps(-1);
         }
     }
 

@@ -24,8 +24,8 @@ public final class StepOptions extends Options<StepOptions> {
     }
 
     /**
-     * Distinguishes steps with the same name, for example in threads that begin in any order. A stored result belongs only to a
-     * call with an equal input. It is anything that JSON can represent.
+     * Distinguishes steps with the same name, for example in threads that begin in any order. It is anything that JSON can
+     * represent. Another text or number is another step. If a release changes an object, the step keeps its result, with a warning.
      */
     public StepOptions input(Object value) {
         fields.put("input", value);

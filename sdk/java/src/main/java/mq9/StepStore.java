@@ -1,12 +1,14 @@
 package mq9;
 
+import java.util.NavigableMap;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.TimeUnit;
 
-/** Reads and stores the rows of a task: large values are objects, and those of a sealed task are sealed for this agent. */
+/** Reads and encodes the rows of a task: large values are objects, and those of a sealed task are sealed for this agent. */
 final class StepStore {
     /** Each later run loads all rows, and a larger value only if it needs it. */
     static final int INLINE_BYTES_MAX = 128 * 1024;
@@ -14,6 +16,10 @@ final class StepStore {
     /** A task in the mailbox of the link. */
     final String name;
 
+    /** Those that the broker has, by number. */
+    final NavigableMap<Long, Row> rows = new ConcurrentSkipListMap<>();
+
+    volatile long format; // of the journals that the broker can store; 0 until it has replied
     long round; // how often a retry has dropped rows
     long retriedAt; // the number of the last row before the latest retry
     private final TaskLink link;
@@ -38,19 +44,40 @@ final class StepStore {
         offsetMs = reply.number("now_ms") - monotonicMs();
     }
 
-    /** All rows, in their order. */
-    List<Row> load() {
-        List<Row> rows = new ArrayList<>();
+    /** Whether the broker is too old for the field {@code order}. */
+    boolean isUnordered() {
+        return format != 0 && format < Journal.FORMAT;
+    }
+
+    long lastNumber() {
+        return rows.isEmpty() ? 0 : rows.lastKey();
+    }
+
+    List<Row> all(String kind) {
+        return rows.values().stream().filter(row -> row.kind.equals(kind)).toList();
+    }
+
+    StepStore load() {
         long after = 0;
         do {
             Fields reply = link.read("TASK.STEPS", name, Map.of("after", after, "values", true));
             onReply(reply);
-            reply.list("steps").forEach(item -> rows.add(Row.from(item)));
+            reply.list("steps").forEach(item -> rows.put(item.number("number"), Row.from(item)));
+            format = Math.max(reply.number("journal"), 1);
             round = reply.number("round");
             retriedAt = reply.number("retried_at");
             after = reply.number("next");
         } while (after != 0);
-        return rows;
+        if (link.isSealed()) { // the replay relies on their order
+            rows.values().forEach(this::open);
+        }
+        return this;
+    }
+
+    private void open(Row row) {
+        row.value = value(row).map();
+        row.isObject = false;
+        row.isOwn = true;
     }
 
     /** The value of a row. Throws NOT_SEALED if this agent has not sealed it for this row. */
@@ -64,42 +91,23 @@ final class StepStore {
         Sealer.Opened opened = sealer.openValue(value, "step", seal);
         Fields content = Fields.of(opened.value());
         boolean isOfRow = signedFields(row).equals(content.map().get("row"));
-        if (!isOfRow || !opened.head().caller().equals(link.first.sender)) {
+        List<JournalEvent> signed = content.list("order").stream().map(JournalEvent::from).toList();
+        boolean hasItsOrder = row.order.isEmpty() || encoded(row.order).equals(encoded(signed));
+        if (!isOfRow || !hasItsOrder || !opened.head().caller().equals(link.first.sender)) {
             throw new Mq9Exception.NotSealed("the value belongs to another step");
         }
         return content;
     }
 
-    /** Stores a row with its times, in one commit with the messages. Sets its number and its due time. */
-    void add(Row row, Map<String, Long> times, List<Send> sends) {
-        Map<String, Object> item = item(row);
-        item.putAll(times);
-        Map<String, String> headers = Map.of();
-        byte[] json = Bytes.utf8(Json.write(item.get("value")));
-        if (json.length > Math.min(link.place.inlineBytesMax(), Upload.inlineBytesMax(link.client))) {
-            ObjectReference reference = link.uploadJson(json);
-            item.put("value", reference.value());
-            headers = Map.of(ObjectReference.HEADER, reference.header());
-        }
-        Map<String, Object> body = Send.request(sends);
-        body.put("steps", List.of(item));
-        Fields reply = link.sendUpdate(body, headers);
-        if (!reply.has("last_step")) {
-            throw new Mq9Exception.TaskFailed("the broker cannot store steps: upgrade it, and then retry the task");
-        }
-        onReply(reply);
-        row.number = reply.number("last_step");
-        Long delayMs = times.get("delay_ms");
-        row.dueMs = delayMs == null ? times.getOrDefault("at_ms", 0L) : reply.number("now_ms") + delayMs;
-    }
-
     /** A row as an element of {@code steps}. */
     Map<String, Object> item(Row row) {
-        Map<String, Object> item = new HashMap<>(Map.of("kind", row.kind, "name", row.call.name()));
-        item.putAll(Map.of("key", row.call.key(), "place", row.call.place(), "ref", row.ref, "error", row.error));
+        Map<String, Object> item = new HashMap<>(Map.of("kind", row.kind, "name", row.label.name()));
+        item.putAll(Map.of("key", row.label.key(), "place", row.label.place(), "ref", row.ref, "error", row.error));
+        item.put("order", isUnordered() ? List.of() : encoded(row.order));
         Fields.removeEmpty(item);
         if (link.isSealed()) {
             Map<String, Object> content = new HashMap<>(row.value == null ? Map.of() : row.value);
+            content.put("order", encoded(row.order));
             content.put("row", signedFields(row));
             item.put("value", link.sealForSelf(link.head("step", Head.newId()), content));
         } else if (row.value != null) {
@@ -108,7 +116,11 @@ final class StepStore {
         return item;
     }
 
+    private static List<Map<String, Object>> encoded(List<JournalEvent> events) {
+        return events.stream().map(JournalEvent::fields).toList();
+    }
+
     private static List<Object> signedFields(Row row) {
-        return List.of(row.kind, row.call.name(), row.call.key(), row.call.place(), row.ref);
+        return List.of(row.kind, row.label.name(), row.label.key(), row.label.place(), row.ref);
     }
 }

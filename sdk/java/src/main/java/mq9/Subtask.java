@@ -6,83 +6,101 @@ import java.util.Map;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import mq9.Mq9Exception.TaskFailed;
-import mq9.Row.Call;
 
 /** A child as its parent has it: the run can end while it waits for the result, and a row keeps the result for later runs. */
 final class Subtask extends Task {
-    private static final Fields NOTHING = new Fields(Map.of());
+    static final Fields NOTHING = new Fields(Map.of());
 
     private final Run run;
-    private final Call call; // for the row of its result; null if it needs none
+    private final Row.Label label; // of the call for its result; null inside a step
     private final Fields receipt; // the reply to TASK.SUBMIT, if this run has sent one
-    private final Fields outcome; // the value of that row, if an earlier run has stored it
-    private final AtomicBoolean hasRow = new AtomicBoolean();
+    private volatile TaskStatus completed; // the function has received it
+    private volatile TaskFailed failed; // the same
 
-    private Subtask(Run run, String id, Call call, Fields receipt, Fields outcome) {
+    Subtask(Run run, String id, Row.Label label, Fields receipt) {
         super(run.link.client, TaskId.parse(id, "a task"), -1);
         this.run = run;
-        this.call = call;
+        this.label = label;
         this.receipt = receipt;
-        this.outcome = outcome;
     }
 
-    static Subtask started(Run run, String id, Call call, Fields receipt) {
-        return new Subtask(run, id, call, receipt, NOTHING);
-    }
-
-    static Subtask ended(Run run, Fields outcome) {
-        return new Subtask(run, outcome.text("id"), null, NOTHING, outcome);
+    static Call resultCall(Row.Label label) {
+        Call call = new Call(Row.RESULT, label.name(), label.key());
+        call.isKeyed = true;
+        return call;
     }
 
     @Override
     TaskStatus awaitCompleted(Duration timeout) {
-        if (outcome.map().containsKey("result")) {
-            Map<String, Object> reply = new HashMap<>(outcome.map());
-            reply.put("state", "completed");
-            return TaskStatus.from(id(), new Fields(reply));
+        if (failed != null) {
+            throw failed;
+        }
+        if (completed != null) {
+            return completed;
+        }
+        if (label == null || run.step() != null || run.link.ended.isSet()) {
+            return read(() -> super.awaitCompleted(timeout));
+        }
+        try {
+            completed = run.perform(resultCall(label), opened -> opened.isNew ? recordEnd(opened, timeout) : replayed(opened.value(), timeout));
+            return completed;
+        } catch (TaskFailed failure) {
+            failed = failure;
+            throw failure;
+        }
+    }
+
+    private TaskStatus replayed(Fields outcome, Duration timeout) {
+        if (outcome.has("exception")) {
+            throw Failures.<RuntimeException>rethrow(StoredException.restore(outcome.object("exception"), run.task.loader));
         }
         if (outcome.has("reason")) {
             throw new TaskFailed(outcome.text("reason"), outcome.text("state"));
         }
-        if (run.link.ended.isSet()) {
-            return super.awaitCompleted(timeout);
+        if (!outcome.map().containsKey("result")) {
+            return read(() -> super.awaitCompleted(timeout));
         }
+        Map<String, Object> reply = new HashMap<>(outcome.map());
+        reply.put("state", "completed");
+        return TaskStatus.from(id(), new Fields(reply));
+    }
+
+    private TaskStatus recordEnd(OpenCall opened, Duration timeout) {
+        opened.beginNewWork();
+        // On a slow connection, each run would otherwise end before it has the result of a child that has ended.
+        long endMs = receipt.flag("duplicate") ? run.waits.work(this::endMs) : 0;
         TaskStatus status;
         try {
-            status = awaitEnd(timeout);
+            status = endMs == 0 ? awaitEnd(opened, timeout) : read(() -> super.awaitCompleted(timeout));
+        } catch (Mq9Exception.RequestTimeout late) {
+            Row row = opened.label().row(Row.CALLS, Map.of("exception", StoredException.of(late)));
+            row.error = late.code();
+            opened.end(row);
+            throw late;
         } catch (TaskFailed failure) {
-            record(Map.of("reason", Wire.shortReason(failure.text()), "state", failure.state()), failure.state());
+            end(opened, endMs, Map.of("reason", Wire.shortReason(failure.text()), "state", failure.state()));
             throw failure;
         }
         boolean isPlain = !status.resultFiles() && !status.resultObject(); // others stay with the child
-        record(isPlain ? Row.valueOf(status.result(), "result") : Map.of(), "");
+        end(opened, endMs, isPlain ? Row.valueOf(status.result(), "result") : Map.of());
         return status;
     }
 
-    private TaskStatus awaitEnd(Duration timeout) {
-        if (run.isCollecting && !outcome.has("id")) {
-            return run.waits.awaitEnd(new Wait());
-        }
-        Supplier<TaskStatus> completed = () -> super.awaitCompleted(timeout);
+    private TaskStatus awaitEnd(OpenCall opened, Duration timeout) {
+        Supplier<TaskStatus> outcome = () -> super.awaitCompleted(timeout);
         Wait wait = new Wait();
         wait.child = receipt.text("node");
-        boolean needsWorker = !timeout.equals(NO_LIMIT) || run.step() != null || wait.child.isEmpty();
-        // On a slow connection, each run would otherwise end before it has the result of a child that has ended.
-        boolean mayHaveEnded = receipt.flag("duplicate") && run.waits.isDurable();
-        if (needsWorker || (mayHaveEnded && run.waits.work(this::hasEnded))) {
-            return run.waits.work(completed);
-        }
-        return run.waits.await(wait, completed);
+        opened.beginWaiting();
+        boolean needsWorker = !timeout.equals(NO_LIMIT) || wait.child.isEmpty();
+        return needsWorker ? run.waits.work(outcome) : run.waits.await(wait, outcome);
     }
 
-    private void record(Map<String, Object> fields, String error) {
-        if (call != null && hasRow.compareAndSet(false, true)) {
-            boolean isSecret = isSealed() && !run.link.isSealed(); // the rows of a plain parent are plain
-            Row row = call.row(Row.RESULT, new HashMap<>(isSecret ? Map.of() : fields));
-            row.value.put("id", id());
-            row.error = error;
-            run.record(row);
-        }
+    private void end(OpenCall opened, long endMs, Map<String, Object> fields) {
+        boolean isSecret = isSealed() && !run.link.isSealed(); // the rows of a plain parent are plain
+        Row row = opened.label().row(Row.RESULT, new HashMap<>(isSecret ? Map.of() : fields));
+        row.value.putAll(Map.of("id", id(), "node", receipt.text("node")));
+        row.error = new Fields(fields).text("state");
+        opened.endAt(endMs == 0 ? run.store.nowMs() : endMs, row);
     }
 
     /** The run does not end meanwhile, because its task would not continue for a part or a file. */

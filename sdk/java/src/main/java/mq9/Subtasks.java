@@ -1,5 +1,6 @@
 package mq9;
 
+import java.util.function.Supplier;
 import java.time.Duration;
 import java.util.Base64;
 import java.util.HashMap;
@@ -12,7 +13,6 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
-import mq9.Row.Call;
 
 /**
  * Submits the children of one run. The broker knows a child by its address and a key, so a later run finds it again:
@@ -26,8 +26,8 @@ import mq9.Row.Call;
  *
  * <p>The position of a call would not do: a run that continues from a snapshot skips calls, and would get another result.
  *
- * <p>The description of a capability stands for the address. NO_AGENT is stored like a failure, so a replay takes the
- * same branch.
+ * <p>The description of a capability stands for the address. A refusal, such as NO_AGENT, is stored like a failure, so a
+ * replay takes the same branch.
  */
 final class Subtasks {
     /** Most parents have ended before they would ask whether their children are blocked. */
@@ -42,10 +42,13 @@ final class Subtasks {
         }
     }
 
+    /** What a run knows of a child: the task, or else the refusal of the broker, which is null if a row has it. */
+    private record Found(Row.Label result, Task task, Mq9Exception refusal) {}
+
     private final Run run;
     private final TaskLink link;
     private final Commands client;
-    private final Set<String> keys = ConcurrentHashMap.newKeySet(); // with their addresses
+    private final Map<String, Long> rounds = new HashMap<>(); // by the keys of children with a name
     private final AtomicLong numbers = new AtomicLong();
     private final AtomicBoolean isWatched = new AtomicBoolean();
 
@@ -53,26 +56,32 @@ final class Subtasks {
         this.run = run;
         this.link = run.link;
         this.client = link.client;
-        run.history.all(Row.SUBTASK).forEach(row -> numbers.accumulateAndGet(row.ref, Math::max));
+        for (Row row : run.store.all(Row.SUBTASK)) {
+            numbers.accumulateAndGet(row.ref, Math::max);
+            rounds.put(row.label.name() + "." + row.ref, row.round == null ? run.store.round : row.round);
+        }
     }
 
     /** Starts a child, or finds it. */
     Task submit(String mailAddress, Object payload, SendOptions options) {
         check(mailAddress, options);
-        Object shown = options.recipient == null ? payload : null; // a hash would let the broker guess a sealed one
-        Call named = options.name == null || run.step() != null ? null : reserve(options.name, mailAddress, shown);
-        Request request = run.waits.work(() -> {
+        Supplier<Request> request = () -> {
             String address = link.repeat(lease -> client.names.verify(mailAddress));
             return new Request(address, client.inputOf(address, payload, options, link), options);
-        });
-        if (named != null) {
-            return child(request, named.name() + "." + named.key(), named);
+        };
+        if (run.step() != null) {
+            return submitInStep(request.get(), run.step());
         }
-        if (!request.msgId().isEmpty()) {
-            return child(request, request.msgId(), resultCall(request, request.msgId()));
+        Found found;
+        if (options.name != null) {
+            Object shown = options.recipient == null ? payload : null; // a hash would let the broker guess a sealed one
+            found = submitNamed(namedCall(options.name, mailAddress, shown), request);
+        } else if (run.task.isChecking() && outline(payload).length == 0) { // it must not upload files
+            found = run.waits.halt();
+        } else {
+            found = submitUnnamed(run.dispatcher.holding(request));
         }
-        String stem = options.name == null ? hash(request.input) : options.name;
-        return countedChild(request, stem + Capability.selection(mailAddress));
+        return found.task == null ? throwRefusal(found) : found.task;
     }
 
     private void check(String mailAddress, SendOptions options) {
@@ -84,7 +93,7 @@ final class Subtasks {
         }
         boolean hasMsgId = options.fields.containsKey("mq9-msg-id");
         if (options.name != null) {
-            History.checkName(options.name, "submit");
+            CallNames.checkName(options.name, "submit");
             if (hasMsgId) {
                 throw Mq9Exception.invalidRequest("a subtask has either a `name` or a `msgId`");
             }
@@ -94,107 +103,134 @@ final class Subtasks {
         }
     }
 
-    /** The call for the result of a child with a name. Its key is the number of the child. */
-    private Call reserve(String name, String mailAddress, Object payload) {
-        run.waits.becomeDurable();
+    private Call namedCall(String name, String mailAddress, Object payload) {
         String recipient = Capability.rowName(mailAddress) + Capability.selection(mailAddress);
-        byte[] input = Bytes.join(History.input(recipient), Bytes.utf8(","), outline(payload));
-        Call call = run.history.callWithPlace(Row.SUBTASK, name, input);
-        Row row = run.find(Row.SUBTASK, call);
-        if (row == null) {
-            run.beginNewWork();
-            row = run.record(call.referring(Row.SUBTASK, numbers.incrementAndGet()));
-        } else {
-            run.value(row); // checks the seal
-        }
-        return new Call(call.name(), Long.toString(row.ref), 0);
+        byte[] outline = outline(payload);
+        Call call = run.describe(Row.SUBTASK, name, Bytes.join(CallNames.input(recipient), Bytes.utf8(","), outline));
+        call.isPlaced = true;
+        call.isBlind = payload == null || outline.length == 0;
+        call.shape = CallNames.shape(run.secret, outline);
+        return call;
+    }
+
+    private Found submitNamed(Call call, Supplier<Request> request) {
+        run.becomeDurable();
+        return run.perform(call, opened -> {
+            if (opened.isNew) {
+                opened.beginNewWork();
+                long number = numbers.updateAndGet(last -> Math.max(last + 1, call.record.began.id));
+                RowWriter.Write write = new RowWriter.Write(opened.label().referring(Row.SUBTASK, number));
+                opened.end(write, false);
+                write.await();
+            }
+            String number = Long.toString(opened.lastRow().ref);
+            return find(new Row.Label(call.name, number, 0), request, call.name + "." + number);
+        });
     }
 
     /** A payload with files has no JSON before their upload. Then only the place of the call counts. */
     private static byte[] outline(Object payload) {
         try {
-            return History.input(payload);
+            return CallNames.input(payload);
         } catch (Mq9Exception.RequestError withFiles) {
-            return History.NO_INPUT;
+            return CallNames.NO_INPUT;
         }
     }
 
-    /** Null inside a step, whose own row contains what it has made of the result. */
-    private Call resultCall(Request request, String stem) {
-        String address = Capability.rowName(request.address);
-        return run.step() == null ? run.history.call(Row.RESULT, address, Bytes.utf8(stem)) : null;
+    /** The start of the key of a child that has no row. */
+    private static String stem(Request request) {
+        if (!request.msgId().isEmpty()) {
+            return request.msgId();
+        }
+        String name = request.options.name;
+        return (name == null ? hash(request.input) : name) + Capability.selection(request.address);
     }
 
-    /** A step that is skipped must not change the counts of other calls. Neither must a snapshot. */
-    private Task countedChild(Request request, String stem) {
-        Scope.Try step = run.step();
-        long floor = run.history.floor();
-        String start = step != null ? step.key + "." + stem + "." : stem + "." + (floor == 0 ? "" : floor + ".");
-        Set<String> used = step == null ? keys : step.subtasks;
+    /** A snapshot must not change the counts of other calls. Neither must a branch scope. */
+    private Found submitUnnamed(Request request) {
+        String stem = stem(request);
+        Call call = run.describe(Row.SUBTASK, Capability.rowName(request.address), Bytes.utf8(stem));
+        call.isExact = true;
+        return run.perform(call, opened -> {
+            String scope = opened.branch.scope.isEmpty() ? "" : "." + call.input;
+            String floor = run.floor == 0 ? "" : "." + run.floor;
+            String count = opened.label().key().substring(call.input.length());
+            Found found = find(opened.label(), () -> request, request.msgId().isEmpty() ? stem + scope + floor + count : stem);
+            if (opened.isNew) {
+                opened.end(null);
+            }
+            return found;
+        });
+    }
+
+    /** The row of the step contains what it has made of the result. A skipped step must not change the counts of other calls. */
+    private Task submitInStep(Request request, Scope.Try step) {
+        if (!request.msgId().isEmpty()) {
+            return start(request, request.msgId(), null);
+        }
+        String start = step.key + "." + stem(request) + ".";
         String prefix = Capability.rowName(request.address) + " " + start;
         int number = 1;
-        while (!used.add(prefix + number)) {
+        while (!step.subtasks.add(prefix + number)) {
             number++;
         }
         try {
-            return child(request, start + number, resultCall(request, stem));
+            return start(request, start + number, null);
         } catch (RuntimeException failure) { // the same call must have the same key again
-            used.remove(prefix + number);
+            step.subtasks.remove(prefix + number);
             throw failure;
         }
     }
 
-    /** An earlier run may have seen the end of the child. After a retry, one without a result runs again. */
-    private Task child(Request request, String key, Call call) {
-        Row row = call == null ? null : run.history.takeEqual(Row.RESULT, call);
-        while (row != null && !row.error.isEmpty() && row.number <= run.store.retriedAt) {
-            row = run.history.takeEqual(Row.RESULT, call);
-        }
-        if (row != null && row.error.equals(Mq9Exception.NO_AGENT)) {
-            Fields outcome = run.value(row);
-            throw link.asFinal(new Mq9Exception.NotFound(Mq9Exception.NO_AGENT, outcome.text("reason"), outcome));
-        }
-        if (row != null) {
-            return Subtask.ended(run, run.value(row));
-        }
-        if (run.isCollecting) { // the function may need nothing but the object
-            String address = Capability.is(request.address) ? link.address() : Wire.publicAddress(request.address);
-            return Subtask.started(run, address + "/unknown", call, new Fields(Map.of()));
+    /** This needs no request if an earlier run has seen the end of the child. */
+    private Found find(Row.Label result, Supplier<Request> request, String key) {
+        Recorded record = run.dispatcher.with(replay -> replay.matcher.keyed(Subtask.resultCall(result)));
+        boolean hasEnded = record != null && record.ended != null && record.dropped == null;
+        Fields outcome = hasEnded ? run.value(record.lastRow()) : Subtask.NOTHING;
+        if (outcome.has("id") || run.isCollecting) { // a function that collects may need nothing but the object
+            String id = outcome.has("id") ? outcome.text("id") : link.address() + "/unknown";
+            return new Found(result, id.isEmpty() ? null : new Subtask(run, id, result, Subtask.NOTHING), null);
         }
         try {
-            return start(request, keyInRound(request, key), call);
-        } catch (Mq9Exception.NotFound failure) {
-            if (call == null || !failure.code().equals(Mq9Exception.NO_AGENT)) {
-                throw failure;
-            }
-            recordRefusal(call, failure);
-            throw link.asFinal(failure);
+            return new Found(result, start(run.waits.work(request), key, result), null);
+        } catch (Mq9Exception.RequestError | Mq9Exception.CapacityError refusal) {
+            link.throwIfStopped();
+            return new Found(result, null, refusal);
         }
     }
 
-    private void recordRefusal(Call call, Mq9Exception.NotFound failure) {
-        Row row = call.row(Row.RESULT, new HashMap<>(Map.of("id", "", "state", "failed", "reason", failure.text())));
-        row.value.put("candidates", failure.details.map().getOrDefault("candidates", List.of()));
-        row.error = Mq9Exception.NO_AGENT;
-        run.record(row);
+    private Task throwRefusal(Found found) {
+        return run.perform(Subtask.resultCall(found.result), opened -> {
+            if (opened.isNew) {
+                Row row = refusalRow(opened.label(), found.refusal);
+                opened.end(new RowWriter.Write(row), row.error.equals(Mq9Exception.NO_AGENT));
+            }
+            Map<String, Object> reply = new HashMap<>(opened.value().map());
+            reply.putAll(Map.of("code", opened.lastRow().error, "error", opened.value().text("reason")));
+            Mq9Exception refusal = found.refusal == null ? Mq9Exception.fromReply(new Fields(reply)) : found.refusal;
+            throw refusal.code().equals(Mq9Exception.NO_AGENT) ? link.asFinal(refusal) : refusal;
+        });
+    }
+
+    private static Row refusalRow(Row.Label label, Mq9Exception refusal) {
+        Row row = label.row(Row.RESULT, new HashMap<>(Map.of("id", "", "state", "failed", "reason", refusal.text())));
+        if (refusal instanceof Mq9Exception.NotFound missing && missing.details != null) {
+            row.value.put("candidates", missing.details.map().getOrDefault("candidates", List.of()));
+        }
+        row.error = refusal.code();
+        return row;
     }
 
     /** After a retry from a step, a child is new unless the task has kept the row of its submission. */
     private String keyInRound(Request request, String first) {
-        long round = run.store.round;
-        if (round != 0) {
-            for (Row row : run.history.all(Row.SUBTASK)) {
-                if (row.round != null && first.equals(row.call.name() + "." + row.ref)) {
-                    round = row.round;
-                }
-            }
-        }
+        long round = rounds.getOrDefault(first, run.store.round);
         String key = round == 0 ? first : first + ".r" + round;
-        boolean isTooLong = Bytes.utf8(key).length > History.NAME_BYTES_MAX && !key.equals(request.msgId());
+        boolean isTooLong = Bytes.utf8(key).length > CallNames.NAME_BYTES_MAX && !key.equals(request.msgId());
         return isTooLong ? HexFormat.of().formatHex(Bytes.sha256(Bytes.utf8(key))) : key;
     }
 
-    private Task start(Request request, String key, Call call) {
+    private Task start(Request request, String firstKey, Row.Label result) {
+        String key = keyInRound(request, firstKey);
         SendOptions options = request.options;
         boolean isOwn = Wire.publicAddress(request.address).equals(link.address());
         Map<String, String> headers = client.names.inHeaders(Wire.sendHeaders(options, null));
@@ -217,8 +253,8 @@ final class Subtasks {
         } else if (link.place.yieldsPlace() && isWatched.compareAndSet(false, true)) {
             checkAfter(FIRST_CHECK);
         }
-        return Subtask.started(
-                run, client.submitted(request.address, reply, options, head).id(), call, reply);
+        return new Subtask(
+                run, client.submitted(request.address, reply, options, head).id(), result, reply);
     }
 
     private void checkAfter(Duration pause) {
@@ -247,6 +283,6 @@ final class Subtasks {
         return Head.idFrom(
                 value instanceof byte[] data
                         ? Base64.getEncoder().encodeToString(data)
-                        : Json.write(History.stable(value)));
+                        : Json.write(CallNames.stable(value)));
     }
 }

@@ -153,7 +153,7 @@ public sealed class Task permits Subtask {
         long next = after;
         do {
             Fields reply = client.call("TASK.STEPS", Map.of("after", next, "values", true), address, task);
-            reply.list("steps").forEach(each -> steps.add(TaskStep.from(each)));
+            steps.addAll(TaskStep.allIn(reply));
             next = reply.number("next");
         } while (next != 0);
         return steps;
@@ -225,7 +225,7 @@ public sealed class Task permits Subtask {
     }
 
     private String storedName(String name) {
-        return History.storedName(seal == null ? "" : seal.id(), name);
+        return CallNames.storedName(seal == null ? "" : seal.id(), name);
     }
 
     /** Sends a signal with the value {@code true}. */
@@ -376,8 +376,10 @@ public sealed class Task permits Subtask {
         return seal != null;
     }
 
-    boolean hasEnded() {
-        return TaskStatus.from(id, current()).hasEnded();
+    /** When the task has ended, or 0. */
+    long endMs() {
+        Fields reply = current();
+        return TaskStatus.from(id, reply).hasEnded() ? Math.max(reply.number("updated_ms"), 1) : 0;
     }
 
     /** Throws TaskFailed if the task has no result. */

@@ -1,5 +1,7 @@
 package mq9;
 
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.UncheckedIOException;
@@ -66,6 +68,17 @@ final class TaskLink {
     /** The id of the task without its address. */
     String name() {
         return current.task().substring(current.task().lastIndexOf('/') + 1);
+    }
+
+    /** Runs an action after this time, unless the caller runs the result before. */
+    Runnable after(long delayMs, Runnable action) {
+        CompletableFuture<Boolean> timer = new CompletableFuture<>();
+        timer.completeOnTimeout(true, delayMs, TimeUnit.MILLISECONDS).thenAccept(isDue -> {
+            if (isDue) {
+                executor.execute(action);
+            }
+        });
+        return () -> timer.complete(false);
     }
 
     /** The program must stop its work. */

@@ -23,8 +23,8 @@ public record TaskSignal(String name, Object value, String id) {
 
     /** The body of a TASK.SIGNAL. The seal is null for a plain task. */
     Map<String, Object> fields(Commands client, Sealer.TaskSeal seal) {
-        History.checkName(name, "signal");
-        String stored = History.storedName(seal == null ? "" : seal.id(), name);
+        CallNames.checkName(name, "signal");
+        String stored = CallNames.storedName(seal == null ? "" : seal.id(), name);
         Map<String, Object> fields = new LinkedHashMap<>(Map.of("name", stored));
         fields.put("value", Json.tree(value, "value"));
         if (seal != null) {

@@ -1,5 +1,6 @@
 package mq9;
 
+import java.util.List;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.Map;
@@ -10,7 +11,7 @@ import java.util.Set;
  *
  * @param number its position
  * @param kind {@code step}, {@code failure} (of one try), {@code sleep}, {@code wait} (for a signal), {@code signal}, {@code
- *     answer}, {@code subtask}, {@code result} (of a subtask), {@code send} or {@code cleanup}
+ *     answer}, {@code subtask}, {@code result} (of a subtask), {@code send}, {@code cleanup} or {@code warning} (of a replay)
  * @param name of a sealed task, a hash
  * @param time when it was stored
  * @param attempt the run that has stored it
@@ -30,9 +31,14 @@ public record TaskStep(
         String error,
         Object result) {
     private static final Set<String> VALUE_FIELDS =
-            Set.of("result", "bytes", "parts", "default", "id", "reason", "state", "$sealed");
+            Set.of("result", "bytes", "parts", "default", "id", "reason", "state", "node", "fits", "unfit", "class", "types", "exception", "nested_keys", "$sealed");
 
-    static TaskStep from(Fields item) {
+    /** Without the rows that only order calls. */
+    static List<TaskStep> allIn(Fields reply) {
+        return reply.list("steps").stream().filter(item -> !item.text("kind").equals(Row.CALLS)).map(TaskStep::from).toList();
+    }
+
+    private static TaskStep from(Fields item) {
         return new TaskStep(
                 item.number("number"),
                 item.text("kind"),

@@ -16,14 +16,22 @@ import java.util.function.Supplier;
  * Ends a run when only waits remain, so that the task continues in the broker and needs no worker.
  *
  * <p>A function can have branches: threads that run at the same time. Each one either works, for example in a step, or waits.
- * What a branch does between these calls is invisible. So the run ends only after a pause in which no work or wait has begun or
- * ended.
+ * The run ends only after a pause in which no work or wait has begun or ended. Its length depends on the {@link Activity}.
  */
 final class Waits {
     static final Duration SETTLE = Duration.ofMillis(20); // enough for a branch to get from one step to the next
     static final Duration LINGER = Duration.ofSeconds(1); // a shorter wait costs less than a new run
-    // A minute for other branches. Their steps could wait for the branch that lets them pass.
-    private static final int PAUSES_MAX = 3000;
+    static final Duration BUSY_MAX = Duration.ofMinutes(1); // a function that works for longer outside steps probably polls
+    private static final Duration BUSY_IN_A_HURRY = Duration.ofSeconds(2); // somebody waits for a question, or for a test
+
+    /** What the function does beside its waits. */
+    enum Activity {
+        BLOCKED,
+        UNKNOWN,
+        BUSY,
+        /** A call has not reached its work, its wait or its outcome. */
+        REPLAYING
+    }
 
     /** The task waits in the broker, and this run ends. Not an Exception, so that no framework catches it. */
     static final class Suspended extends Error {
@@ -44,6 +52,7 @@ final class Waits {
     }
 
     private final Ending ending;
+    private final Run run;
     private final FunctionCall function;
     private final Executor executor;
     private final Duration linger;
@@ -51,25 +60,55 @@ final class Waits {
     private final Condition changed = lock.newCondition();
     private final Map<Wait, FutureTask<?>> waits = new LinkedHashMap<>(); // with their outcomes
     private int workCount;
-    private int patientCount; // the part of this work that is in letOthersPass
-    private int quietCount; // how often only such work was left
+    private int stepCount; // the functions of steps that run now, also after their time limit
     private long news; // counts the changes
     private boolean hasWatcher;
     private boolean isEnding; // the broker is getting the waits
-    private boolean isClosed;
+    private volatile boolean isClosed;
+    private volatile boolean isUrgent;
     private boolean isStopped;
     private volatile boolean isDurable;
     private volatile boolean isSuspended;
 
-    Waits(Ending ending, FunctionCall function, TaskLink link) {
+    Waits(Ending ending, Run run) {
+        this.run = run;
         this.ending = ending;
-        this.function = function;
-        this.executor = link.executor;
-        this.linger = link.place.linger();
+        this.function = run.function;
+        this.executor = run.link.executor;
+        this.linger = run.link.place.linger();
     }
 
     boolean isSuspended() {
         return isSuspended;
+    }
+
+    boolean isOver() {
+        return isSuspended || isClosed;
+    }
+
+    boolean isUrgent() {
+        return isUrgent;
+    }
+
+    /** The run ends as soon as its running steps are stored: it pauses, or its worker shuts down. */
+    void becomeUrgent() {
+        change(() -> isUrgent = true);
+    }
+
+    boolean hasWork() {
+        return locked(() -> workCount > 0);
+    }
+
+    boolean hasSteps() {
+        return locked(() -> stepCount > 0);
+    }
+
+    void addSteps(int count) {
+        change(() -> stepCount += count);
+    }
+
+    void addWork(int count) {
+        change(() -> workCount += count);
     }
 
     /** Only a question ends a run that is not durable. */
@@ -118,7 +157,15 @@ final class Waits {
 
     /** The run does not end during this work. */
     <T> T work(Supplier<T> work) {
-        return counted(this::enter, work);
+        change(() -> {
+            enter();
+            workCount++;
+        });
+        try {
+            return work.get();
+        } finally {
+            addWork(-1);
+        }
     }
 
     /** The same for work without a result. */
@@ -126,56 +173,11 @@ final class Waits {
         work(withoutResult(work));
     }
 
-    /** The same for storing what has been done, which is also possible while the worker finishes a failed run. */
-    void complete(Runnable work) {
-        counted(this::throwIfSuspended, withoutResult(work));
-    }
-
-    /** Waits until the other branches have had no work for a pause. All branches that do this continue together. */
-    void letOthersPass(BooleanSupplier isNeeded) {
-        run(() -> {
-            change(() -> patientCount++);
-            try {
-                pauseUntilQuiet(isNeeded);
-            } finally {
-                change(() -> patientCount--);
-            }
-        });
-    }
-
-    private void pauseUntilQuiet(BooleanSupplier isNeeded) {
-        int known = locked(() -> quietCount);
-        boolean wasQuiet = false;
-        for (int pauses = 0;
-                pauses < PAUSES_MAX && locked(() -> quietCount == known) && isNeeded.getAsBoolean();
-                pauses++) {
-            boolean isQuiet = locked(() -> workCount == patientCount);
-            if (isQuiet && wasQuiet) {
-                change(() -> quietCount = Math.max(quietCount, known + 1));
-            } else {
-                Event.sleep(SETTLE);
-            }
-            wasQuiet = isQuiet;
-        }
-    }
-
     static Supplier<Void> withoutResult(Runnable work) {
         return () -> {
             work.run();
             return null;
         };
-    }
-
-    private <T> T counted(Runnable check, Supplier<T> work) {
-        change(() -> {
-            check.run();
-            workCount++;
-        });
-        try {
-            return work.get();
-        } finally {
-            change(() -> workCount--);
-        }
     }
 
     /** Returns the outcome if it arrives while the run lasts. The thread of the branch waits for it, until an interrupt. */
@@ -200,7 +202,17 @@ final class Waits {
         if (wait.failure != null) {
             throw wait.failure;
         }
-        return outcomeOf(future);
+        return future.isCancelled() ? null : outcomeOf(future);
+    }
+
+    /** The waits for this signal return without an outcome. */
+    void wake(String signal) {
+        change(() -> waits.keySet().stream().filter(wait -> wait.signal.equals(signal)).forEach(wait -> waits.get(wait).cancel(true)));
+    }
+
+    /** The branch may do nothing more. This throws the end of the run. */
+    <T> T halt() {
+        return awaitEnd(new Wait());
     }
 
     /** Waits for the end of the run, which it throws. */
@@ -258,12 +270,35 @@ final class Waits {
             if (awaitUntil(hasNews, SETTLE)) {
                 continue;
             }
-            boolean hasQuestion = locked(() -> Wait.firstQuestion(List.copyOf(waits.keySet())) != null);
-            if (!hasQuestion && !ending.isInAHurry()) {
-                awaitUntil(hasNews, linger.minus(SETTLE));
-            }
+            linger(hasNews);
             // A branch whose outcome has arrived is about to continue.
             end(() -> news == seen && isPausing() && waits.values().stream().noneMatch(FutureTask::isDone));
+        }
+    }
+
+    /** Returns when the run may end, or there is news. */
+    private void linger(BooleanSupplier hasNews) {
+        List<Wait> given = locked(() -> List.copyOf(waits.keySet()));
+        boolean hasQuestion = Wait.firstQuestion(given) != null;
+        boolean isInAHurry = isUrgent || hasQuestion || ending.isInAHurry();
+        Duration busyMax = hasQuestion || linger.isZero() ? BUSY_IN_A_HURRY : BUSY_MAX;
+        long startNs = System.nanoTime();
+        long activeNs = startNs;
+        while (!isUrgent) {
+            Activity activity = run.dispatcher.activity(given.size());
+            long nowNs = System.nanoTime();
+            if (activity == Activity.BUSY && nowNs - startNs >= busyMax.toNanos()) {
+                Connection.log("a task waits, although its function still works outside steps: put this work into a step", null);
+                return;
+            }
+            if (activity == Activity.BUSY || activity == Activity.REPLAYING) {
+                activeNs = nowNs;
+            } else if (nowNs - activeNs >= linger.minus(SETTLE).toNanos() || (isInAHurry && activity == Activity.BLOCKED)) {
+                return;
+            }
+            if (awaitUntil(hasNews, SETTLE)) {
+                return;
+            }
         }
     }
 
@@ -323,6 +358,7 @@ final class Waits {
 
     private void cancelOutcomes() {
         waits.values().forEach(outcome -> outcome.cancel(true));
+        run.dispatcher.wakeAll();
     }
 
     // --- For the worker ---------------------------------------------------------------------------------------------
@@ -331,7 +367,8 @@ final class Waits {
     void finish(Duration time) {
         close();
         change(this::awaitHandOver);
-        awaitUntil(() -> workCount == 0 || isStopped, time);
+        BooleanSupplier cleanupMayBegin = () -> run.cleanups.isEmpty() || stepCount == 0;
+        awaitUntil(() -> isStopped || (workCount == 0 && cleanupMayBegin.getAsBoolean()), time);
     }
 
     /** Ends the branches that wait. */

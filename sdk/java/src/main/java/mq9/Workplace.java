@@ -1,5 +1,6 @@
 package mq9;
 
+import java.util.function.BooleanSupplier;
 import java.time.Duration;
 import java.util.function.Supplier;
 
@@ -12,6 +13,8 @@ import java.util.function.Supplier;
  * @param yieldsPlace whether a parent also makes room when its subtasks are blocked
  * @param linger how long a run waits before it gives its task back to the broker
  * @param inlineBytesMax a larger value of a row becomes an object
+ * @param release the code of the worker
+ * @param isDraining whether the worker begins no further step
  */
 record Workplace(
         Commands client,
@@ -20,4 +23,17 @@ record Workplace(
         Runnable makeRoom,
         boolean yieldsPlace,
         Duration linger,
-        int inlineBytesMax) {}
+        int inlineBytesMax, Release release, BooleanSupplier isDraining) {
+    /** The version is as configured, or empty. */
+    record Release(String version, boolean isStrict) {
+        static Release of(ConsumeOptions options) {
+            return new Release(options.get("version", Environment.variable("MQ9_WORKER_VERSION", "")).strip(), options.get("strict", false));
+        }
+    }
+
+    /** For a simulation or a replay check. */
+    static Workplace withoutWorker(Commands client, String mailAddress, boolean isStrict) {
+        Lease lease = new Lease(mailAddress, Client.DEFAULT_GROUP, Consumer.LEASE, "1", (id, reason) -> {}, 0, 0);
+        return new Workplace(client, mailAddress, () -> lease, () -> {}, false, Duration.ZERO, Integer.MAX_VALUE, new Release("", isStrict), () -> false);
+    }
+}

@@ -223,6 +223,10 @@ final class Driver {
                 return AgentKey.own();
             case "owner_token":
                 return AgentNames.ownerToken((String) args.get(0), (String) args.get(1));
+            case "replay_scenario":
+                return ReplayScenario.run(Fields.of(args.get(0)));
+            case "replay_check":
+                return new Runs.Check((Client) target, (String) args.get(0), new Runs(request.id, true));
             case "inflight":
                 return InflightReplay.replay(args);
             case "next":

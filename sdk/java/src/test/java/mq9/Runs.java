@@ -1,5 +1,7 @@
 package mq9;
 
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import static mq9.Driver.OBJECTS;
 import static mq9.Driver.duration;
 import static mq9.Driver.emit;
@@ -26,6 +28,19 @@ final class Runs implements WorkFunction {
 
         ScriptedError(String text) {
             super(text);
+        }
+    }
+
+    /** A replay check whose runs the suite controls. */
+    static final class Check {
+        private final CompletableFuture<List<ReplayReport>> reports;
+
+        Check(Client client, String address, Runs runs) {
+            reports = CompletableFuture.supplyAsync(() -> client.checkReplay(address, runs), client.connection.executor);
+        }
+
+        public List<Map<String, String>> join() {
+            return reports.join().stream().filter(each -> !each.problem().isEmpty()).map(each -> Map.of("task", each.task(), "problem", each.problem())).toList();
         }
     }
 
@@ -108,11 +123,14 @@ final class Runs implements WorkFunction {
             case "block" -> Thread.sleep(duration(request.args().get(0)).toMillis());
             case "branch" -> {
                 BlockingQueue<Request> requests = requestsFor(request.id());
-                task.executor().execute(new FutureTask<>(() -> act(request.id(), requests)));
+                StepFunction<Object, Exception> code = () -> act(request.id(), requests);
+                task.executor().execute(new FutureTask<>(() -> name.isEmpty() ? code.call() : task.branch(name, code)));
                 result = Map.of("$record", Map.of());
             }
-            case "step" -> result =
-                    task.step(name, Object.class, stepOptions(request), () -> tryOnce("try", actor, name));
+            case "step" -> result = options.remove("type") == null
+                    ? task.step(name, Object.class, stepOptions(request), () -> tryOnce("try", actor, name))
+                    : task.step(name, Long.class, stepOptions(request), () -> (Long) tryOnce("try", actor, name));
+            case "race" -> result = race(task, request.args());
             case "on_abort" -> task.onAbort(name, stepOptions(request), () -> tryOnce("cleanup", worker, name));
             case "sleep" -> {
                 if (options.containsKey("at")) {
@@ -132,6 +150,11 @@ final class Runs implements WorkFunction {
             }
         }
         emit("id", request.id(), "ok", encoded(result, ""));
+    }
+
+    private static Object race(RunningTask task, List<Object> signals) {
+        List<CompletableFuture<Object>> waits = signals.stream().map(name -> CompletableFuture.supplyAsync(() -> task.waitFor((String) name, Object.class), task.executor())).toList();
+        return signals.get(task.first("race", waits));
     }
 
     private static StepOptions stepOptions(Request request) throws Exception {

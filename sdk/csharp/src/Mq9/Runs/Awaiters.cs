@@ -1,0 +1,66 @@
+using System.Reflection;
+
+namespace Mq9.Runs;
+
+/// <summary>Who waits for a task. This says which branch has made a call, and whether a function can continue.</summary>
+/// <remarks>
+/// .NET has no public way to learn it, so this reads the field from which debuggers build their async stacks. Without that field,
+/// or with a continuation of an unknown kind, each call counts as a branch of its own: a replay is slower, and still in order.
+/// </remarks>
+internal static class Awaiters
+{
+    private static readonly FieldInfo? Continuation =
+        typeof(Task).GetField("m_continuationObject", BindingFlags.Instance | BindingFlags.NonPublic);
+
+    /// <summary>The task, and the async methods that wait for nothing else, from the innermost one to the function.</summary>
+    public static List<Task> Stack(Task task, Task? function)
+    {
+        List<Task> stack = [task];
+        while (stack[^1] != function && Of(stack[^1]) is [Task next] && IsAwait(next) && !stack.Contains(next))
+        {
+            stack.Add(next);
+        }
+        return stack;
+    }
+
+    /// <summary>The WhenAll or the like that waits for a task.</summary>
+    public static Task? Join(Task task) => Of(task).OfType<Task>().FirstOrDefault(each => !IsAwait(each));
+
+    /// <summary>Whether somebody blocks a thread until this task has ended.</summary>
+    public static bool BlocksThread(Task task, Task? function) =>
+        Reached([task], function, armsMin: 1).Any(each => each is ManualResetEventSlim);
+
+    /// <summary>All that cannot end before one of these tasks has. A race in which only one of them takes part can.</summary>
+    public static HashSet<object> Reached(IEnumerable<Task> tasks, Task? function, int armsMin = 2)
+    {
+        HashSet<object> reached = [];
+        Dictionary<object, int> arms = [];
+        for (var left = new Stack<object>(tasks); left.TryPop(out var next);)
+        {
+            arms[next] = arms.GetValueOrDefault(next) + 1;
+            var isHeld = !IsRace(next) || arms[next] >= armsMin;
+            if (isHeld && reached.Add(next) && next is Task task && task != function)
+            {
+                Array.ForEach(Of(task), left.Push);
+            }
+        }
+        return reached;
+    }
+
+    private static bool IsAwait(Task task) => task.GetType().Name is "AsyncStateMachineBox`1" or "UnwrapPromise`1";
+
+    private static bool IsRace(object task) => task.GetType().Name is "TwoTaskWhenAnyPromise`1" or "CompleteOnInvokePromise`1";
+
+    private static object[] Of(Task task)
+    {
+        var found = Continuation is null ? new object() : Continuation.GetValue(task);
+        if (found is not List<object?> several)
+        {
+            return found is null ? [] : [found];
+        }
+        lock (several) // as the runtime does
+        {
+            return [.. several.OfType<object>()];
+        }
+    }
+}

@@ -1,0 +1,178 @@
+using Mq9.Replays;
+
+namespace Mq9.Runs;
+
+/// <summary>One call of the function. The lock of the dispatcher protects its properties.</summary>
+internal sealed class OpenCall(Run run, Call call, Task result, CancellationToken cancellation)
+{
+    private readonly SemaphoreSlim _news = new(0);
+
+    public Call Call => call;
+
+    /// <summary>What the function awaits.</summary>
+    public Task Result => result;
+
+    public CancellationToken Cancellation => cancellation;
+
+    public Turn Turn { get; } = Turn.Current();
+
+    /// <summary>That of <see cref="RunningTask.Branch"/>.</summary>
+    public string? Path { get; } = Scope.PathOf(run.Owner);
+
+    /// <summary>The outermost async method that waits for nothing else.</summary>
+    public Task? Branch { get; set; }
+
+    /// <summary>What waits for this branch and its siblings.</summary>
+    public Task? Join { get; set; }
+
+    /// <summary>The call waits for this race between tasks of the function.</summary>
+    public Task? Race { get; set; }
+
+    public bool IsRegistered { get; set; }
+
+    /// <summary>The journal has no outcome, and the work may begin.</summary>
+    public bool IsNew { get; set; }
+
+    public bool IsDelivered { get; set; }
+
+    public TimeSpan? Returned { get; set; }
+
+    /// <summary>The failed write of its outcome.</summary>
+    public Task? Refusal { get; set; }
+
+    public Label Label => call.Record!.Label;
+
+    /// <summary>Those of all runs.</summary>
+    public List<Row> Rows => call.Record!.Rows;
+
+    private bool HasOutcome => call.Record is { Ended: not null, Dropped: null };
+
+    /// <summary>The body reads the outcome, or makes it if the call is new. The function gets it in its turn.</summary>
+    public static Task<T> PerformAsync<T>(Run run, Call call, Func<OpenCall, Task<T>> body, CancellationToken cancellation)
+    {
+        var source = new TaskCompletionSource<T>(); // it continues the function at once, so the turn has an end
+        var opened = new OpenCall(run, call, source.Task, cancellation);
+        run.Dispatcher.Add(opened);
+        _ = Task.Run(() => opened.CompleteAsync(body, source), CancellationToken.None);
+        return source.Task;
+    }
+
+    public void Wake() => _news.Release();
+
+    public ValueTask<RowValue> ValueAsync() => run.ValueAsync(Rows[^1]);
+
+    /// <summary>Stores a row that is not the outcome.</summary>
+    public Task NoteAsync(Row row, RowTimes times) => run.Dispatcher.WriteAsync(new(row, times), call);
+
+    /// <summary>Sets the outcome. After a final error, only a retry of the task repeats the call.</summary>
+    public void End(RowWrite? write, bool isFinal = false) => run.Dispatcher.End(this, write, isFinal);
+
+    /// <summary>The same for a wait that has ended at this time of the broker, perhaps while no run was active.</summary>
+    public Task EndAtAsync(long timeMs, Row? row)
+    {
+        run.Dispatcher.EndInOrder(this, timeMs, row);
+        return UntilAsync(() => HasOutcome);
+    }
+
+    /// <summary>The wait has not ended yet, so it cannot be earlier than another one.</summary>
+    public void BeginWaiting() => run.Dispatcher.StopLooking(this);
+
+    /// <summary>This does not return if the run may do nothing new.</summary>
+    public async Task BeginNewWorkAsync()
+    {
+        if (run.IsCollecting)
+        {
+            BeginWaiting();
+            await run.Waits.HaltAsync<bool>().ConfigureAwait(false);
+        }
+        await run.EnterAsync().ConfigureAwait(false);
+        cancellation.ThrowIfCancellationRequested();
+        run.HasNewWork = true;
+    }
+
+    /// <summary>Returns when the clock of the broker has reached this time.</summary>
+    public async Task SleepUntilAsync(long dueMs)
+    {
+        var remainingMs = dueMs - run.Store.NowMs;
+        if (remainingMs <= 0)
+        {
+            return;
+        }
+        await BeginNewWorkAsync().ConfigureAwait(false);
+        BeginWaiting();
+        var isShort = remainingMs <= run.Link.Place.Linger.TotalMilliseconds;
+        using var work = isShort ? await run.Waits.BeginWorkAsync().ConfigureAwait(false) : null;
+        var wait = new Wait { UntilMs = dueMs, Name = call.Name };
+        await run.Waits.WaitAsync(wait, end => DelayAsync(dueMs, end), cancellation).ConfigureAwait(false);
+    }
+
+    /// <summary>The present code cannot read the stored outcome. This does not return.</summary>
+    public Task<T> PauseForTypeAsync<T>(string problem)
+    {
+        run.Dispatcher.Apply(_ => throw new MismatchException(Difference.Type, call.Record, call, problem));
+        return run.Waits.HaltAsync<T>();
+    }
+
+    /// <summary>A timer can end early, and cannot last for a year.</summary>
+    private async Task DelayAsync(long dueMs, CancellationToken end)
+    {
+        while (dueMs - run.Store.NowMs is > 0 and var remainingMs)
+        {
+            await Task.Delay(Clock.Bounded(TimeSpan.FromMilliseconds(remainingMs)), end).ConfigureAwait(false);
+        }
+    }
+
+    private async Task CompleteAsync<T>(Func<OpenCall, Task<T>> body, TaskCompletionSource<T> source)
+    {
+        var outcome = OutcomeAsync(body);
+        await ((Task)outcome).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding);
+        Turn.Run(call, turn =>
+        {
+            run.Dispatcher.Remove(this, turn, isCanceled: outcome.IsCanceled && cancellation.IsCancellationRequested);
+            source.SetFromTask(outcome);
+        });
+    }
+
+    private async Task<T> OutcomeAsync<T>(Func<OpenCall, Task<T>> body)
+    {
+        using var canceled = cancellation.Register(Wake);
+        using var over = run.Waits.Over.Register(Wake);
+        await UntilAsync(() => IsNew || IsDelivered || HasOutcome).ConfigureAwait(false);
+        try
+        {
+            return await body(this).ConfigureAwait(false);
+        }
+        catch (Exception failure) when (call.HasError)
+        {
+            run.Ending.Thrown[failure] = call;
+            throw;
+        }
+        finally
+        {
+            await UntilAsync(() => IsDelivered || !HasOutcome).ConfigureAwait(false);
+        }
+    }
+
+    /// <summary>A token cancels only a call without an outcome. So it has the same effect in each run.</summary>
+    private async Task UntilAsync(Func<bool> isDue)
+    {
+        while (true)
+        {
+            await (Refusal ?? run.EnterAsync()).ConfigureAwait(false);
+            if (run.Dispatcher.With(_ => IsDueOrThrow()))
+            {
+                return;
+            }
+            await _news.WaitAsync(CancellationToken.None).ConfigureAwait(false);
+        }
+
+        bool IsDueOrThrow()
+        {
+            if (!isDue() && IsRegistered && !HasOutcome)
+            {
+                cancellation.ThrowIfCancellationRequested();
+            }
+            return isDue();
+        }
+    }
+}

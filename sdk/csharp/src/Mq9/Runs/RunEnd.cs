@@ -1,0 +1,98 @@
+using System.Collections.Concurrent;
+using System.Text.Json;
+using System.Text.Json.Nodes;
+using Mq9.Replays;
+
+namespace Mq9.Runs;
+
+/// <summary>What the end of a function means for its journal: a pause, or calls that run again.</summary>
+internal sealed class RunEnd(Run run)
+{
+    private static readonly TimeSpan Pause = TimeSpan.FromSeconds(30); // with an older broker, the task returns after this time
+
+    /// <summary>The exceptions that are the outcomes of calls.</summary>
+    public ConcurrentDictionary<Exception, Call> Thrown { get; } = new(ReferenceEqualityComparer.Instance);
+
+    /// <summary>The run is over, but the worker must still return its message.</summary>
+    public RetryLaterException? Release { get; set; }
+
+    public bool IsPaused { get; private set; }
+
+    /// <summary>The function has ended. Throws a TaskFailedException if each attempt would end with this failure.</summary>
+    public async Task CloseJournalAsync(Exception? failure)
+    {
+        var mismatch = MismatchAfter(failure);
+        await run.Writer.FlushAsync().ConfigureAwait(false);
+        if (mismatch is not null)
+        {
+            await PauseAsync(mismatch).ConfigureAwait(false);
+        }
+        else if (failure is not null)
+        {
+            await RecordFailureAsync(failure).ConfigureAwait(false);
+        }
+    }
+
+    /// <summary>Why the task pauses, although its function has returned or thrown.</summary>
+    public MismatchException? MismatchAfter(Exception? failure)
+    {
+        if (failure is null)
+        {
+            run.Dispatcher.Apply(replay => replay.Complete());
+            return run.Dispatcher.Mismatch;
+        }
+        return run.Dispatcher.Mismatch ?? run.Dispatcher.With(replay =>
+        {
+            var isNew = !run.HasNewWork && replay.IsBehind() && (run.Owner.IsChecking || BlamesRelease(replay, failure));
+            return isNew ? new MismatchException(Difference.Raised, replay.Missing(), null, Failures.Describe(failure)) : null;
+        });
+    }
+
+    public async Task PauseAsync(MismatchException mismatch)
+    {
+        var link = run.Link;
+        link.Client.Log.Error($"a task of {link.Address} is paused: {mismatch.Message}");
+        var fields = new JsonObject
+        {
+            ["reason"] = mismatch.Reason,
+            ["expected"] = mismatch.Expected,
+            ["actual"] = Wire.Reason(link.IsSealed ? mismatch.Actual : mismatch.Actual + mismatch.Detail),
+        };
+        var reply = await link.SendUpdateAsync(new() { ["pause"] = fields }, stored: null, files: null, CancellationToken.None)
+            .ConfigureAwait(false);
+        Release = reply.Journal is null ? new(Pause, mismatch.Message) : null;
+        IsPaused = true;
+    }
+
+    private static bool IsBug(Exception failure) => failure is NullReferenceException or InvalidCastException or ArgumentException
+        or IndexOutOfRangeException or KeyNotFoundException or ArithmeticException or FormatException or JsonException
+        or NotImplementedException or NotSupportedException or MissingMemberException or TypeLoadException;
+
+    private List<Call> CallsBehind(Exception failure) =>
+        [.. Failures.Chain(failure).Select(each => Thrown.GetValueOrDefault(each)).OfType<Call>()];
+
+    /// <summary>Another error can come from IO outside steps, and pass.</summary>
+    private bool BlamesRelease(Replay replay, Exception failure)
+    {
+        var isSuspect = run.Link.Place.IsStrict || run.Link.Place.Version != replay.Journal.Version;
+        var wasHandled = CallsBehind(failure) is [_, ..] && replay.Missing() is not null;
+        return wasHandled || Failures.Chain(failure).Any(
+            each => each is TaskFailedException ? isSuspect : IsBug(each) || run.Link.IsFinal(each));
+    }
+
+    /// <summary>Lets the calls run again whose errors have ended the attempt.</summary>
+    private async Task RecordFailureAsync(Exception failure)
+    {
+        var causes = CallsBehind(failure);
+        var mayDiffer = run.Dispatcher.With(
+            replay => replay.Fail(causes).Exists(causes.Contains) || replay.Missing() is not null);
+        await run.FlushAsync().ConfigureAwait(false);
+        var reason = run.Link.Deciding(failure);
+        if (causes is [var call, ..] && !mayDiffer && reason is not (TaskFailedException or RetryLaterException))
+        {
+            var advice = call.Kind == Kind.Step ? "give the step Attempts" : "call it in a loop";
+            var text = $"{Failures.Describe(reason)}; the function has reacted to this error of \"{call.Name}\", so it is final";
+            throw new TaskFailedException($"{text}. To retry before catch or finally, {advice}") { Origin = failure };
+        }
+    }
+}

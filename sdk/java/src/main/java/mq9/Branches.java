@@ -1,0 +1,186 @@
+package mq9;
+
+import java.util.Map;
+import java.util.HashMap;
+import java.util.stream.Stream;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.ReentrantLock;
+import java.util.concurrent.locks.LockSupport;
+import mq9.Waits.Activity;
+
+/**
+ * The threads of a function, and what they do between its calls. They have no event loop that could settle, so their states say
+ * whether they still react to an outcome, work, or wait.
+ */
+final class Branches {
+    private static final long REACTION_NS = 200_000_000; // a thread that runs for longer does something else, such as IO
+    private static final long WAKE_NS = 1_000_000; // a thread that was woken still looks parked
+
+    /** One thread. A foreign one does not come from {@link RunningTask#executor}, and can have several jobs in turn. */
+    static final class Branch {
+        final long startedNs = System.nanoTime();
+        final boolean isForeign;
+        String scope = ""; // the path of RunningTask.branch
+        Call last; // whose outcome it has received last, or null
+        long sinceNs = startedNs; // then
+        String firstName; // of its calls, or null
+        volatile boolean isInCall;
+        private volatile long runningSinceNs; // 0 if it was not running at the last look
+
+        private Branch(boolean isForeign) {
+            this.isForeign = isForeign;
+        }
+
+        /** Throws the exceptions of the code unchanged. */
+        <T> T inScope(String name, StepFunction<T, ?> code) {
+            String outer = scope;
+            last = isForeign && outer.isEmpty() ? null : last;
+            scope = outer.isEmpty() ? name : outer + "/" + name;
+            try {
+                return code.call();
+            } catch (Exception failure) {
+                throw Failures.<RuntimeException>rethrow(failure);
+            } finally {
+                scope = outer;
+            }
+        }
+
+        void onReturn(Call received) {
+            last = received;
+            sinceNs = System.nanoTime();
+            runningSinceNs = 0;
+            isInCall = false;
+        }
+    }
+
+    private final FunctionCall function;
+    private final Branch main = new Branch(false);
+    private final Map<Thread, Branch> others = new ConcurrentHashMap<>();
+    private final AtomicInteger starting = new AtomicInteger();
+    private volatile boolean hasForked;
+    private volatile long activeNs = System.nanoTime() - WAKE_NS; // when a thread may have woken another one
+
+    Branches(FunctionCall function) {
+        this.function = function;
+        main.sinceNs = function.createdNs;
+    }
+
+    Branch current() {
+        Thread thread = Thread.currentThread();
+        return function.runsIn(thread) ? main : others.computeIfAbsent(thread, unknown -> newForeign());
+    }
+
+    private Branch newForeign() {
+        Branch branch = new Branch(true);
+        branch.sinceNs = main.sinceNs;
+        hasForked = true;
+        return branch;
+    }
+
+    /** Whether the function has ever had another thread. */
+    boolean hasForked() {
+        return hasForked;
+    }
+
+    boolean isMain(Branch branch) {
+        return branch == main;
+    }
+
+    /** Whether the function has no known thread beside its own. */
+    boolean isAlone() {
+        return starting.get() == 0 && others.isEmpty();
+    }
+
+    /** Work for a new thread, which continues the branch of the caller. */
+    Runnable fork(String scope, Runnable work) {
+        Thread thread = Thread.currentThread();
+        Branch parent = function.runsIn(thread) ? main : others.get(thread);
+        Branch branch = new Branch(false);
+        branch.scope = parent == null || parent.scope.isEmpty() ? scope : parent.scope;
+        branch.last = parent == null || parent.isForeign ? null : parent.last;
+        hasForked = true;
+        starting.incrementAndGet();
+        return () -> {
+            others.put(Thread.currentThread(), branch);
+            starting.decrementAndGet();
+            try {
+                work.run();
+            } finally {
+                activeNs = System.nanoTime();
+                others.remove(Thread.currentThread());
+            }
+        };
+    }
+
+    private Map<Thread, Branch> outsideCalls() {
+        others.keySet().removeIf(thread -> !thread.isAlive());
+        Map<Thread, Branch> outside = new HashMap<>();
+        others.forEach((thread, branch) -> {
+            if (!branch.isInCall) {
+                outside.put(thread, branch);
+            }
+        });
+        if (!main.isInCall) {
+            outside.put(function.thread(), main);
+        }
+        return outside;
+    }
+
+    /** Whether the next outcome could overtake the reaction to the previous one. */
+    boolean isReacting() {
+        if (starting.get() > 0) {
+            return true;
+        }
+        long nowNs = System.nanoTime();
+        Map<Thread, Branch> outside = outsideCalls();
+        outside.forEach((thread, branch) -> {
+            Thread.State state = thread.getState();
+            boolean isRunning = state == Thread.State.RUNNABLE || state == Thread.State.BLOCKED;
+            if (!isRunning || branch.runningSinceNs == 0) {
+                branch.runningSinceNs = isRunning ? nowNs : 0;
+            }
+            long startNs = branch.isForeign ? branch.sinceNs : branch.runningSinceNs;
+            if (isRunning && nowNs - startNs < REACTION_NS) {
+                activeNs = nowNs;
+            }
+        });
+        return !outside.isEmpty() && nowNs - activeNs < WAKE_NS;
+    }
+
+    Activity activity() {
+        boolean isStarting = starting.get() > 0;
+        Map<Thread, Branch> outside = outsideCalls();
+        if (isStarting || outside.entrySet().stream().anyMatch(each -> !each.getValue().isForeign && isBusy(each.getKey()))) {
+            return Activity.BUSY;
+        }
+        return outside.isEmpty() ? Activity.BLOCKED : Activity.UNKNOWN;
+    }
+
+    /** It computes, reads a socket, sleeps, or waits in the HTTP client of the JDK. */
+    private static boolean isBusy(Thread thread) {
+        Thread.State state = thread.getState();
+        boolean isSleeping = state == Thread.State.TIMED_WAITING && LockSupport.getBlocker(thread) == null;
+        return state == Thread.State.RUNNABLE || isSleeping || Stream.of(thread.getStackTrace()).anyMatch(frame -> "java.net.http".equals(frame.getModuleName()));
+    }
+
+    /** See {@link Replay#stall}. A pool has a queue, which nobody can see. */
+    Boolean hasHidden() {
+        long foreign = others.values().stream().filter(branch -> branch.isForeign).count();
+        if (foreign > 1 || hasQueued()) {
+            return true;
+        }
+        return isAlone() ? Boolean.FALSE : null;
+    }
+
+    boolean hasQueued() {
+        return outsideCalls().keySet().stream().anyMatch(Branches::isQueued);
+    }
+
+    private static boolean isQueued(Thread thread) {
+        Object blocker = LockSupport.getBlocker(thread);
+        Class<?> owner = blocker == null ? null : blocker.getClass().getNestHost();
+        return owner == Semaphore.class || owner == ReentrantLock.class || thread.getState() == Thread.State.BLOCKED;
+    }
+}

@@ -1,0 +1,300 @@
+package mq9;
+
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.Queue;
+import java.util.Comparator;
+import java.util.PriorityQueue;
+import java.util.function.Supplier;
+import java.util.function.Function;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.CopyOnWriteArrayList;
+import mq9.RowWriter.Write;
+import mq9.Waits.Activity;
+
+/**
+ * Connects the {@link Replay} with threads: it wakes each call when that may work, or gets its outcome. Its monitor protects the
+ * replay, and nobody waits inside it.
+ */
+final class Dispatcher {
+    private static final int WARNINGS_MAX = 20; // rows of a task
+    private static final String IN_BRANCH = "branch"; // tells a call from an equal one of the function itself
+
+    /** A wait that has ended at this time of the broker. Its row can be null. */
+    private record Ready(long timeMs, OpenCall opened, Row row) {}
+
+    final List<String> warnings = new CopyOnWriteArrayList<>();
+    private final Run run;
+    private final Replay replay;
+    private final Map<Call, OpenCall> open = new ConcurrentHashMap<>();
+    private final Map<List<Object>, OpenCall> blind = new HashMap<>(); // the latest one with each identity
+    private final Set<OpenCall> looking = new HashSet<>(); // waits that do not know yet whether they have ended
+    private final Queue<Ready> ready = new PriorityQueue<>(Comparator.comparingLong(Ready::timeMs));
+    private final Set<Row.Label> warned = new HashSet<>();
+    private volatile Mismatch mismatch; // then no call proceeds
+    private OpenCall receiver; // it has not taken its outcome yet
+    private OpenCall endedWait; // the same for the latest one from `ready`
+    private Call latest; // that was delivered or dropped
+    private int holds;
+    private long newsNs = System.nanoTime();
+    private Runnable cancelTimer = () -> {};
+
+    Dispatcher(Run run, Replay replay) {
+        this.run = run;
+        this.replay = replay;
+        run.store.all(Row.WARNING).forEach(row -> warned.add(row.label));
+    }
+
+    /** Why the task pauses, or null. */
+    Mismatch mismatch() {
+        return mismatch;
+    }
+
+    synchronized <T> T with(Function<Replay, T> action) {
+        return action.apply(replay);
+    }
+
+    /** Applies an event to the replay, and does what follows from it. */
+    synchronized void apply(java.util.function.Consumer<Replay> event) {
+        newsNs = System.nanoTime();
+        try {
+            event.accept(replay);
+        } catch (Mismatch found) {
+            stop(found);
+        }
+        advance();
+    }
+
+    /** The task pauses when the running steps are stored. */
+    synchronized void stop(Mismatch found) {
+        mismatch = mismatch == null ? found : mismatch;
+        run.becomeDurable();
+        run.waits.becomeUrgent();
+        wakeAll();
+    }
+
+    void wakeAll() {
+        open.values().forEach(OpenCall::wake);
+    }
+
+    /** For a request that a replay does not repeat: no outcome overtakes its branch. */
+    <T> T holding(Supplier<T> request) {
+        apply(any -> holds++);
+        try {
+            return run.waits.work(request);
+        } finally {
+            apply(any -> holds--);
+        }
+    }
+
+    // --- For the calls ----------------------------------------------------------------------------------------------
+
+    synchronized void add(OpenCall opened) {
+        Call call = opened.call;
+        call.joins = run.branches.isMain(opened.branch) && call.follows != latest && !run.task.isCleanup();
+        call.isBlind &= !call.isMain;
+        if (call.isBlind) { // equal calls are no problem if they follow each other
+            call.hint = call.hint.isEmpty() ? IN_BRANCH : call.hint;
+            OpenCall twin = blind.put(replay.matcher.identity(call), opened);
+            call.isBlind = twin == null || opened.isConcurrentWith(twin);
+        }
+        if (!replay.matcher.hasReadSnapshot) {
+            run.trimming.onCallBeforeSnapshot(call);
+        }
+        replay.journal.isTimed |= !call.isMain;
+        open.put(call, opened);
+        opened.branch.isInCall = true;
+        apply(any -> replay.call(call));
+    }
+
+    /** The caller continues. If the call has neither an outcome nor a cancellation, a replay does its work again. */
+    synchronized void remove(OpenCall opened, boolean isCanceled) {
+        Call call = opened.call;
+        boolean isDropped = isCanceled && replay.open.contains(call) && mismatch == null && !run.waits.isOver();
+        boolean isKnown = call.record != null && (isDropped || opened.isDelivered);
+        latest = isKnown ? call : latest;
+        receiver = receiver == opened ? null : receiver;
+        endedWait = endedWait == opened ? null : endedWait;
+        open.remove(call);
+        looking.remove(opened);
+        replay.open.remove(call);
+        opened.branch.onReturn(isKnown ? call : opened.branch.last);
+        apply(any -> {
+            if (isDropped) {
+                replay.drop(call, Run.ageMs(run.function.createdNs));
+            }
+        });
+    }
+
+    /** Stores a row with the events so far. */
+    synchronized Write write(Write write) {
+        run.writer.add(write, replay.takeEvents());
+        return write;
+    }
+
+    /** The same for a row of a call that is not its outcome. */
+    synchronized Write note(Call call, Write write) {
+        replay.wrote(call);
+        call.record.rows.add(write.row());
+        return write(write);
+    }
+
+    /** A call has its outcome. Without a write, the next row has this event. */
+    synchronized void end(OpenCall opened, Write write, boolean isFinal) {
+        Call call = opened.call;
+        if (write != null) {
+            replay.wrote(call);
+            call.record.rows.add(write.row());
+        }
+        replay.end(call, write != null && !write.row().error.isEmpty(), isFinal);
+        looking.remove(opened);
+        if (write != null) {
+            write(write);
+        }
+        if (write != null && run.waits.isDurable()) {
+            write.stored().whenComplete((none, refusal) -> onStored(opened, refusal));
+        } else {
+            onStored(opened, null);
+        }
+    }
+
+    private synchronized void onStored(OpenCall opened, Throwable refusal) {
+        if (refusal != null) {
+            replay.open.remove(opened.call);
+            opened.refusal = refusal;
+            opened.wake();
+        }
+        apply(any -> replay.stored(opened.call));
+    }
+
+    /** A wait has not ended while no run was active. */
+    void stopLooking(OpenCall opened) {
+        apply(any -> looking.remove(opened));
+    }
+
+    /** Ends a wait after those that have ended earlier. */
+    synchronized void endInOrder(OpenCall opened, long timeMs, Row row) {
+        ready.add(new Ready(timeMs, opened, row));
+        stopLooking(opened);
+    }
+
+    synchronized boolean hasOutcome(Call call) {
+        return call.record != null && call.record.ended != null && call.record.dropped == null;
+    }
+
+    /** False if it is too late. Otherwise the call gets no outcome any more. */
+    synchronized boolean mayCancel(OpenCall opened) {
+        ready.removeIf(each -> each.opened == opened);
+        return !hasOutcome(opened.call);
+    }
+
+    /** Continues like a run that starts from the snapshot. */
+    synchronized void onSaved() {
+        boolean hasRead = replay.matcher.hasReadSnapshot;
+        replay.saved();
+        replay.matcher.hasReadSnapshot = hasRead;
+        blind.clear();
+    }
+
+    /** What the function does beside so many waits. */
+    synchronized Activity activity(int waitCount) {
+        List<Integer> races = open.values().stream().map(opened -> opened.raceSize).filter(size -> size > 0).toList();
+        if (open.size() > waitCount + races.size()) {
+            return Activity.REPLAYING;
+        }
+        return races.stream().anyMatch(size -> size > waitCount) ? Activity.BUSY : run.branches.activity();
+    }
+
+    // --- Decisions --------------------------------------------------------------------------------------------------
+
+    private synchronized void advance() {
+        cancelTimer.run();
+        try {
+            boolean mayDecide = mismatch == null && !run.waits.isOver() && holds == 0;
+            if (mayDecide && receiver == null && !open.isEmpty()) {
+                decide();
+            }
+        } catch (Mismatch found) {
+            stop(found);
+        }
+        while (!replay.warnings.isEmpty()) {
+            report(replay.warnings.remove());
+        }
+    }
+
+    private void decide() {
+        release();
+        boolean mayEndWait = !ready.isEmpty() && looking.isEmpty() && endedWait == null;
+        if (replay.nextOutcome() == 0 && replay.patienceMs() == 0 && !mayEndWait) {
+            return;
+        }
+        if (run.branches.isReacting()) {
+            cancelTimer = run.link.after(1, this::advance);
+            return;
+        }
+        if (mayEndWait) { // one at a time, so that the loser of a race can be canceled before it takes a signal
+            Ready next = ready.remove();
+            endedWait = next.opened;
+            end(next.opened, next.row == null ? null : new Write(next.row), next.row != null && !next.row.error.isEmpty());
+            next.opened.wake();
+            advance();
+            return;
+        }
+        Call call = replay.toDeliver();
+        if (call != null) {
+            receiver = open.get(call);
+            receiver.isDelivered = true;
+            receiver.wake();
+            return;
+        }
+        release();
+        if (replay.patienceMs() != 0) {
+            stallIfDue();
+        }
+    }
+
+    private void release() {
+        for (Call call : replay.toExecute()) {
+            OpenCall opened = open.get(call);
+            if (List.of(Row.SLEEP, Row.SIGNAL, Row.ANSWER, Row.RESULT).contains(call.kind)) {
+                looking.add(opened);
+            }
+            opened.isNew = true;
+            opened.wake();
+        }
+    }
+
+    private void stallIfDue() {
+        Recorded missing = replay.missing();
+        long silenceMs = Run.ageMs(newsNs);
+        boolean expectsDrop = replay.open.stream().anyMatch(call -> call.record != null && call.record.dropped != null);
+        boolean isCertain = run.branches.isAlone() && missing != null && missing.began.isMain && !expectsDrop;
+        // The first run has spent its time in the same queue, which does not move now.
+        long skippedMs = run.branches.hasQueued() && !expectsDrop ? 2 * replay.lateMs() : 0;
+        boolean isDue = isCertain || silenceMs >= replay.patienceMs() - skippedMs;
+        if (isDue && (silenceMs > Waits.BUSY_MAX.toMillis() || !isWorking())) {
+            apply(any -> replay.stall(run.branches.hasHidden()));
+        } else {
+            cancelTimer = run.link.after(Waits.SETTLE.toMillis(), this::advance);
+        }
+    }
+
+    private boolean isWorking() {
+        return run.waits.hasWork() || run.branches.activity() == Activity.BUSY;
+    }
+
+    /** Each kind of difference gets one row for each name. */
+    private void report(Mismatch warning) {
+        Row row = warning.row();
+        if (warned.size() < WARNINGS_MAX && warned.add(row.label)) {
+            warnings.add(row.error);
+            if (!run.isCollecting) {
+                Connection.log("replay of a task of " + run.link.address() + ": " + row.error, null);
+                write(new Write(row));
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+package mq9;
+
+import java.util.Map;
+import java.util.HashMap;
+
+/** An element of the field {@code order} of a row. Each kind has some of these fields; docs/decisions/0094 lists them. */
+final class JournalEvent {
+    static final String CALL = "call";
+    static final String ROW = "row";
+    static final String END = "end";
+    static final String DROP = "drop";
+    static final String VOID = "void";
+    static final String PATCH = "patch";
+    static final String MARK = "mark";
+
+    final String is;
+    final long id; // of a call. One counter gives calls their ids, and outcomes their positions
+    String kind = "";
+    String name = "";
+    String key = "";
+    long place;
+    long after; // the highest position that the function had received
+    long cause;
+    String shape = "";
+    String hint = "";
+    long lateMs;
+    boolean isMain;
+    boolean isOptional;
+    long at; // the position of an outcome
+    boolean isError;
+    boolean isFinal; // only a retry of the task repeats the call
+    long last; // of the counter
+    String version = "";
+
+    JournalEvent(String is, long id) {
+        this.is = is;
+        this.id = id;
+    }
+
+    static JournalEvent began(long id, String kind, Row.Label label, long after) {
+        JournalEvent event = new JournalEvent(CALL, id);
+        event.kind = kind;
+        event.name = label.name();
+        event.key = label.key();
+        event.place = label.place();
+        event.after = after;
+        return event;
+    }
+
+    static JournalEvent ended(long id, long at, boolean isError, boolean isFinal) {
+        JournalEvent event = new JournalEvent(END, id);
+        event.at = at;
+        event.isError = isError;
+        event.isFinal = isFinal;
+        return event;
+    }
+
+    static JournalEvent patched(String name, long after) {
+        JournalEvent event = new JournalEvent(PATCH, 0);
+        event.name = name;
+        event.after = after;
+        return event;
+    }
+
+    static JournalEvent marked(long last, String version) {
+        JournalEvent event = new JournalEvent(MARK, 0);
+        event.last = last;
+        event.version = version;
+        return event;
+    }
+
+    static JournalEvent from(Fields item) {
+        JournalEvent event = new JournalEvent(item.text("is"), item.number("id"));
+        event.kind = item.text("kind");
+        event.name = item.text("name");
+        event.key = item.text("key");
+        event.place = item.number("place");
+        event.after = item.number("after");
+        event.cause = item.number("cause");
+        event.shape = item.text("shape");
+        event.hint = item.text("hint");
+        event.lateMs = item.number("late_ms");
+        event.isMain = item.flag("main");
+        event.isOptional = item.flag("optional");
+        event.at = item.number("at");
+        event.isError = item.flag("error");
+        event.isFinal = item.flag("final");
+        event.last = item.number("last");
+        event.version = item.text("version");
+        return event;
+    }
+
+    Map<String, Object> fields() {
+        Map<String, Object> fields = new HashMap<>(Map.of("is", is, "id", id, "kind", kind, "name", name, "key", key));
+        fields.putAll(Map.of("place", place, "after", after, "cause", cause, "shape", shape, "hint", hint));
+        fields.putAll(Map.of("late_ms", lateMs, "main", isMain, "optional", isOptional));
+        fields.putAll(Map.of("at", at, "error", isError, "final", isFinal, "version", version));
+        Fields.removeEmpty(fields);
+        if (is.equals(MARK)) {
+            fields.put("last", last);
+        }
+        return fields;
+    }
+
+    /** The same call for the journal behind a snapshot. */
+    JournalEvent afterSnapshot() {
+        JournalEvent event = from(new Fields(fields()));
+        event.after = 0;
+        event.cause = 0;
+        event.isOptional = true;
+        return event;
+    }
+}

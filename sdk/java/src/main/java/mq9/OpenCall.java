@@ -1,0 +1,180 @@
+package mq9;
+
+import java.util.List;
+import java.util.Map;
+import java.util.function.Function;
+import java.util.function.BooleanSupplier;
+import java.time.Duration;
+import java.util.concurrent.Semaphore;
+import mq9.RowWriter.Write;
+
+/** One call, in the thread that has made it. */
+final class OpenCall {
+    final Call call;
+    final Branches.Branch branch;
+    volatile boolean isNew; // the journal has no outcome, and the work may begin
+    volatile boolean isDelivered;
+    volatile Throwable refusal; // of the row with its outcome
+    volatile int raceSize; // it waits for the first of so many futures
+    private final Run run;
+    private final Dispatcher dispatcher;
+    private final Semaphore news = new Semaphore(0);
+    private volatile Long returnedNs;
+
+    OpenCall(Run run, Call call) {
+        this.run = run;
+        this.call = call;
+        this.dispatcher = run.dispatcher;
+        this.branch = run.branches.current();
+    }
+
+    /** The body reads the outcome, or makes it if the call is new. Its result or exception then waits for its turn. */
+    <T> T perform(Function<OpenCall, T> body) {
+        run.waits.run(() -> dispatcher.add(this));
+        boolean isCanceled = false;
+        try {
+            awaitUntil(() -> isNew || isDelivered || dispatcher.hasOutcome(call));
+            return inTurn(body);
+        } catch (Throwable failure) {
+            isCanceled = Failures.isInterrupt(failure);
+            if (isDelivered && call.hasError()) {
+                run.ending.onThrown(call, failure);
+            }
+            throw failure;
+        } finally {
+            returnedNs = System.nanoTime();
+            dispatcher.remove(this, isCanceled);
+        }
+    }
+
+    private <T> T inTurn(Function<OpenCall, T> body) {
+        try {
+            return body.apply(this);
+        } finally {
+            if (dispatcher.hasOutcome(call)) {
+                awaitUntil(() -> isDelivered);
+            }
+        }
+    }
+
+    /** An interrupt cancels only a call without an outcome. So it has the same effect in each run. */
+    void awaitUntil(BooleanSupplier isDue) {
+        boolean isInterrupted = false;
+        try {
+            for (checkRun(); !isDue.getAsBoolean(); checkRun()) {
+                try {
+                    news.acquire();
+                } catch (InterruptedException interrupt) {
+                    isInterrupted = true;
+                    checkRun();
+                    if (dispatcher.mayCancel(this)) {
+                        throw Event.interrupted();
+                    }
+                }
+            }
+        } finally {
+            if (isInterrupted) {
+                Thread.currentThread().interrupt();
+            }
+        }
+    }
+
+    private void checkRun() {
+        if (refusal != null) {
+            throw Failures.<RuntimeException>rethrow(refusal);
+        }
+        run.enter();
+    }
+
+    void wake() {
+        news.release();
+    }
+
+    /** Whether timing has decided that the other call came first. */
+    boolean isConcurrentWith(OpenCall earlier) {
+        if (earlier.returnedNs == null) {
+            return true;
+        }
+        return earlier.branch != branch && !branch.isForeign && earlier.returnedNs - branch.startedNs > 0;
+    }
+
+    // --- For the body -----------------------------------------------------------------------------------------------
+
+    Row.Label label() {
+        return call.record.label();
+    }
+
+    /** Those of all runs. */
+    List<Row> rows() {
+        return call.record.rows;
+    }
+
+    /** Null if the call has none. */
+    Row lastRow() {
+        return call.record.lastRow();
+    }
+
+    Fields value() {
+        return run.value(lastRow());
+    }
+
+    /** Stores a row that is not the outcome. */
+    void note(Row row, Map<String, Long> times) {
+        dispatcher.note(call, new Write(row, times, List.of())).await();
+    }
+
+    /** Sets the outcome. The row can be null. */
+    void end(Row row) {
+        end(row == null ? null : new Write(row), false);
+    }
+
+    /** {@code isFinal}: the outcome is an error, and only a retry of the task repeats the call. */
+    void end(Write write, boolean isFinal) {
+        dispatcher.end(this, write, isFinal);
+    }
+
+    /** The same for a wait that has ended at this time of the broker, perhaps while no run was active. */
+    void endAt(long timeMs, Row row) {
+        dispatcher.endInOrder(this, timeMs, row);
+        awaitUntil(() -> dispatcher.hasOutcome(call));
+    }
+
+    /** The wait has not ended yet, so it cannot be earlier than another one. */
+    void beginWaiting() {
+        dispatcher.stopLooking(this);
+    }
+
+    /** This does not return if the run may do nothing new. */
+    void beginNewWork() {
+        if (run.isCollecting) {
+            beginWaiting();
+            run.waits.halt();
+        }
+        run.enter();
+        run.hasNewWork = true;
+    }
+
+    /** Returns when the clock of the broker has reached this time. */
+    void sleepUntil(long dueMs) {
+        Duration remaining = Duration.ofMillis(dueMs - run.store.nowMs());
+        if (remaining.isNegative() || remaining.isZero()) {
+            return;
+        }
+        beginNewWork();
+        beginWaiting();
+        if (remaining.compareTo(run.link.place.linger()) <= 0) {
+            run.waits.run(() -> Event.sleep(remaining));
+            return;
+        }
+        Wait wait = new Wait();
+        wait.untilMs = dueMs;
+        wait.name = call.name;
+        run.waits.await(wait, Waits.withoutResult(() -> Event.sleep(remaining)));
+    }
+
+    /** The present code cannot read the stored outcome. This does not return. */
+    <T> T pauseForType(String problem) {
+        dispatcher.stop(new Mismatch(Mismatch.Code.TYPE, call.record, call, problem));
+        return run.waits.halt();
+    }
+}

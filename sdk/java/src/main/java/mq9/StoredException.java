@@ -1,0 +1,118 @@
+package mq9;
+
+import java.util.List;
+import java.util.Map;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.Collection;
+import java.util.stream.Stream;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.concurrent.Callable;
+import java.lang.reflect.Field;
+import java.lang.reflect.Modifier;
+import java.lang.reflect.Constructor;
+
+/** An exception as the value of a row, so that a replay takes the same {@code catch}: its class, text, fields and cause. */
+final class StoredException {
+    private static final int CAUSES_MAX = 4;
+    private static final int CHARS_MAX = 16_384; // of the text, and of each field
+    private static final String SQL = "java.sql.SQLException"; // its module is closed, and can be absent
+    private static final List<Class<?>> DATA = List.of(String.class, Number.class, Boolean.class, Enum.class, Record.class, Collection.class, Map.class, Duration.class, Instant.class);
+
+    private StoredException() {}
+
+    static Map<String, Object> of(Throwable failure) {
+        return of(failure, CAUSES_MAX);
+    }
+
+    private static Map<String, Object> of(Throwable failure, int causes) {
+        List<String> names = classesOf(failure.getClass()).map(Class::getName).toList();
+        Map<String, Object> stored = new HashMap<>(Map.of("type", names.get(0), "bases", names.subList(1, names.size())));
+        String text = failure.getMessage();
+        stored.put("message", text == null ? null : Json.decode(Bytes.utf8(text.substring(0, Math.min(text.length(), CHARS_MAX)))));
+        Map<String, Object> fields = new HashMap<>();
+        fieldsOf(failure.getClass()).forEach(field -> keep(fields, field.getName(), () -> field.get(failure)));
+        for (String getter : names.contains(SQL) ? List.of("getSQLState", "getErrorCode") : List.<String>of()) {
+            keep(fields, getter, () -> Class.forName(SQL).getMethod(getter).invoke(failure));
+        }
+        stored.put("fields", fields);
+        if (failure.getCause() instanceof Exception cause && causes > 0) {
+            stored.put("cause", of(cause, causes - 1));
+        }
+        return stored;
+    }
+
+    private static void keep(Map<String, Object> fields, String name, Callable<Object> read) {
+        try {
+            Object value = read.call();
+            if (DATA.stream().anyMatch(type -> type.isInstance(value)) && Json.write(value).length() <= CHARS_MAX) {
+                fields.put(name, Json.normalized(value, name));
+            }
+        } catch (Exception noJson) {
+            // The exception itself matters more than this field.
+        }
+    }
+
+    private static Stream<Class<?>> classesOf(Class<?> type) {
+        return Stream.iterate(type, each -> each != Throwable.class, Class::getSuperclass);
+    }
+
+    private static List<Field> fieldsOf(Class<?> type) {
+        return classesOf(type).flatMap(each -> Stream.of(each.getDeclaredFields())).filter(field -> !Modifier.isStatic(field.getModifiers()) && field.trySetAccessible()).toList();
+    }
+
+    /** With its class, or with the nearest base class that this program has. */
+    static Throwable restore(Fields stored, ClassLoader loader) {
+        List<String> names = new ArrayList<>(List.of(stored.text("type")));
+        names.addAll(stored.items("bases", String.class));
+        for (String name : names) {
+            try {
+                Class<?> type = Class.forName(name, false, loader).asSubclass(Exception.class);
+                Throwable failure = allocate(type, stored);
+                setFields(failure, stored.object("fields"));
+                if (stored.has("cause") && failure.getCause() == null) {
+                    setCause(failure, restore(stored.object("cause"), loader));
+                }
+                return failure;
+            } catch (ReflectiveOperationException | ClassCastException | LinkageError unknown) {
+                // The next name is that of its base class.
+            }
+        }
+        return new RuntimeException(stored.text("message"));
+    }
+
+    private static void setCause(Throwable failure, Throwable cause) {
+        try {
+            failure.initCause(cause);
+        } catch (IllegalStateException | IllegalArgumentException | ClassCastException refused) {
+            // The class has its own rules for causes.
+        }
+    }
+
+    /** Runs only a constructor of the JDK, as deserialization does. That of the class could do anything with the text. */
+    private static Throwable allocate(Class<?> type, Fields stored) throws ReflectiveOperationException {
+        Constructor<?> base = Exception.class.getConstructor(String.class);
+        Object[] arguments = {stored.map().get("message")};
+        if (classesOf(type).anyMatch(each -> each.getName().equals(SQL))) {
+            Fields fields = stored.object("fields");
+            base = Class.forName(SQL).getConstructor(String.class, String.class, int.class);
+            arguments = new Object[] {arguments[0], fields.map().get("getSQLState"), (int) fields.number("getErrorCode")};
+        }
+        Class<?> factory = Class.forName("sun.reflect.ReflectionFactory"); // exported, but javac warns about its name
+        Object made = factory.getMethod("newConstructorForSerialization", Class.class, Constructor.class).invoke(factory.getMethod("getReflectionFactory").invoke(null), type, base);
+        return (Throwable) ((Constructor<?>) made).newInstance(arguments);
+    }
+
+    private static void setFields(Throwable failure, Fields values) throws IllegalAccessException {
+        for (Field field : fieldsOf(failure.getClass())) {
+            try {
+                if (values.has(field.getName())) {
+                    field.set(failure, Json.as(values.map().get(field.getName()), field.getGenericType(), true));
+                }
+            } catch (Mq9Exception otherType) {
+                // The class has changed, and is still the right one to catch.
+            }
+        }
+    }
+}
