@@ -358,7 +358,7 @@ async def test_sealed_task(clocked: MemoryServer, sdk: Driver) -> None:
     async with mq9.connect(clocked.url) as reader:
         name = run.task.rpartition("/")[2]
         stored = [await reader.command(each, box, name, fields={"values": True}) for each in ("TASK.STEPS", "TASK.SIGNALS")]
-    assert (sum(each["kind"] != "calls" for each in stored[0]["steps"]), len(stored[1]["signals"])) == (6, 1)
+    assert (sum(each["kind"] not in ("calls", "warning") for each in stored[0]["steps"]), len(stored[1]["signals"])) == (6, 1)
     assert not any(text in json.dumps(stored) for text in ("secret", secret))
     await (await worker.event("run")).fail("a bug", state="failed")
     await until(task, state="failed")

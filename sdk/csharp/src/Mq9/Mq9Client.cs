@@ -268,11 +268,14 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     }
 
     /// <summary>The task that a message has opened. The broker can have selected its mailbox.</summary>
-    internal Mq9Task Submitted(Outgoing message, string? task, string? selected) =>
-        GetTask(message is { Head: { } head, Options.SealFor: { } name }
+    internal Mq9Task Submitted(Outgoing message, string? task, string? selected)
+    {
+        var id = message is { Head: { } head, Options.SealFor: { } name }
             // The id says what the values of the task must belong to.
             ? $"{Wire.PublicAddress(message.Address)}/{task}.{Sealer.Recipient(name).Id}.{head.Id}"
-            : $"{Wire.PublicAddress(Wire.Optional(selected) ?? message.Address)}/{task}");
+            : $"{Wire.PublicAddress(Wire.Optional(selected) ?? message.Address)}/{task}";
+        return new(this, id) { GivenAddress = message.Address };
+    }
 
     private async Task<Mq9Task> SubmitAsync(Outgoing message, CancellationToken cancellation)
     {

@@ -160,6 +160,9 @@ public sealed partial class Mq9Task
     /// <summary>If a running task has submitted this one.</summary>
     internal Subtask? AsChild { get; init; }
 
+    /// <summary>Unlike the id, it can have the token of the owner.</summary>
+    internal string GivenAddress { get; init; } = "";
+
     internal bool IsSealed => _seal is not null;
 
     /// <summary>The state of the task now.</summary>
@@ -344,7 +347,9 @@ public sealed partial class Mq9Task
     public async Task DeleteAsync(CancellationToken cancellationToken = default)
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
-        await ChangeAsync("TASK.DELETE", [], cancellationToken).ConfigureAwait(false);
+        var address = Wire.PublicAddress(GivenAddress) == _address ? GivenAddress : _address;
+        await _client.CallAsync(new("TASK.DELETE", [], address, _name) { MsgId = _client.Ids.Next() }, cancellationToken)
+            .ConfigureAwait(false);
     }
 
     /// <summary>A text with which a web page can read this task on the HTTP port. Unlike the id, it expires.</summary>

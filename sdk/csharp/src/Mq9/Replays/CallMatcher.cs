@@ -231,7 +231,8 @@ internal sealed class CallMatcher
         {
             return false;
         }
-        return hidden == true || (call.Kind == Kind.Step && (hidden is null || _sizes[KeyOf(By.Name, call)] > 1));
+        var hasStableInputs = All(KeyOf(By.Name, call)).Count < _sizes[KeyOf(By.Name, call)];
+        return hidden == true || (call.Kind == Kind.Step && (hidden is null || hasStableInputs));
     }
 
     public sealed record Key(By Index, string? Kind, string? Name, object? Value);

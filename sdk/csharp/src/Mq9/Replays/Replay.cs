@@ -238,7 +238,11 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     /// <summary>Directly after that row is made: continues like a run that starts from the snapshot.</summary>
     public void Saved()
     {
+        // After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
+        var ahead = Journal.Records.FindAll(each => !each.IsClaimed && !Matcher.HasReadSnapshot);
+        ahead.ForEach(each => (each.IsSaved, each.IsRequired) = (true, false));
         Journal = new([]) { LastSaved = _last };
+        Journal.Records.AddRange(ahead);
         Matcher = new(Journal);
         _patches.Where(each => !each.Value).ToList().ForEach(each => _patches.Remove(each.Key));
         _expected.Clear();

@@ -16,6 +16,9 @@ internal sealed class Branches(Run run)
     private readonly Dictionary<CallMatcher.Key, OpenCall> _blind = []; // the latest one with each identity
     private OpenCall? _latest; // that was delivered or dropped
 
+    /// <summary>The time before the latest stall does not make a call late, or stalls would double in each run.</summary>
+    public TimeSpan Stalled { get; set; }
+
     private Task? Function => run.Owner.Function;
 
     /// <summary>Completes the description of a call whose turn is over.</summary>
@@ -34,8 +37,8 @@ internal sealed class Branches(Run run)
             call.Joins = isFunction && last != _latest;
         }
         var since = Clock.Max(last?.Returned ?? run.Owner.Started, (_latest?.Returned - OverlapMax) ?? TimeSpan.Zero);
-        call.LateMs = opened.Turn.IsPrompt ? 0 : Run.AgeMs(since);
-        call.Blind &= !call.Main;
+        call.LateMs = opened.Turn.IsPrompt ? 0 : Run.AgeMs(Clock.Max(since, Stalled));
+        (call.Blind, call.Hint) = call.Main ? (false, null) : (call.Blind, call.Hint);
         if (call.Blind)
         {
             call.Hint ??= InBranch;

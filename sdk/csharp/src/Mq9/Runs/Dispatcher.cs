@@ -322,6 +322,7 @@ internal sealed class Dispatcher(Run run, Replay replay)
         var isDue = (isBlocked && replay.Missing() is { Began.Main: true }) || Run.AgeMs(_news) >= patienceMs;
         if (isDue && (!run.Waits.HasWork || Clock.Now - _news > Waits.BusyMax))
         {
+            _branches.Stalled = Clock.Now;
             Apply(_ => replay.Stall(hidden: null));
         }
         else

@@ -262,8 +262,8 @@ final class CallMatcher {
         if (!journal.isTimed || records.stream().noneMatch(each -> each.began.shape.equals(call.shape))) {
             return false;
         }
-        boolean mayBeLoop = hidden == null || sizes.get(key("name", call)) > 1;
-        return Boolean.TRUE.equals(hidden) || (call.kind.equals(Row.STEP) && mayBeLoop);
+        boolean hasStableInputs = free.get(key("name", call)).size() < sizes.get(key("name", call));
+        return Boolean.TRUE.equals(hidden) || (call.kind.equals(Row.STEP) && (hidden == null || hasStableInputs));
     }
 
     /** A call with another input has taken it. */

@@ -550,10 +550,10 @@ public class Commands {
     final Task submitted(String mailAddress, Fields reply, SendOptions options, Head head) {
         if (head != null) { // the id says what the values of the task must belong to
             String seal = sealer.recipient(options.recipient).id + "." + head.id();
-            return task(Wire.publicAddress(mailAddress) + "/" + reply.text("task") + "." + seal);
+            return task(Wire.publicAddress(mailAddress) + "/" + reply.text("task") + "." + seal).at(mailAddress);
         }
         String address = reply.has("mail_address") ? reply.text("mail_address") : mailAddress;
-        return task(Wire.publicAddress(address) + "/" + reply.text("task"));
+        return task(Wire.publicAddress(address) + "/" + reply.text("task")).at(mailAddress);
     }
 
     /** Opens a task whose input is the content of a file. */

@@ -39,12 +39,14 @@ final class Dispatcher {
     private OpenCall endedWait; // the same for the latest one from `ready`
     private Call latest; // that was delivered or dropped
     private int holds;
+    private long stallNs;
     private long newsNs = System.nanoTime();
     private Runnable cancelTimer = () -> {};
 
     Dispatcher(Run run, Replay replay) {
         this.run = run;
         this.replay = replay;
+        this.stallNs = run.function.createdNs;
         run.store.all(Row.WARNING).forEach(row -> warned.add(row.label));
     }
 
@@ -96,6 +98,8 @@ final class Dispatcher {
         Call call = opened.call;
         call.joins = run.branches.isMain(opened.branch) && call.follows != latest && !run.task.isCleanup();
         call.isBlind &= !call.isMain;
+        call.hint = call.isMain ? "" : call.hint;
+        call.lateMs = Math.min(call.lateMs, Run.ageMs(stallNs)); // otherwise stalls would double in each run
         if (call.isBlind) { // equal calls are no problem if they follow each other
             call.hint = call.hint.isEmpty() ? IN_BRANCH : call.hint;
             OpenCall twin = blind.put(replay.matcher.identity(call), opened);
@@ -276,6 +280,7 @@ final class Dispatcher {
         long skippedMs = run.branches.hasQueued() && !expectsDrop ? 2 * replay.lateMs() : 0;
         boolean isDue = isCertain || silenceMs >= replay.patienceMs() - skippedMs;
         if (isDue && (silenceMs > Waits.BUSY_MAX.toMillis() || !isWorking())) {
+            stallNs = System.nanoTime();
             apply(any -> replay.stall(run.branches.hasHidden()));
         } else {
             cancelTimer = run.link.after(Waits.SETTLE.toMillis(), this::advance);

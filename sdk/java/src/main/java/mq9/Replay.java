@@ -344,7 +344,14 @@ final class Replay {
 
     /** Directly after that row is made: continues like a run that starts from the snapshot. */
     void saved() {
+        // After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
+        List<Recorded> ahead = journal.records.stream().filter(each -> !each.isClaimed && !matcher.hasReadSnapshot).toList();
         journal = new Journal(List.of(), 0, 0);
+        for (Recorded record : ahead) {
+            record.isSaved = true;
+            record.isRequired = false;
+            journal.records.add(record);
+        }
         journal.lastSaved = last;
         matcher = new CallMatcher(journal);
         patches.values().removeIf(isNew -> !isNew);

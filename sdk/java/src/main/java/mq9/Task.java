@@ -41,6 +41,7 @@ public sealed class Task permits Subtask {
     private final int index;
     private final Sealer.TaskSeal seal; // null for a plain task
     private volatile String address; // changes when the broker moves the task to another agent
+    private volatile String givenAddress = ""; // unlike the id, it can have the token of the owner
     private volatile Fields lastEvent; // that the program has got, as the broker has it
     private volatile Object question;
     private volatile String questionId; // if that is the question of a subtask
@@ -202,7 +203,14 @@ public sealed class Task permits Subtask {
     /** Deletes a task that has ended, with its subtasks, steps, files, dead letters and copies in its conversation. */
     public void delete() {
         current(); // finds the current address
-        client.call(Duration.ZERO, client.ids.next(), "TASK.DELETE", Map.of(), address, task);
+        String owned = Wire.publicAddress(givenAddress).equals(address) ? givenAddress : address;
+        client.call(Duration.ZERO, client.ids.next(), "TASK.DELETE", Map.of(), owned, task);
+    }
+
+    /** The program has named the mailbox with this address. */
+    Task at(String mailAddress) {
+        givenAddress = mailAddress;
+        return this;
     }
 
     private void retryWith(Map<String, ?> body) {

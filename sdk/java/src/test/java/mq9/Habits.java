@@ -71,6 +71,7 @@ final class Habits {
             numbers();
             headerBlock();
             Simulations.run();
+            Concurrency.run(client);
             types(client);
             times(client);
             failures(client);
