@@ -127,7 +127,8 @@ internal sealed record MailboxReply(
     string? MailAddress, bool? IsNew, double? Ttl, double? ExpiresAt, double? CreatedAt, string? Desc, bool Public,
     string? Storage, int MaxDeliver, string? DeadLetter, long Messages, long Delayed, long Bytes, long LastMsgId,
     WireGroup[]? Groups, long RemovedMsgId, string? Retention, double? GroupKeep, string? Agent, int KeyLimit, double RateLimit,
-    bool HoldKey, int OvertakeLimit, double? AttemptTimeout, double? AckWait, double[]? RetryDelay, double? TaskKeep, bool IsAgentName) : Reply
+    bool HoldKey, int OvertakeLimit, double? AttemptTimeout, double? AckWait, double[]? RetryDelay, double? TaskKeep,
+    bool IsAgentName) : Reply
 {
     public Mailbox ToMailbox() => new(MailAddress ?? "", IsNew ?? true, Duration(Ttl), OptionalTime(ExpiresAt * 1000));
 

@@ -20,6 +20,7 @@ public sealed class RunningTask
     private readonly TaskSnapshot _snapshot;
     private Run? _run; // most functions need none
     private object? _runGate;
+    private int _threadCount;
     private Run? _collecting; // if this is the clean-up of another task, or a replay check
 
     internal RunningTask(IWorkplace place, Message message)
@@ -51,6 +52,9 @@ public sealed class RunningTask
 
     /// <summary>The call of the function, from its first await on.</summary>
     internal Task<object?>? Function { get; private set; }
+
+    /// <summary>Whether a thread beside the caller runs in the context of the function, outside steps.</summary>
+    internal bool RunsElsewhere => Volatile.Read(ref _threadCount) > (Scope.Current?.OutsideSteps == this ? 1 : 0);
 
     internal TimeSpan Started { get; private set; }
 
@@ -325,6 +329,8 @@ public sealed class RunningTask
         (_collecting, Scope.Current) = (replay.Collecting, new(this, null));
         return await replay.CollectAsync(function).ConfigureAwait(false);
     }
+
+    internal void CountThreads(int change) => Interlocked.Add(ref _threadCount, change);
 
     /// <summary>The first turn of a function.</summary>
     internal Task<object?> StartAsync(Func<Task<object?>> function)

@@ -31,6 +31,7 @@ internal static class Habits
         ReplyTokensDiffer();
         await Simulations.RunAllAsync();
         await using var client = await Mq9Client.ConnectAsync(null, Quiet);
+        await Concurrency.RunAllAsync(client).WaitAsync(TimeSpan.FromSeconds(40));
         Func<Mq9Client, string, Task>[] tests =
         [
             TypesAsync, MistakesAsync, GeneratedJsonAsync, AnswersAsync, BlockingFunctionsAsync, DrainInAFunctionAsync,

@@ -44,6 +44,9 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
 
     public ISet<Call> Open => _open;
 
+    /// <summary>Code outside steps can have given a race another winner. The client sets it.</summary>
+    public bool MayHaveRaced { get; set; }
+
     public long Position => _position;
 
     public bool HasEvents => _events.Count > 0;
@@ -340,7 +343,8 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         }
         if (record.Input != call.Input && !call.Keyed)
         {
-            Warn(new(Difference.Changed, record, call));
+            var changed = new MismatchException(Difference.Changed, record, call);
+            Warn(MayHaveRaced && record.Began.Shape == call.Shape && !record.IsByName ? throw changed : changed);
             Matcher.OnChanged(record);
         }
         Matcher.Remove(record);

@@ -38,7 +38,7 @@ internal sealed record StoredError(
     public Exception Restore(Values values)
     {
         var causes = Array.ConvertAll(Causes ?? [], each => each.Restore(values));
-        var type = (Bases ?? []).Prepend(Type).Select(LoadedClass<Exception>).OfType<Type>().FirstOrDefault() ?? typeof(Exception);
+        var type = (Bases ?? []).Prepend(Type).Select(LoadedClass<Exception>).OfType<Type>().FirstOrDefault(typeof(Exception));
         if (type.IsAssignableTo(typeof(AggregateException)))
         {
             return new AggregateException(Message, causes);

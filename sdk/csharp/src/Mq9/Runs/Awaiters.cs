@@ -23,6 +23,10 @@ internal static class Awaiters
         return stack;
     }
 
+    /// <summary>Whether nobody waits for the branch of this task yet.</summary>
+    public static bool IsLoose(Task task, Task? function) =>
+        Stack(task, function)[^1] is var top && top != function && Of(top) is [];
+
     /// <summary>The WhenAll or the like that waits for a task.</summary>
     public static Task? Join(Task task) => Of(task).OfType<Task>().FirstOrDefault(each => !IsAwait(each));
 

@@ -38,10 +38,12 @@ internal sealed class Branches(Run run)
         }
         var since = Clock.Max(last?.Returned ?? run.Owner.Started, (_latest?.Returned - OverlapMax) ?? TimeSpan.Zero);
         call.LateMs = opened.Turn.IsPrompt ? 0 : Run.AgeMs(Clock.Max(since, Stalled));
-        (call.Blind, call.Hint) = call.Main ? (false, null) : (call.Blind, call.Hint);
+        var isQuestion = call.Kind == Kind.Answer; // its text is a better hint
+        call.Blind &= !call.Main || isQuestion;
+        call.Hint = call.Main ? null : call.Hint;
         if (call.Blind)
         {
-            call.Hint ??= InBranch;
+            call.Hint ??= isQuestion ? null : InBranch;
             CheckTwin(opened, matcher.Identity(call));
         }
     }

@@ -240,7 +240,10 @@ internal sealed class Dispatcher(Run run, Replay replay)
     private void Decide()
     {
         _turns.RemoveWhere(turn => turn.IsOver);
-        if (_turns.Count > 0)
+        // After Task.Run or Task.Yield, a branch can make its call before its parent awaits it.
+        var mayBeAwaitedSoon = _turns.Count == 0 && run.Owner.RunsElsewhere
+            && _new.Any(each => !each.Turn.IsOld && Awaiters.IsLoose(each.Result, run.Owner.Function));
+        if (_turns.Count > 0 || mayBeAwaitedSoon)
         {
             AdvanceLater();
             return;
@@ -281,6 +284,8 @@ internal sealed class Dispatcher(Run run, Replay replay)
             run.Trimming.BeforeSnapshot.Add(opened.Call);
         }
         replay.Journal.IsTimed |= opened.Call is { LateMs: > 0, Main: false };
+        var mayFollowRace = opened.Call.Joins && (replay.Journal.IsTimed || opened.Call.LateMs > 0);
+        replay.MayHaveRaced |= mayFollowRace && replay.Missing() is { } next && (replay.Open.Count > 0 || !next.Began.Main);
         IsSequential &= opened.Call.Main;
         replay.Add(opened.Call);
         opened.IsRegistered = true;
@@ -322,12 +327,27 @@ internal sealed class Dispatcher(Run run, Replay replay)
         var isDue = (isBlocked && replay.Missing() is { Began.Main: true }) || Run.AgeMs(_news) >= patienceMs;
         if (isDue && (!run.Waits.HasWork || Clock.Now - _news > Waits.BusyMax))
         {
+            ThrowIfOvertaken();
             _branches.Stalled = Clock.Now;
             Apply(_ => replay.Stall(hidden: null));
         }
         else
         {
             AdvanceLater();
+        }
+    }
+
+    /// <summary>A call without input and cause must not pass an equal one of the function: it may be that one.</summary>
+    private void ThrowIfOvertaken()
+    {
+        foreach (var call in replay.Open.Where(each => each is { Cause: 0, Shape: null, Record: not null }))
+        {
+            var missing = replay.Missing();
+            var isEqual = (missing?.Began.Kind, missing?.Began.Name, missing?.Input) == (call.Kind, call.Name, call.Input);
+            if (isEqual && missing!.Began.Id < call.Id && missing.Began.Main != call.Main)
+            {
+                throw new MismatchException(Difference.Ambiguous, missing, call);
+            }
         }
     }
 

@@ -45,6 +45,9 @@ internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = n
 
     public static Scope? Current { get => Local.Value; set => Local.Value = value; }
 
+    /// <summary>The task, unless the code belongs to a step.</summary>
+    public RunningTask? OutsideSteps => Step is null ? Task : null;
+
     public static StepTry? StepOf(RunningTask task) => Current is { } scope && scope.Task == task ? scope.Step : null;
 
     /// <summary>Those of the innermost step.</summary>
@@ -65,6 +68,12 @@ internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = n
         if (change.PreviousValue?.Task != change.CurrentValue?.Task)
         {
             Turn.OnContextLeft();
+        }
+        var (left, entered) = (change.PreviousValue?.OutsideSteps, change.CurrentValue?.OutsideSteps);
+        if (left != entered)
+        {
+            left?.CountThreads(-1);
+            entered?.CountThreads(1);
         }
     }
 

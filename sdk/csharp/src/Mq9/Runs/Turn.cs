@@ -23,7 +23,9 @@ internal sealed class Turn
 
     public Signal Ended { get; } = new();
 
-    public bool IsOver => Ended.IsSet || Clock.Now - _start > TimeMax;
+    public bool IsOld => Clock.Now - _start > TimeMax;
+
+    public bool IsOver => Ended.IsSet || IsOld;
 
     /// <summary>That of the caller.</summary>
     public static Turn Current()

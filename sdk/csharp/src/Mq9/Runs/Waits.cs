@@ -307,26 +307,30 @@ internal sealed class Waits(IEnding ending, Run run)
             active = isActive ? Clock.Now : active;
             var hasLingered = !isActive && Clock.Now - active >= place.Linger - Settle;
             var isOverdue = activity == Activity.Busy && Clock.Now - start >= busyMax;
+            if (isOverdue && !run.IsCollecting)
+            {
+                place.Client.Log.Warning("a task waits, although its function awaits something else: put such work into a step");
+            }
             if (hasLingered || isOverdue || (isInAHurry && activity == Activity.Blocked))
             {
                 return;
             }
             if (activity == Activity.Busy && Clock.Now - start >= BusyInAHurry)
             {
-                OnLongBusy(isInAHurry);
+                OnLongBusy();
             }
             await Task.Delay(Settle, news).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
         }
     }
 
     /// <summary>The function may only seem busy, so it must hold up neither a shutdown nor other tasks.</summary>
-    private void OnLongBusy(bool hasBacklog)
+    private void OnLongBusy()
     {
         if (run.Link.Place.IsDraining)
         {
             BecomeUrgent();
         }
-        else if (hasBacklog && run.Link.Place.YieldsPlace)
+        else if (run.Link.Place.YieldsPlace)
         {
             run.Link.GiveUpPlace();
         }

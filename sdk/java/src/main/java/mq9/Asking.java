@@ -1,12 +1,12 @@
 package mq9;
 
+import java.lang.reflect.Type;
+import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import java.util.HashMap;
-import java.util.HashSet;
 import java.util.concurrent.ThreadLocalRandom;
-import java.lang.reflect.Type;
 import mq9.Mq9Exception.TaskFailed;
 import mq9.Snapshot.Asked;
 
@@ -52,7 +52,8 @@ final class Asking {
     }
 
     private Call newCall() {
-        Call call = run.describe(Row.ANSWER, options.name == null ? CallNames.QUESTION : options.name, CallNames.input(question));
+        Call call = run.describe(
+                Row.ANSWER, options.name == null ? CallNames.QUESTION : options.name, CallNames.input(question));
         call.isPlaced = options.name != null;
         call.isExact = options.name == null;
         call.isBlind = true; // equal words can concern different things
@@ -106,8 +107,12 @@ final class Asking {
 
     /** For a function that has saved before it became durable, and does not skip the question. Null in a loop, which asks again. */
     private Fields savedAnswer() {
-        List<Asked> saved = snapshot.answered.stream().filter(each -> each.isSaved).toList();
-        Asked asked = saved.stream().filter(each -> !each.isUsed && each.row.label.equals(unnamed)).findFirst().orElse(null);
+        List<Asked> saved =
+                snapshot.answered.stream().filter(each -> each.isSaved).toList();
+        Asked asked = saved.stream()
+                .filter(each -> !each.isUsed && each.row.label.equals(unnamed))
+                .findFirst()
+                .orElse(null);
         if (asked == null || options.name != null) {
             return null;
         }
@@ -154,7 +159,8 @@ final class Asking {
         opened.beginWaiting();
         if (run.branches.hasForked() && !run.waits.isDurable()) {
             Event.sleep(Waits.SETTLE); // a branch beside this one may begin with a step
-            boolean followsResults = run.writer.queue.stream().anyMatch(each -> each.row().kind.equals(Row.RESULT));
+            boolean followsResults =
+                    run.writer.queue.stream().anyMatch(each -> each.row().kind.equals(Row.RESULT));
             if (followsResults || !opened.branch.scope.isEmpty()) { // only a journal can tell whose answer it is
                 run.becomeDurable();
             }

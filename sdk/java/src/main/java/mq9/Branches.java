@@ -1,13 +1,13 @@
 package mq9;
 
-import java.util.Map;
 import java.util.HashMap;
-import java.util.stream.Stream;
+import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicInteger;
-import java.util.concurrent.locks.ReentrantLock;
 import java.util.concurrent.locks.LockSupport;
+import java.util.concurrent.locks.ReentrantLock;
+import java.util.stream.Stream;
 import mq9.Waits.Activity;
 
 /**
@@ -15,7 +15,8 @@ import mq9.Waits.Activity;
  * whether they still react to an outcome, work, or wait.
  */
 final class Branches {
-    private static final long REACTION_NS = 200_000_000; // a thread that runs for longer does something else, such as IO
+    private static final long REACTION_NS =
+            200_000_000; // a thread that runs for longer does something else, such as IO
     private static final long WAKE_NS = 1_000_000; // a thread that was woken still looks parked
 
     /** One thread. A foreign one does not come from {@link RunningTask#executor}, and can have several jobs in turn. */
@@ -152,7 +153,8 @@ final class Branches {
     Activity activity() {
         boolean isStarting = starting.get() > 0;
         Map<Thread, Branch> outside = outsideCalls();
-        if (isStarting || outside.entrySet().stream().anyMatch(each -> !each.getValue().isForeign && isBusy(each.getKey()))) {
+        if (isStarting
+                || outside.entrySet().stream().anyMatch(each -> !each.getValue().isForeign && isBusy(each.getKey()))) {
             return Activity.BUSY;
         }
         return outside.isEmpty() ? Activity.BLOCKED : Activity.UNKNOWN;
@@ -162,12 +164,15 @@ final class Branches {
     private static boolean isBusy(Thread thread) {
         Thread.State state = thread.getState();
         boolean isSleeping = state == Thread.State.TIMED_WAITING && LockSupport.getBlocker(thread) == null;
-        return state == Thread.State.RUNNABLE || isSleeping || Stream.of(thread.getStackTrace()).anyMatch(frame -> "java.net.http".equals(frame.getModuleName()));
+        return state == Thread.State.RUNNABLE
+                || isSleeping
+                || Stream.of(thread.getStackTrace()).anyMatch(frame -> "java.net.http".equals(frame.getModuleName()));
     }
 
     /** See {@link Replay#stall}. A pool has a queue, which nobody can see. */
     Boolean hasHidden() {
-        long foreign = others.values().stream().filter(branch -> branch.isForeign).count();
+        long foreign =
+                others.values().stream().filter(branch -> branch.isForeign).count();
         if (foreign > 1 || hasQueued()) {
             return true;
         }

@@ -1,14 +1,14 @@
 package mq9;
 
-import java.util.List;
-import java.util.Map;
-import java.util.Set;
 import java.util.ArrayList;
+import java.util.Collection;
+import java.util.Collections;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashSet;
-import java.util.Collection;
-import java.util.Collections;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
 import java.util.stream.Stream;
 
 /** Decides which recorded call a call of this run is. No IO. A method returns null if it finds no record. */
@@ -115,11 +115,16 @@ final class CallMatcher {
             List<Object> byKey = key("key", record, began.key);
             return began.place == 0 ? List.of(byKey) : List.of(byKey, key("place", record, began.place));
         }
-        return List.of(key("cause", record, input, cause(began.cause)), identityWithHint(record), key("input", record, input), key("name", record));
+        return List.of(
+                key("cause", record, input, cause(began.cause)),
+                identityWithHint(record),
+                key("input", record, input),
+                key("name", record));
     }
 
     private void index(Recorded record) {
-        keysOf(record).forEach(key -> free.computeIfAbsent(key, missing -> new LinkedHashSet<>()).add(record));
+        keysOf(record).forEach(key -> free.computeIfAbsent(key, missing -> new LinkedHashSet<>())
+                .add(record));
     }
 
     void remove(Recorded record) {
@@ -195,7 +200,10 @@ final class CallMatcher {
     /** A record that differs only in its cause or its hint. For {@code hidden}, see {@link Replay#stall}. */
     Recorded sameInput(Call call, Boolean hidden) {
         List<Object> equal = key("input", call, call.input);
-        List<Recorded> records = all(equal).filter(each -> each.began.hint.equals(call.hint)).limit(2).toList();
+        List<Recorded> records = all(equal)
+                .filter(each -> each.began.hint.equals(call.hint))
+                .limit(2)
+                .toList();
         if (Boolean.TRUE.equals(hidden) && journal.isTimed && (call.isBlind || records.isEmpty())) {
             return null;
         }
@@ -243,13 +251,19 @@ final class CallMatcher {
         }
         long cause = cause(call.cause);
         List<Object> topic = key("name", call);
-        List<Recorded> due = all(topic).filter(each -> each.began.after <= position && !each.input().equals(call.input)).toList();
-        List<Recorded> withCause = due.stream().filter(each -> cause(each.began.cause) == cause).toList();
+        List<Recorded> due = all(topic)
+                .filter(each -> each.began.after <= position && !each.input().equals(call.input))
+                .toList();
+        List<Recorded> withCause =
+                due.stream().filter(each -> cause(each.began.cause) == cause).toList();
         List<Recorded> records = withCause.isEmpty() ? due : withCause;
         if (records.isEmpty() || isOtherItem(call, records, hidden)) {
             return null;
         }
-        long peers = held.stream().filter(each -> key("name", each).equals(topic)).filter(each -> withCause.isEmpty() || cause(each.cause) == cause).count();
+        long peers = held.stream()
+                .filter(each -> key("name", each).equals(topic))
+                .filter(each -> withCause.isEmpty() || cause(each.cause) == cause)
+                .count();
         boolean keepsOrder = !call.kind.equals(Row.STEP) && !journal.isTimed && peers == records.size();
         if (records.size() + peers > 2 && !keepsOrder) {
             throw new Mismatch(Mismatch.Code.AMBIGUOUS, records.get(0), call);

@@ -1,17 +1,11 @@
 package mq9;
 
-import java.util.stream.Collectors;
-import java.util.ArrayList;
 import java.util.Base64;
-import java.util.Collections;
-import java.util.HashMap;
-import java.util.HashSet;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
 import java.util.TreeMap;
-import java.util.function.BooleanSupplier;
+import java.util.stream.Collectors;
 
 /** The names and digests by which a journal knows calls. A secret, if it is not empty, hides those of a sealed task. */
 final class CallNames {
@@ -35,7 +29,9 @@ final class CallNames {
 
     private static String fieldNames(Object value) {
         if (value instanceof Map<?, ?> fields) {
-            return fields.entrySet().stream().map(field -> field.getKey() + fieldNames(field.getValue())).collect(Collectors.joining(",", "{", "}"));
+            return fields.entrySet().stream()
+                    .map(field -> field.getKey() + fieldNames(field.getValue()))
+                    .collect(Collectors.joining(",", "{", "}"));
         }
         return value instanceof List<?> items ? "[" + (items.isEmpty() ? "" : fieldNames(items.get(0))) + "]" : "";
     }

@@ -1,10 +1,10 @@
 package mq9;
 
-import java.util.Map;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
+import java.util.Map;
 import mq9.Mq9Exception.TaskFailed;
 
 /**
@@ -28,7 +28,11 @@ final class Cleanup implements Waits.Ending {
     /** The replay begins at the top, unless a snapshot has freed rows before an {@code onAbort}. */
     static Cleanup of(RunningTask task, String name, WorkFunction function) {
         StepStore store = new StepStore(task.link, name).load();
-        Fields start = store.all(Row.CLEANUP).stream().map(store::value).filter(value -> value.has("floor")).findFirst().orElse(new Fields(Map.of()));
+        Fields start = store.all(Row.CLEANUP).stream()
+                .map(store::value)
+                .filter(value -> value.has("floor"))
+                .findFirst()
+                .orElse(new Fields(Map.of()));
         task.snapshot.value = start.map().get("snapshot");
         return new Cleanup(task, store, start.number("floor"), function);
     }
@@ -47,7 +51,10 @@ final class Cleanup implements Waits.Ending {
             } else if (opened.isNew) {
                 opened.beginNewWork();
                 boolean hasFreed = run.floor != 0 && run.store.rows.size() < run.store.lastNumber();
-                opened.end(opened.label().row(Row.CLEANUP, hasFreed ? Map.of("floor", run.floor, "snapshot", run.task.snapshot.json) : null));
+                opened.end(opened.label()
+                        .row(
+                                Row.CLEANUP,
+                                hasFreed ? Map.of("floor", run.floor, "snapshot", run.task.snapshot.json) : null));
             }
             return null;
         });
@@ -67,7 +74,8 @@ final class Cleanup implements Waits.Ending {
     }
 
     private static void reportStopping(TaskLink link, Lease lease, boolean isStopping) {
-        Map<String, Object> body = Map.of("fence", lease.fence, "stopping", isStopping, "ack_wait_ms", lease.length.toMillis());
+        Map<String, Object> body =
+                Map.of("fence", lease.fence, "stopping", isStopping, "ack_wait_ms", lease.length.toMillis());
         try {
             link.client.call("TASK.UPDATE", body, lease.mailAddress, link.name());
         } catch (Mq9Exception failure) {
@@ -113,11 +121,16 @@ final class Cleanup implements Waits.Ending {
         collecting.waits.finish(Duration.ZERO);
         collecting.function.interrupt();
         collecting.link.throwIfStopped();
-        return collecting.waits.isSuspended() ? collecting.dispatcher.mismatch() : collecting.ending.mismatch(collecting.function.failure());
+        return collecting.waits.isSuspended()
+                ? collecting.dispatcher.mismatch()
+                : collecting.ending.mismatch(collecting.function.failure());
     }
 
     private List<String> missing() {
-        return collecting.dispatcher.with(replay -> replay.journal.records.stream().filter(record -> record.began.kind.equals(Row.CLEANUP) && record.ended != null && !record.isClaimed).map(record -> record.began.name).toList());
+        return collecting.dispatcher.with(replay -> replay.journal.records.stream()
+                .filter(record -> record.began.kind.equals(Row.CLEANUP) && record.ended != null && !record.isClaimed)
+                .map(record -> record.began.name)
+                .toList());
     }
 
     /** A run that collects a clean-up only ends. */

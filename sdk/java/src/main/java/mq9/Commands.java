@@ -537,8 +537,11 @@ public class Commands {
         Values.Encoded input = inputOf(mailAddress, payload, options, null);
         return names.with(mailAddress, address -> {
             Head head = options.recipient == null ? null : Head.ofMessage(address, options);
-            Sealer.TaskSeal seal = head == null ? null : new Sealer.TaskSeal(Wire.publicAddress(address), head.id(), options.recipient);
-            Fields reply = post(address, input, options, Map.of("mq9-task", "new", "mq9-signal", signal.header(this, seal)), head);
+            Sealer.TaskSeal seal = head == null
+                    ? null
+                    : new Sealer.TaskSeal(Wire.publicAddress(address), head.id(), options.recipient);
+            Fields reply = post(
+                    address, input, options, Map.of("mq9-task", "new", "mq9-signal", signal.header(this, seal)), head);
             if (!reply.has("signal")) {
                 throw TaskSearch.tooOld("store a signal with a task, and has stored only the task");
             }
@@ -550,7 +553,8 @@ public class Commands {
     final Task submitted(String mailAddress, Fields reply, SendOptions options, Head head) {
         if (head != null) { // the id says what the values of the task must belong to
             String seal = sealer.recipient(options.recipient).id + "." + head.id();
-            return task(Wire.publicAddress(mailAddress) + "/" + reply.text("task") + "." + seal).at(mailAddress);
+            return task(Wire.publicAddress(mailAddress) + "/" + reply.text("task") + "." + seal)
+                    .at(mailAddress);
         }
         String address = reply.has("mail_address") ? reply.text("mail_address") : mailAddress;
         return task(Wire.publicAddress(address) + "/" + reply.text("task")).at(mailAddress);

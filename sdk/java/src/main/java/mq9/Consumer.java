@@ -364,7 +364,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** What a FETCH says about the program, for the attempts of tasks. */
     Map<String, Object> identity() {
-        return workers == null ? Map.of() : Map.of("worker", Workers.name(), "journal", Journal.FORMAT, "version", version);
+        return workers == null
+                ? Map.of()
+                : Map.of("worker", Workers.name(), "journal", Journal.FORMAT, "version", version);
     }
 
     /** Other members of the group can have the buffered messages while all workers are busy. The caller holds the lock. */
@@ -443,7 +445,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         });
         FetchOptions request = new FetchOptions();
         request.fields.putAll(options.fields);
-        request.fields.keySet().removeAll(List.of("auto_ack", "concurrency", "sealed_only", "until_empty", "version", "strict"));
+        request.fields
+                .keySet()
+                .removeAll(List.of("auto_ack", "concurrency", "sealed_only", "until_empty", "version", "strict"));
         request.fields.putAll(identity());
         request.groupName(groupName)
                 .numMsgs(count)
@@ -657,7 +661,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 this::addWorker,
                 !isLimit,
                 Waits.LINGER,
-                StepStore.INLINE_BYTES_MAX, release, this::isStopping);
+                StepStore.INLINE_BYTES_MAX,
+                release,
+                this::isStopping);
     }
 
     /** A run waits for a subtask that needs a worker here, or that is blocked. */

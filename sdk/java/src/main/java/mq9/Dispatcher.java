@@ -1,17 +1,17 @@
 package mq9;
 
-import java.util.List;
-import java.util.Map;
-import java.util.Set;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.HashSet;
-import java.util.Queue;
-import java.util.Comparator;
+import java.util.List;
+import java.util.Map;
 import java.util.PriorityQueue;
-import java.util.function.Supplier;
-import java.util.function.Function;
+import java.util.Queue;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.function.Function;
+import java.util.function.Supplier;
 import mq9.RowWriter.Write;
 import mq9.Waits.Activity;
 
@@ -97,11 +97,12 @@ final class Dispatcher {
     synchronized void add(OpenCall opened) {
         Call call = opened.call;
         call.joins = run.branches.isMain(opened.branch) && call.follows != latest && !run.task.isCleanup();
-        call.isBlind &= !call.isMain;
+        boolean isQuestion = call.kind.equals(Row.ANSWER); // its text is a better hint
+        call.isBlind &= !call.isMain || isQuestion;
         call.hint = call.isMain ? "" : call.hint;
         call.lateMs = Math.min(call.lateMs, Run.ageMs(stallNs)); // otherwise stalls would double in each run
         if (call.isBlind) { // equal calls are no problem if they follow each other
-            call.hint = call.hint.isEmpty() ? IN_BRANCH : call.hint;
+            call.hint = call.hint.isEmpty() && !isQuestion ? IN_BRANCH : call.hint;
             OpenCall twin = blind.put(replay.matcher.identity(call), opened);
             call.isBlind = twin == null || opened.isConcurrentWith(twin);
         }
@@ -109,6 +110,8 @@ final class Dispatcher {
             run.trimming.onCallBeforeSnapshot(call);
         }
         replay.journal.isTimed |= !call.isMain;
+        boolean hasLosers = call.joins && (!replay.open.isEmpty() || !run.branches.isAlone());
+        replay.mayHaveRaced |= hasLosers && replay.missing() != null;
         open.put(call, opened);
         opened.branch.isInCall = true;
         apply(any -> replay.call(call));
@@ -205,7 +208,10 @@ final class Dispatcher {
 
     /** What the function does beside so many waits. */
     synchronized Activity activity(int waitCount) {
-        List<Integer> races = open.values().stream().map(opened -> opened.raceSize).filter(size -> size > 0).toList();
+        List<Integer> races = open.values().stream()
+                .map(opened -> opened.raceSize)
+                .filter(size -> size > 0)
+                .toList();
         if (open.size() > waitCount + races.size()) {
             return Activity.REPLAYING;
         }
@@ -242,7 +248,10 @@ final class Dispatcher {
         if (mayEndWait) { // one at a time, so that the loser of a race can be canceled before it takes a signal
             Ready next = ready.remove();
             endedWait = next.opened;
-            end(next.opened, next.row == null ? null : new Write(next.row), next.row != null && !next.row.error.isEmpty());
+            end(
+                    next.opened,
+                    next.row == null ? null : new Write(next.row),
+                    next.row != null && !next.row.error.isEmpty());
             next.opened.wake();
             advance();
             return;

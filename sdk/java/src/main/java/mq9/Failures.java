@@ -1,10 +1,10 @@
 package mq9;
 
-import java.util.Objects;
-import java.util.stream.Stream;
 import java.util.List;
+import java.util.Objects;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
+import java.util.stream.Stream;
 
 /** What functions and their steps throw. */
 final class Failures {
@@ -26,12 +26,15 @@ final class Failures {
 
     /** Whether the caller has this exception because its thread was interrupted. */
     static boolean isInterrupt(Throwable failure) {
-        return Thread.currentThread().isInterrupted() || chain(failure).stream().anyMatch(InterruptedException.class::isInstance);
+        return Thread.currentThread().isInterrupted()
+                || chain(failure).stream().anyMatch(InterruptedException.class::isInstance);
     }
 
     /** The exception and its causes. */
     static List<Throwable> chain(Throwable failure) {
-        return Stream.iterate(failure, Objects::nonNull, Throwable::getCause).limit(CAUSES_MAX).toList();
+        return Stream.iterate(failure, Objects::nonNull, Throwable::getCause)
+                .limit(CAUSES_MAX)
+                .toList();
     }
 
     /** Throws an exception unchanged, through code that does not declare it. The public method above this code does. */

@@ -25,9 +25,12 @@ record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
         Wait asking = Wait.firstQuestion(waits);
         boolean isDurable = run.waits.isDurable();
         List<Sends.Unsent> unsent = run.sends.unsent();
-        Map<String, Object> body = Send.request(unsent.stream().map(Sends.Unsent::send).toList());
+        Map<String, Object> body =
+                Send.request(unsent.stream().map(Sends.Unsent::send).toList());
         if (isDurable) {
-            body.put("steps", unsent.stream().map(each -> run.store.item(each.row())).toList());
+            body.put(
+                    "steps",
+                    unsent.stream().map(each -> run.store.item(each.row())).toList());
             body.put("wait", Wait.fields(waits, asking != null));
         }
         if (asking != null) {

@@ -1,10 +1,10 @@
 package mq9;
 
-import java.util.List;
-import java.util.Map;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
 
 /** The calls that the rows of a task describe. No IO. */
 final class Journal {
@@ -126,7 +126,8 @@ final class Journal {
     private void addUnordered(Row row, boolean isSaved) {
         String kind = kindOfCall(row);
         List<Object> identity = List.of(kind, row.label.name(), row.label.key(), isSaved);
-        Recorded record = openByKey.computeIfAbsent(identity, missing -> newRecord(JournalEvent.began(row.number, kind, row.label, row.number - 1)));
+        Recorded record = openByKey.computeIfAbsent(
+                identity, missing -> newRecord(JournalEvent.began(row.number, kind, row.label, row.number - 1)));
         record.isByName = true;
         record.isSaved = isSaved;
         record.rows.add(row);

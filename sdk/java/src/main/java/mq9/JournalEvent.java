@@ -1,7 +1,7 @@
 package mq9;
 
-import java.util.Map;
 import java.util.HashMap;
+import java.util.Map;
 
 /** An element of the field {@code order} of a row. Each kind has some of these fields; docs/decisions/0094 lists them. */
 final class JournalEvent {

@@ -61,7 +61,8 @@ public record MailboxInfo(
     }
 
     private record Settings(
-            int keyLimit, boolean holdKey,
+            int keyLimit,
+            boolean holdKey,
             double rateLimit,
             int overtakeLimit,
             Duration attemptTimeout,
@@ -70,7 +71,8 @@ public record MailboxInfo(
             Duration taskKeep) {
         static Settings from(Fields reply) {
             return new Settings(
-                    (int) reply.number("key_limit"), reply.flag("hold_key"),
+                    (int) reply.number("key_limit"),
+                    reply.flag("hold_key"),
                     reply.decimal("rate_limit"),
                     (int) reply.number("overtake_limit"),
                     reply.duration("attempt_timeout"),

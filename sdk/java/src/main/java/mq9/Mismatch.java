@@ -36,7 +36,8 @@ final class Mismatch extends RuntimeException {
     Mismatch(Code code, Recorded expected, Call actual, String detail) {
         super(code.text, null, false, false);
         this.code = code;
-        this.expected = expected == null ? "no call" : describe(expected.began.kind, expected.began.name, expected.input());
+        this.expected =
+                expected == null ? "no call" : describe(expected.began.kind, expected.began.name, expected.input());
         this.actual = actual == null ? "no call" : describe(actual.kind, actual.name, actual.input);
         this.detail = detail;
         this.name = expected != null ? expected.began.name : actual != null ? actual.name : Row.WARNING;

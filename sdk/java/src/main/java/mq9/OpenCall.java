@@ -1,11 +1,11 @@
 package mq9;
 
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
-import java.util.function.Function;
-import java.util.function.BooleanSupplier;
-import java.time.Duration;
 import java.util.concurrent.Semaphore;
+import java.util.function.BooleanSupplier;
+import java.util.function.Function;
 import mq9.RowWriter.Write;
 
 /** One call, in the thread that has made it. */

@@ -1,8 +1,8 @@
 package mq9;
 
 import java.util.List;
-import java.util.stream.IntStream;
 import java.util.concurrent.CompletableFuture;
+import java.util.stream.IntStream;
 
 /** A recorded race between futures. Its row is that of a step, but the run can end while it waits. */
 final class Races {
@@ -17,12 +17,15 @@ final class Races {
         run.beginWait("first");
         run.becomeDurable();
         CompletableFuture<Integer> winner = new CompletableFuture<>();
-        IntStream.range(0, futures.size()).forEach(index -> futures.get(index).whenComplete((result, failure) -> winner.complete(index)));
+        IntStream.range(0, futures.size())
+                .forEach(index -> futures.get(index).whenComplete((result, failure) -> winner.complete(index)));
         return run.perform(run.describe(Row.STEP, name, CallNames.NO_INPUT), opened -> {
             if (opened.isNew) {
                 decide(run, opened, winner, futures.size());
             }
-            return opened.value().map().get("result") instanceof Long index && index < futures.size() ? index.intValue() : opened.<Integer>pauseForType("there are only " + futures.size() + " futures");
+            return opened.value().map().get("result") instanceof Long index && index < futures.size()
+                    ? index.intValue()
+                    : opened.<Integer>pauseForType("there are only " + futures.size() + " futures");
         });
     }
 

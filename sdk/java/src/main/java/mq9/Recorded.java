@@ -1,7 +1,7 @@
 package mq9;
 
-import java.util.List;
 import java.util.ArrayList;
+import java.util.List;
 
 /** What the journal knows of one call. */
 final class Recorded {

@@ -1,19 +1,19 @@
 package mq9;
 
-import java.util.List;
-import java.util.Map;
-import java.util.Set;
+import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.Collection;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.LinkedHashSet;
-import java.util.ArrayDeque;
-import java.util.Queue;
-import java.util.Collection;
-import java.util.Comparator;
-import java.util.TreeMap;
+import java.util.List;
+import java.util.Map;
 import java.util.NavigableMap;
+import java.util.Queue;
+import java.util.Set;
+import java.util.TreeMap;
 import java.util.stream.Stream;
 import mq9.Mismatch.Code;
 
@@ -31,6 +31,7 @@ final class Replay {
     final Set<Call> open = new LinkedHashSet<>(); // neither delivered nor dropped
     Journal journal;
     CallMatcher matcher;
+    boolean mayHaveRaced; // code outside steps can have given a race another winner; the client sets it
     private final boolean isStrict;
     private final String version;
     private final List<JournalEvent> events;
@@ -45,6 +46,7 @@ final class Replay {
     private final Set<Call> delivered = new HashSet<>();
     /** Errors and cancellations, each with the number of calls before it. */
     private final Map<Call, Integer> errors = new LinkedHashMap<>();
+
     private final Queue<Recorded> expected = new ArrayDeque<>();
     private final long lastAfter;
     long position; // the highest one that the function has received
@@ -59,11 +61,17 @@ final class Replay {
         this.version = version;
         this.events = new ArrayList<>(journal.unwritten);
         this.last = journal.last;
-        this.lastAfter = journal.records.stream().mapToLong(each -> each.began.after).max().orElse(0);
+        this.lastAfter = journal.records.stream()
+                .mapToLong(each -> each.began.after)
+                .max()
+                .orElse(0);
         if (!version.equals(journal.version)) {
             events.add(JournalEvent.marked(last, version));
         }
-        journal.records.stream().filter(each -> each.isRequired).sorted(Comparator.comparingLong(each -> each.began.after)).forEach(expected::add);
+        journal.records.stream()
+                .filter(each -> each.isRequired)
+                .sorted(Comparator.comparingLong(each -> each.began.after))
+                .forEach(expected::add);
     }
 
     // --- From the function ------------------------------------------------------------------------------------------
@@ -216,8 +224,12 @@ final class Replay {
 
     /** How long the first run has needed for the calls and cancellations that are due. */
     long lateMs() {
-        Stream<JournalEvent> drops = undropped.stream().map(each -> each.record.dropped).filter(each -> each.after <= position);
-        Stream<JournalEvent> due = expected.stream().takeWhile(each -> each.began.after <= position).filter(each -> each.isRequired && !each.isClaimed).map(each -> each.began);
+        Stream<JournalEvent> drops =
+                undropped.stream().map(each -> each.record.dropped).filter(each -> each.after <= position);
+        Stream<JournalEvent> due = expected.stream()
+                .takeWhile(each -> each.began.after <= position)
+                .filter(each -> each.isRequired && !each.isClaimed)
+                .map(each -> each.began);
         return Stream.concat(drops, due).mapToLong(each -> each.lateMs).max().orElse(0);
     }
 
@@ -269,7 +281,8 @@ final class Replay {
 
     /** Whether a call or a cancellation that has preceded this outcome is missing. */
     private boolean isBlocked(long at) {
-        return at > journal.lastSaved && (lacksCall(at) || undropped.stream().anyMatch(each -> each.record.dropped.after < at));
+        return at > journal.lastSaved
+                && (lacksCall(at) || undropped.stream().anyMatch(each -> each.record.dropped.after < at));
     }
 
     private boolean lacksCall(long at) {
@@ -289,7 +302,10 @@ final class Replay {
         if (!lacksCall(at)) {
             return false;
         }
-        warn(held.isEmpty() ? new Mismatch(Code.MISSING, missing(), firstOf(open)) : new Mismatch(Code.ADDED, missing(), firstOf(held)));
+        warn(
+                held.isEmpty()
+                        ? new Mismatch(Code.MISSING, missing(), firstOf(open))
+                        : new Mismatch(Code.ADDED, missing(), firstOf(held)));
         while (lacksCall(at)) {
             missing().isRequired = false;
         }
@@ -302,6 +318,9 @@ final class Replay {
             return;
         }
         if (!record.input().equals(call.input) && !call.isKeyed) {
+            if (mayHaveRaced && record.began.shape.equals(call.shape) && !record.isByName) {
+                throw new Mismatch(Code.CHANGED, record, call);
+            }
             warn(new Mismatch(Code.CHANGED, record, call));
             matcher.onChanged(record);
         }
@@ -345,7 +364,9 @@ final class Replay {
     /** Directly after that row is made: continues like a run that starts from the snapshot. */
     void saved() {
         // After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
-        List<Recorded> ahead = journal.records.stream().filter(each -> !each.isClaimed && !matcher.hasReadSnapshot).toList();
+        List<Recorded> ahead = journal.records.stream()
+                .filter(each -> !each.isClaimed && !matcher.hasReadSnapshot)
+                .toList();
         journal = new Journal(List.of(), 0, 0);
         for (Recorded record : ahead) {
             record.isSaved = true;
@@ -385,8 +406,14 @@ final class Replay {
         }
         errors.keySet().stream().filter(call -> !isHandled(call, causes)).forEach(again::add);
         // An error cancels the other branches of its group. If it runs again, so do they.
-        long first = again.stream().filter(Call::hasError).mapToLong(call -> call.record.ended.at).min().orElse(last + 1);
-        errors.keySet().stream().filter(call -> call.record.dropped != null && call.record.dropped.after >= first).forEach(again::add);
+        long first = again.stream()
+                .filter(Call::hasError)
+                .mapToLong(call -> call.record.ended.at)
+                .min()
+                .orElse(last + 1);
+        errors.keySet().stream()
+                .filter(call -> call.record.dropped != null && call.record.dropped.after >= first)
+                .forEach(again::add);
         open.stream().filter(Call::hasError).forEach(again::add);
         for (Call call : again) {
             JournalEvent event = new JournalEvent(JournalEvent.VOID, call.record.began.id);
@@ -401,6 +428,8 @@ final class Replay {
         if (!causes.isEmpty() && !causes.contains(call)) {
             return !later.isEmpty();
         }
-        return later.stream().filter(each -> each.joins || each.follows == call).anyMatch(each -> delivered.contains(each) || causes.isEmpty());
+        return later.stream()
+                .filter(each -> each.joins || each.follows == call)
+                .anyMatch(each -> delivered.contains(each) || causes.isEmpty());
     }
 }

@@ -1,13 +1,13 @@
 package mq9;
 
-import java.util.List;
-import java.util.Map;
-import java.util.Set;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Map;
 import java.util.Objects;
-import java.time.Duration;
+import java.util.Set;
 
 /** Replays the open tasks of a mailbox against a function. It executes no step, and changes no task. */
 record ReplayCheck(Commands client, String mailAddress, WorkFunction function, boolean isStrict) {
@@ -41,7 +41,8 @@ record ReplayCheck(Commands client, String mailAddress, WorkFunction function, b
     private ReplayReport check(String name) {
         try {
             Fields details = client.call("TASK.GET", Map.of("limit", 0, "details", true), mailAddress, name);
-            Message message = details.number("steps") == 0 || !details.has("input") ? null : firstMessage(details, name);
+            Message message =
+                    details.number("steps") == 0 || !details.has("input") ? null : firstMessage(details, name);
             return message == null || message.has(Cleanup.HEADER) ? null : check(message);
         } catch (Mq9Exception.NotFound deleted) {
             return null;
@@ -63,11 +64,13 @@ record ReplayCheck(Commands client, String mailAddress, WorkFunction function, b
         if (!refusal.isEmpty()) {
             return new ReplayReport(message.task(), refusal, List.of());
         }
-        RunningTask task = new RunningTask(Workplace.withoutWorker(client, mailAddress, isStrict), message, function, started -> {});
+        RunningTask task = new RunningTask(
+                Workplace.withoutWorker(client, mailAddress, isStrict), message, function, started -> {});
         TaskLink link = task.link;
         StepStore store = new StepStore(link, link.name()).load();
         if (store.rows.values().stream().allMatch(row -> row.label.key().isEmpty() && row.order.isEmpty())) {
-            throw Mq9Exception.invalidRequest("a replay needs the values of steps: use the agent key, or the grant `receive`");
+            throw Mq9Exception.invalidRequest(
+                    "a replay needs the values of steps: use the agent key, or the grant `receive`");
         }
         task.snapshot.loadFrom(link.read("TASK.STEPS", link.name(), Map.of("limit", 1, "snapshot", true)), true);
         task.snapshot.forgetAnswersIn(store);
@@ -76,7 +79,9 @@ record ReplayCheck(Commands client, String mailAddress, WorkFunction function, b
         String problem;
         try {
             Mismatch mismatch = task.check(replay);
-            problem = mismatch == null ? "" : mismatch.summary() + (mismatch.detail.isEmpty() ? "" : ": " + mismatch.detail);
+            problem = mismatch == null
+                    ? ""
+                    : mismatch.summary() + (mismatch.detail.isEmpty() ? "" : ": " + mismatch.detail);
         } catch (Mq9Exception stopped) {
             problem = stopped.text();
         } finally {

@@ -1,8 +1,8 @@
 package mq9;
 
-import java.util.List;
 import java.util.Base64;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 
 /** One row of a task. docs/decisions/0094 has the kinds. */

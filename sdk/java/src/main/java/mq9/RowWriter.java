@@ -1,17 +1,17 @@
 package mq9;
 
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
-import java.util.ArrayList;
 import java.util.Queue;
-import java.util.function.Supplier;
-import java.util.stream.Stream;
+import java.util.Set;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
-import java.util.concurrent.CancellationException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.function.Supplier;
+import java.util.stream.Stream;
 import mq9.Mq9Exception.TaskFailed;
 
 /** Writes the rows of a run in their order. One request is in flight, and the rows that collect meanwhile share the next one. */
@@ -120,7 +120,8 @@ final class RowWriter {
 
     private void reportRunning() {
         isRunningDue = false;
-        List<String> names = running.stream().limit(RUNNING_MAX).map(step -> step.name).toList();
+        List<String> names =
+                running.stream().limit(RUNNING_MAX).map(step -> step.name).toList();
         try {
             link.command("TASK.UPDATE", Map.of("running", names), Map.of());
         } catch (Mq9Exception | CancellationException failure) {
@@ -197,13 +198,16 @@ final class RowWriter {
 
     private void onRefused(int count, Throwable failure) {
         Row row = queue.element().row;
-        boolean isInvalid = failure instanceof Mq9Exception error && error.code().equals("INVALID_REQUEST");
+        boolean isInvalid =
+                failure instanceof Mq9Exception error && error.code().equals("INVALID_REQUEST");
         if (count > 1) {
             aloneCount = count;
         } else if (isInvalid && row.isAboutReplay() && store.format == 0) {
             store.format = Journal.FORMAT - 1;
         } else {
-            orphans = row.order.stream().takeWhile(event -> !event.is.equals(JournalEvent.ROW)).toList();
+            orphans = row.order.stream()
+                    .takeWhile(event -> !event.is.equals(JournalEvent.ROW))
+                    .toList();
             queue.remove().stored.completeExceptionally(failure);
         }
     }

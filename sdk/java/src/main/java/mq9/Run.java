@@ -1,15 +1,12 @@
 package mq9;
 
-import java.util.Set;
 import java.util.HashSet;
-import java.util.function.Function;
-import java.util.concurrent.TimeUnit;
-import java.time.Duration;
-import java.util.ArrayList;
 import java.util.List;
-import java.util.Map;
 import java.util.Queue;
+import java.util.Set;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.TimeUnit;
+import java.util.function.Function;
 
 /**
  * What the steps, sleeps, signals, questions and subtasks of one run share: its replay, its rows and its waits.
@@ -111,7 +108,8 @@ final class Run {
 
     /** Names a step for other systems: the same text in each run, and another one for each call. */
     String stableKey(Row.Label label) {
-        return Head.idFrom(String.join("\n", link.current.task(), store.round + "\n" + floor, label.name(), label.key()));
+        return Head.idFrom(
+                String.join("\n", link.current.task(), store.round + "\n" + floor, label.name(), label.key()));
     }
 
     /** At least 1. */

@@ -1,21 +1,30 @@
 package mq9;
 
+import java.time.Duration;
+import java.util.Collections;
+import java.util.IdentityHashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
-import java.util.Collections;
-import java.util.Objects;
-import java.util.IdentityHashMap;
-import java.time.Duration;
-import mq9.Mq9Exception.TaskFailed;
 import java.util.NoSuchElementException;
+import java.util.Objects;
+import java.util.Set;
+import mq9.Mq9Exception.TaskFailed;
 
 /** What the end of a function means for its journal: a pause, or calls that run again. */
 final class RunEnd {
     /** An older broker cannot pause a task, so the task returns after this time. */
     private static final Duration PAUSE = Duration.ofSeconds(30);
 
-    private static final List<Class<?>> BUGS = List.of(NullPointerException.class, ClassCastException.class, IllegalArgumentException.class, IndexOutOfBoundsException.class, NoSuchElementException.class, ArithmeticException.class, UnsupportedOperationException.class, AssertionError.class, LinkageError.class);
+    private static final List<Class<?>> BUGS = List.of(
+            NullPointerException.class,
+            ClassCastException.class,
+            IllegalArgumentException.class,
+            IndexOutOfBoundsException.class,
+            NoSuchElementException.class,
+            ArithmeticException.class,
+            UnsupportedOperationException.class,
+            AssertionError.class,
+            LinkageError.class);
 
     /** The run is over, but the worker must still return its message. */
     volatile RetryLater release;
@@ -37,7 +46,10 @@ final class RunEnd {
     }
 
     private List<Call> callsBehind(Throwable failure) {
-        return Failures.chain(failure).stream().map(thrown::get).filter(Objects::nonNull).toList();
+        return Failures.chain(failure).stream()
+                .map(thrown::get)
+                .filter(Objects::nonNull)
+                .toList();
     }
 
     /** Why the task pauses although its function has ended, or null. The failure is null if the function has returned. */
@@ -49,7 +61,8 @@ final class RunEnd {
             return run.dispatcher.mismatch();
         }
         return run.dispatcher.with(replay -> {
-            boolean isNew = !run.hasNewWork && replay.isBehind() && (run.task.isChecking() || blamesRelease(replay, failure));
+            boolean isNew =
+                    !run.hasNewWork && replay.isBehind() && (run.task.isChecking() || blamesRelease(replay, failure));
             return isNew ? new Mismatch(Mismatch.Code.RAISED, replay.missing(), null, Wire.describe(failure)) : null;
         });
     }
@@ -59,7 +72,8 @@ final class RunEnd {
         Workplace.Release own = run.link.place.release();
         boolean isSuspect = own.isStrict() || !own.version().equals(replay.journal.version);
         for (Throwable each : Failures.chain(failure)) {
-            boolean isInvalid = each instanceof Mq9Exception error && error.code().equals("INVALID_REQUEST");
+            boolean isInvalid =
+                    each instanceof Mq9Exception error && error.code().equals("INVALID_REQUEST");
             boolean isBug = isInvalid || run.link.isFinal(each) || BUGS.stream().anyMatch(bug -> bug.isInstance(each));
             if (isBug || (isSuspect && each instanceof TaskFailed)) {
                 return true;
@@ -75,20 +89,24 @@ final class RunEnd {
         run.flush();
         Throwable reason = Failures.unwrapped(failure);
         boolean hasOwnMeaning = reason instanceof TaskFailed || reason instanceof RetryLater;
-        boolean mayDiffer = causes.isEmpty() || !Collections.disjoint(causes, again) || run.dispatcher.with(Replay::missing) != null;
+        boolean mayDiffer = causes.isEmpty()
+                || !Collections.disjoint(causes, again)
+                || run.dispatcher.with(Replay::missing) != null;
         if (hasOwnMeaning || mayDiffer) {
             return failure;
         }
         Call call = causes.get(0);
         String advice = call.kind.equals(Row.STEP) ? "give the step `attempts`" : "call it in a loop";
-        String text = Wire.describe(reason) + "; the function has reacted to this error of \"" + call.name + "\", so it is final. To retry before `catch` or `finally`, " + advice;
+        String text = Wire.describe(reason) + "; the function has reacted to this error of \"" + call.name
+                + "\", so it is final. To retry before `catch` or `finally`, " + advice;
         return new TaskFailed(text).initCause(failure);
     }
 
     void pause(Mismatch mismatch) {
         String actual = run.link.isSealed() ? mismatch.actual : mismatch.actualWithDetail();
         Connection.log("a task of " + run.link.address() + " is paused: " + mismatch.summary(), null);
-        Map<String, String> fields = Map.of("reason", mismatch.getMessage(), "expected", mismatch.expected, "actual", Wire.shortReason(actual));
+        Map<String, String> fields = Map.of(
+                "reason", mismatch.getMessage(), "expected", mismatch.expected, "actual", Wire.shortReason(actual));
         if (!run.link.sendUpdate(Map.of("pause", fields), Map.of()).has("journal")) {
             release = new RetryLater(PAUSE, mismatch.summary());
         }

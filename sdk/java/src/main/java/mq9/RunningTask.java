@@ -1,8 +1,5 @@
 package mq9;
 
-import java.util.stream.Stream;
-import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.atomic.AtomicReference;
 import com.google.gson.JsonElement;
 import java.lang.reflect.Type;
 import java.time.Duration;
@@ -10,9 +7,12 @@ import java.time.Instant;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.concurrent.FutureTask;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
+import java.util.stream.Stream;
 import mq9.Mq9Exception.TaskFailed;
 
 /**
@@ -188,7 +188,8 @@ public final class RunningTask {
         String path = scope.step() == null ? current.branches.current().scope : "";
         return branch -> {
             Runnable work = () -> scope.call(Waits.withoutResult(branch));
-            current.function.startBranch(link.executor, scope.step() == null ? current.branches.fork(path, work) : work);
+            current.function.startBranch(
+                    link.executor, scope.step() == null ? current.branches.fork(path, work) : work);
         };
     }
 
@@ -216,7 +217,8 @@ public final class RunningTask {
     public boolean patched(String name) {
         perform("patched", () -> CallNames.checkName(name, "patched"));
         Run current = runOfCaller();
-        return current.step() != null || current.dispatcher.with(replay -> replay.patched(CallNames.storedName(current.secret, name)));
+        return current.step() != null
+                || current.dispatcher.with(replay -> replay.patched(CallNames.storedName(current.secret, name)));
     }
 
     /** Waits for up to a year. The task needs no worker meanwhile: the run ends here, and in the next one this call returns. */
@@ -315,10 +317,10 @@ public final class RunningTask {
         Send send = get("send", () -> Send.of(link, mailAddress, payload, options));
         Scope.Try step = Scope.stepOf(this);
         if (step == null) {
- runOfCaller().sends.add(send);
-} else {
- step.sends.add(send);
-}
+            runOfCaller().sends.add(send);
+        } else {
+            step.sends.add(send);
+        }
     }
 
     /** Opens a subtask. */
@@ -613,7 +615,8 @@ public final class RunningTask {
         }
         call.interrupt();
         Lease last = lease.getAndSet(null);
-        boolean hasCleanup = run != null && !(run.cleanups.isEmpty() && run.store.all(Row.CLEANUP).isEmpty());
+        boolean hasCleanup = run != null
+                && !(run.cleanups.isEmpty() && run.store.all(Row.CLEANUP).isEmpty());
         if (last != null && hasCleanup && !isSuspended()) {
             link.executor.execute(() -> Cleanup.hold(run, last));
         }

@@ -1,11 +1,11 @@
 package mq9;
 
-import java.util.List;
-import java.util.Map;
-import java.util.Set;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
 
 /** The messages that a run sends outside steps. They are no calls: a row is found by its key, and then by its place. */
 final class Sends {
@@ -37,8 +37,13 @@ final class Sends {
     /** The messages that no earlier run has sent. Each is counted once, because a run continues after a refused wait. */
     synchronized List<Unsent> unsent() {
         long floorForKeys = run.dispatcher.with(replay -> replay.matcher.usesSaved()) ? 0 : run.floor;
-        List<Unsent> changed = uncounted.stream().map(this::counted).filter(each -> !takeRow(each.row, each.row.label.key(), floorForKeys)).toList();
-        changed.stream().filter(each -> !takeRow(each.row, each.row.label.place(), run.floor)).forEach(unsent::add);
+        List<Unsent> changed = uncounted.stream()
+                .map(this::counted)
+                .filter(each -> !takeRow(each.row, each.row.label.key(), floorForKeys))
+                .toList();
+        changed.stream()
+                .filter(each -> !takeRow(each.row, each.row.label.place(), run.floor))
+                .forEach(unsent::add);
         uncounted.clear();
         return List.copyOf(unsent);
     }

@@ -1,7 +1,5 @@
 package mq9;
 
-import java.util.stream.Collectors;
-import java.util.concurrent.CancellationException;
 import java.lang.reflect.Type;
 import java.time.Duration;
 import java.util.HashMap;
@@ -11,6 +9,8 @@ import java.util.Map;
 import java.util.NavigableMap;
 import java.util.Set;
 import java.util.TreeMap;
+import java.util.concurrent.CancellationException;
+import java.util.stream.Collectors;
 
 /** Gives the signals of a task to its function, each to one call of {@code waitFor}. A row says which signal a call has got. */
 final class Signals {
@@ -28,7 +28,10 @@ final class Signals {
 
     Signals(Run run) {
         this.run = run;
-        Set<Row> unread = run.dispatcher.with(replay -> replay.journal.records.stream().filter(record -> record.dropped != null).flatMap(record -> record.rows.stream()).collect(Collectors.toSet()));
+        Set<Row> unread = run.dispatcher.with(replay -> replay.journal.records.stream()
+                .filter(record -> record.dropped != null)
+                .flatMap(record -> record.rows.stream())
+                .collect(Collectors.toSet()));
         run.store.all(Row.SIGNAL).stream().filter(row -> !unread.contains(row)).forEach(row -> taken.add(row.ref));
     }
 
@@ -50,7 +53,9 @@ final class Signals {
     private void end(OpenCall opened, long number) {
         long deadlineMs = opened.rows().isEmpty() ? run.store.nowMs() : opened.lastRow().dueMs;
         try {
-            opened.endAt(number == NO_SIGNAL ? deadlineMs : signal(number).timeMs, opened.label().referring(Row.SIGNAL, number));
+            opened.endAt(
+                    number == NO_SIGNAL ? deadlineMs : signal(number).timeMs,
+                    opened.label().referring(Row.SIGNAL, number));
         } catch (CancellationException canceled) {
             giveBack(opened.call.name, number);
             throw canceled;
@@ -79,7 +84,11 @@ final class Signals {
 
     /** The numbers of the signals that the calls of these rows have got. */
     synchronized List<Long> takenIn(List<Row> rows) {
-        return rows.stream().filter(row -> row.kind.equals(Row.SIGNAL) && row.ref != NO_SIGNAL).map(row -> row.ref).filter(taken::contains).toList();
+        return rows.stream()
+                .filter(row -> row.kind.equals(Row.SIGNAL) && row.ref != NO_SIGNAL)
+                .map(row -> row.ref)
+                .filter(taken::contains)
+                .toList();
     }
 
     /** A snapshot has replaced these rows. */

@@ -164,8 +164,8 @@ final class SimulatedBroker extends Connection {
         }
         byte[] reply = reply(command, tokens.get(tokens.size() - 1), body);
         // After a failed try, a crash would let the step begin again for ever.
-        boolean hasRow =
-                body.list("steps").stream().anyMatch(row -> !row.has("error") && !row.text("kind").equals(Row.CALLS));
+        boolean hasRow = body.list("steps").stream()
+                .anyMatch(row -> !row.has("error") && !row.text("kind").equals(Row.CALLS));
         if (hasRow && !body.has("wait") && !body.has("state")) {
             onRow.run();
         }

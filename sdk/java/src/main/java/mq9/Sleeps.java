@@ -2,7 +2,6 @@ package mq9;
 
 import java.time.Duration;
 import java.time.Instant;
-import java.util.List;
 import java.util.Map;
 
 /** A sleep of a task: its row fixes the end, so each run waits for the same time. */

@@ -1,10 +1,10 @@
 package mq9;
 
-import java.util.ArrayList;
-import java.util.HashMap;
 import java.lang.reflect.Type;
 import java.math.BigDecimal;
 import java.time.Duration;
+import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ExecutionException;
@@ -104,7 +104,8 @@ final class Step {
         if (opened.lastRow().kind.equals(Row.FAILURE)) {
             Throwable failure = StoredException.restore(value.object("exception"), run.task.loader);
             boolean isOfOtherClient = value.has("reason") && !(failure instanceof TaskFailed);
-            throw Failures.<RuntimeException>rethrow(isOfOtherClient ? new TaskFailed(value.text("reason"), value.text("state")) : failure);
+            throw Failures.<RuntimeException>rethrow(
+                    isOfOtherClient ? new TaskFailed(value.text("reason"), value.text("state")) : failure);
         }
         parts.addAll(value.items("parts", Object.class));
         try {
@@ -121,7 +122,8 @@ final class Step {
         try {
             Type actual = type;
             if (value.has(CLASS) && type instanceof Class<?> declared && isOwnClass(declared)) {
-                actual = Class.forName(value.text(CLASS), false, run.task.loader).asSubclass(declared);
+                actual =
+                        Class.forName(value.text(CLASS), false, run.task.loader).asSubclass(declared);
             }
             return Json.as(Row.resultIn(value), actual, run.link.isSealed());
         } catch (ClassNotFoundException | RuntimeException invalid) { // a constructor can throw anything
@@ -135,9 +137,13 @@ final class Step {
     }
 
     private <T> T tryUntilEnded(OpenCall opened) {
-        sharesKey = opened.rows().isEmpty() ? run.task.snapshot.hasSharedKeys : !run.value(opened.rows().get(0)).flag(NESTED_KEYS);
+        sharesKey = opened.rows().isEmpty()
+                ? run.task.snapshot.hasSharedKeys
+                : !run.value(opened.rows().get(0)).flag(NESTED_KEYS);
         while (true) {
-            int failures = (int) opened.rows().stream().filter(row -> row.number > run.store.retriedAt).count();
+            int failures = (int) opened.rows().stream()
+                    .filter(row -> row.number > run.store.retriedAt)
+                    .count();
             opened.sleepUntil(failures == 0 ? 0 : opened.lastRow().dueMs);
             opened.beginNewWork();
             if (run.link.place.isDraining().getAsBoolean()) {

@@ -1,10 +1,9 @@
 package mq9;
 
-import java.util.NavigableMap;
-import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.NavigableMap;
 import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.TimeUnit;
 
@@ -91,7 +90,8 @@ final class StepStore {
         Sealer.Opened opened = sealer.openValue(value, "step", seal);
         Fields content = Fields.of(opened.value());
         boolean isOfRow = signedFields(row).equals(content.map().get("row"));
-        List<JournalEvent> signed = content.list("order").stream().map(JournalEvent::from).toList();
+        List<JournalEvent> signed =
+                content.list("order").stream().map(JournalEvent::from).toList();
         boolean hasItsOrder = row.order.isEmpty() || encoded(row.order).equals(encoded(signed));
         if (!isOfRow || !hasItsOrder || !opened.head().caller().equals(link.first.sender)) {
             throw new Mq9Exception.NotSealed("the value belongs to another step");

@@ -1,24 +1,33 @@
 package mq9;
 
-import java.util.List;
-import java.util.Map;
-import java.util.ArrayList;
-import java.util.HashMap;
-import java.util.Collection;
-import java.util.stream.Stream;
-import java.time.Duration;
-import java.time.Instant;
-import java.util.concurrent.Callable;
+import java.lang.reflect.Constructor;
 import java.lang.reflect.Field;
 import java.lang.reflect.Modifier;
-import java.lang.reflect.Constructor;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.Callable;
+import java.util.stream.Stream;
 
 /** An exception as the value of a row, so that a replay takes the same {@code catch}: its class, text, fields and cause. */
 final class StoredException {
     private static final int CAUSES_MAX = 4;
     private static final int CHARS_MAX = 16_384; // of the text, and of each field
     private static final String SQL = "java.sql.SQLException"; // its module is closed, and can be absent
-    private static final List<Class<?>> DATA = List.of(String.class, Number.class, Boolean.class, Enum.class, Record.class, Collection.class, Map.class, Duration.class, Instant.class);
+    private static final List<Class<?>> DATA = List.of(
+            String.class,
+            Number.class,
+            Boolean.class,
+            Enum.class,
+            Record.class,
+            Collection.class,
+            Map.class,
+            Duration.class,
+            Instant.class);
 
     private StoredException() {}
 
@@ -28,9 +37,12 @@ final class StoredException {
 
     private static Map<String, Object> of(Throwable failure, int causes) {
         List<String> names = classesOf(failure.getClass()).map(Class::getName).toList();
-        Map<String, Object> stored = new HashMap<>(Map.of("type", names.get(0), "bases", names.subList(1, names.size())));
+        Map<String, Object> stored =
+                new HashMap<>(Map.of("type", names.get(0), "bases", names.subList(1, names.size())));
         String text = failure.getMessage();
-        stored.put("message", text == null ? null : Json.decode(Bytes.utf8(text.substring(0, Math.min(text.length(), CHARS_MAX)))));
+        stored.put(
+                "message",
+                text == null ? null : Json.decode(Bytes.utf8(text.substring(0, Math.min(text.length(), CHARS_MAX)))));
         Map<String, Object> fields = new HashMap<>();
         fieldsOf(failure.getClass()).forEach(field -> keep(fields, field.getName(), () -> field.get(failure)));
         for (String getter : names.contains(SQL) ? List.of("getSQLState", "getErrorCode") : List.<String>of()) {
@@ -46,7 +58,8 @@ final class StoredException {
     private static void keep(Map<String, Object> fields, String name, Callable<Object> read) {
         try {
             Object value = read.call();
-            if (DATA.stream().anyMatch(type -> type.isInstance(value)) && Json.write(value).length() <= CHARS_MAX) {
+            if (DATA.stream().anyMatch(type -> type.isInstance(value))
+                    && Json.write(value).length() <= CHARS_MAX) {
                 fields.put(name, Json.normalized(value, name));
             }
         } catch (Exception noJson) {
@@ -59,7 +72,10 @@ final class StoredException {
     }
 
     private static List<Field> fieldsOf(Class<?> type) {
-        return classesOf(type).flatMap(each -> Stream.of(each.getDeclaredFields())).filter(field -> !Modifier.isStatic(field.getModifiers()) && field.trySetAccessible()).toList();
+        return classesOf(type)
+                .flatMap(each -> Stream.of(each.getDeclaredFields()))
+                .filter(field -> !Modifier.isStatic(field.getModifiers()) && field.trySetAccessible())
+                .toList();
     }
 
     /** With its class, or with the nearest base class that this program has. */
@@ -97,10 +113,12 @@ final class StoredException {
         if (classesOf(type).anyMatch(each -> each.getName().equals(SQL))) {
             Fields fields = stored.object("fields");
             base = Class.forName(SQL).getConstructor(String.class, String.class, int.class);
-            arguments = new Object[] {arguments[0], fields.map().get("getSQLState"), (int) fields.number("getErrorCode")};
+            arguments =
+                    new Object[] {arguments[0], fields.map().get("getSQLState"), (int) fields.number("getErrorCode")};
         }
         Class<?> factory = Class.forName("sun.reflect.ReflectionFactory"); // exported, but javac warns about its name
-        Object made = factory.getMethod("newConstructorForSerialization", Class.class, Constructor.class).invoke(factory.getMethod("getReflectionFactory").invoke(null), type, base);
+        Object made = factory.getMethod("newConstructorForSerialization", Class.class, Constructor.class)
+                .invoke(factory.getMethod("getReflectionFactory").invoke(null), type, base);
         return (Throwable) ((Constructor<?>) made).newInstance(arguments);
     }
 

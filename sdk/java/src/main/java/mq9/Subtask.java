@@ -3,7 +3,6 @@ package mq9;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.Map;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import mq9.Mq9Exception.TaskFailed;
 
@@ -42,7 +41,9 @@ final class Subtask extends Task {
             return read(() -> super.awaitCompleted(timeout));
         }
         try {
-            completed = run.perform(resultCall(label), opened -> opened.isNew ? recordEnd(opened, timeout) : replayed(opened.value(), timeout));
+            completed = run.perform(
+                    resultCall(label),
+                    opened -> opened.isNew ? recordEnd(opened, timeout) : replayed(opened.value(), timeout));
             return completed;
         } catch (TaskFailed failure) {
             failed = failure;
@@ -52,7 +53,8 @@ final class Subtask extends Task {
 
     private TaskStatus replayed(Fields outcome, Duration timeout) {
         if (outcome.has("exception")) {
-            throw Failures.<RuntimeException>rethrow(StoredException.restore(outcome.object("exception"), run.task.loader));
+            throw Failures.<RuntimeException>rethrow(
+                    StoredException.restore(outcome.object("exception"), run.task.loader));
         }
         if (outcome.has("reason")) {
             throw new TaskFailed(outcome.text("reason"), outcome.text("state"));

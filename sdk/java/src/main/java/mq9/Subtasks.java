@@ -1,18 +1,16 @@
 package mq9;
 
-import java.util.function.Supplier;
 import java.time.Duration;
 import java.util.Base64;
 import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.Supplier;
 
 /**
  * Submits the children of one run. The broker knows a child by its address and a key, so a later run finds it again:
@@ -155,7 +153,8 @@ final class Subtasks {
             String scope = opened.branch.scope.isEmpty() ? "" : "." + call.input;
             String floor = run.floor == 0 ? "" : "." + run.floor;
             String count = opened.label().key().substring(call.input.length());
-            Found found = find(opened.label(), () -> request, request.msgId().isEmpty() ? stem + scope + floor + count : stem);
+            Found found = find(
+                    opened.label(), () -> request, request.msgId().isEmpty() ? stem + scope + floor + count : stem);
             if (opened.isNew) {
                 opened.end(null);
             }
@@ -206,7 +205,8 @@ final class Subtasks {
                 opened.end(new RowWriter.Write(row), row.error.equals(Mq9Exception.NO_AGENT));
             }
             Map<String, Object> reply = new HashMap<>(opened.value().map());
-            reply.putAll(Map.of("code", opened.lastRow().error, "error", opened.value().text("reason")));
+            reply.putAll(Map.of(
+                    "code", opened.lastRow().error, "error", opened.value().text("reason")));
             Mq9Exception refusal = found.refusal == null ? Mq9Exception.fromReply(new Fields(reply)) : found.refusal;
             throw refusal.code().equals(Mq9Exception.NO_AGENT) ? link.asFinal(refusal) : refusal;
         });

@@ -622,7 +622,10 @@ public sealed class Task permits Subtask {
 
     /** The id of the question of a subtask that an answer without an id means, or null. */
     private String impliedQuestion(TaskStatus status) {
-        if (questionId != null || knowsOwnQuestion || status.questionId() != 0 || !status.state().equals("working")) {
+        if (questionId != null
+                || knowsOwnQuestion
+                || status.questionId() != 0
+                || !status.state().equals("working")) {
             return questionId;
         }
         List<TaskQuestion> open;
@@ -651,7 +654,8 @@ public sealed class Task permits Subtask {
                 return answerOwn(payload, status, lastEvent);
             }
             if (questionId.startsWith(".")) {
-                boolean isOpen = questionId.equals("." + status.generation()) || questionId.equals("." + status.questionId());
+                boolean isOpen =
+                        questionId.equals("." + status.generation()) || questionId.equals("." + status.questionId());
                 return isOpen && answerOwn(payload, status, null);
             }
             if (seal != null) {

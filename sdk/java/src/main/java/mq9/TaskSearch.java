@@ -60,7 +60,8 @@ record TaskSearch(Commands client, String mailAddress) {
         Map<String, Object> body = request(filter);
         body.put("action", action);
         body.putAll(options.fields);
-        Fields last = lastReply("TASK.BULK", body, reply -> options.onProgress.accept(BulkResult.from(idPrefix(), reply)));
+        Fields last =
+                lastReply("TASK.BULK", body, reply -> options.onProgress.accept(BulkResult.from(idPrefix(), reply)));
         return BulkResult.from(idPrefix(), last);
     }
 

@@ -1,7 +1,7 @@
 package mq9;
 
-import java.util.LinkedHashMap;
 import java.util.HexFormat;
+import java.util.LinkedHashMap;
 import java.util.Map;
 
 /**
@@ -40,7 +40,8 @@ public record TaskSignal(String name, Object value, String id) {
         fields.put("id", requestId(client));
         StringBuilder ascii = new StringBuilder();
         for (char each : Json.write(fields).toCharArray()) {
-            ascii.append(each < 0x7f ? String.valueOf(each) : "\\u" + HexFormat.of().toHexDigits(each));
+            ascii.append(
+                    each < 0x7f ? String.valueOf(each) : "\\u" + HexFormat.of().toHexDigits(each));
         }
         return ascii.toString();
     }

@@ -83,7 +83,9 @@ public record TaskStatus(
 
     /** Of a task that has ended: the signals that its function has never read. */
     public List<UnreadSignal> unreadSignals() {
-        return REPLY.of(this).list("unread_signals").stream().map(UnreadSignal::from).toList();
+        return REPLY.of(this).list("unread_signals").stream()
+                .map(UnreadSignal::from)
+                .toList();
     }
 
     /** The generation at which the open question was first asked, if it stays open while other branches run; otherwise 0. */

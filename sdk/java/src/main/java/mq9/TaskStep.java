@@ -1,8 +1,8 @@
 package mq9;
 
-import java.util.List;
 import java.time.Duration;
 import java.time.Instant;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 
@@ -30,12 +30,29 @@ public record TaskStep(
         Instant due,
         String error,
         Object result) {
-    private static final Set<String> VALUE_FIELDS =
-            Set.of("result", "bytes", "parts", "default", "id", "reason", "state", "node", "fits", "unfit", "class", "types", "exception", "nested_keys", "$sealed");
+    private static final Set<String> VALUE_FIELDS = Set.of(
+            "result",
+            "bytes",
+            "parts",
+            "default",
+            "id",
+            "reason",
+            "state",
+            "node",
+            "fits",
+            "unfit",
+            "class",
+            "types",
+            "exception",
+            "nested_keys",
+            "$sealed");
 
     /** Without the rows that only order calls. */
     static List<TaskStep> allIn(Fields reply) {
-        return reply.list("steps").stream().filter(item -> !item.text("kind").equals(Row.CALLS)).map(TaskStep::from).toList();
+        return reply.list("steps").stream()
+                .filter(item -> !item.text("kind").equals(Row.CALLS))
+                .map(TaskStep::from)
+                .toList();
     }
 
     private static TaskStep from(Fields item) {

@@ -1,15 +1,16 @@
 package mq9;
 
+import java.util.ArrayList;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import java.util.ArrayList;
-import java.util.HashSet;
 import mq9.RowWriter.Write;
 
 /** Which rows a snapshot replaces, and which of them the broker may delete. docs/decisions/0094 has the rules. */
 final class Trimming {
-    private static final int KEPT_ROWS_MAX = 100; // a longer journal with snapshots belongs to a loop, also if its names differ
+    private static final int KEPT_ROWS_MAX =
+            100; // a longer journal with snapshots belongs to a loop, also if its names differ
 
     private final Run run;
     private final List<Call> beforeSnapshot = new ArrayList<>(); // the monitor of the dispatcher protects it
@@ -61,7 +62,8 @@ final class Trimming {
             if (row.order.isEmpty() && row.number == replay.position) { // format 1
                 return row.number;
             }
-            boolean mayBeMark = !row.order.isEmpty() && row.order.stream().skip(1).allMatch(event -> event.is.equals(JournalEvent.PATCH));
+            boolean mayBeMark = !row.order.isEmpty()
+                    && row.order.stream().skip(1).allMatch(event -> event.is.equals(JournalEvent.PATCH));
             long last = mayBeMark ? row.order.get(0).last : 0;
             if (last >= replay.position) {
                 return replay.missing() == null || replay.missing().began.id > last ? row.number : run.floor;
@@ -98,13 +100,22 @@ final class Trimming {
         if (replay.nextOutcome() != 0 || !replay.matcher.hasReadSnapshot) {
             return Long.MAX_VALUE;
         }
-        return beforeSnapshot.stream().filter(call -> call.record != null).flatMap(call -> call.record.rows.stream()).mapToLong(row -> row.number).max().orElse(0);
+        return beforeSnapshot.stream()
+                .filter(call -> call.record != null)
+                .flatMap(call -> call.record.rows.stream())
+                .mapToLong(row -> row.number)
+                .max()
+                .orElse(0);
     }
 
     /** The field {@code free} of a TASK.UPDATE. */
     Map<String, Object> freeFields(List<Row> rows) {
         List<Long> range = List.of(rows.get(0).number, rows.get(rows.size() - 1).number);
-        List<String> children = rows.stream().filter(row -> row.kind.equals(Row.RESULT)).map(row -> run.value(row).text("node")).filter(node -> !node.isEmpty()).toList();
+        List<String> children = rows.stream()
+                .filter(row -> row.kind.equals(Row.RESULT))
+                .map(row -> run.value(row).text("node"))
+                .filter(node -> !node.isEmpty())
+                .toList();
         return Map.of("steps", List.of(range), "signals", run.signals().takenIn(rows), "children", children);
     }
 

@@ -45,6 +45,9 @@ final class Wait {
 
     /** The question that is open, or else the oldest. Later runs ask the others. Null if there is none. */
     static Wait firstQuestion(List<Wait> waits) {
-        return waits.stream().filter(wait -> wait.question != null).min(Comparator.comparingLong(wait -> wait.question.isOpen ? 0 : wait.question.call)).orElse(null);
+        return waits.stream()
+                .filter(wait -> wait.question != null)
+                .min(Comparator.comparingLong(wait -> wait.question.isOpen ? 0 : wait.question.call))
+                .orElse(null);
     }
 }

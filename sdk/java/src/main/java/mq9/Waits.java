@@ -21,8 +21,10 @@ import java.util.function.Supplier;
 final class Waits {
     static final Duration SETTLE = Duration.ofMillis(20); // enough for a branch to get from one step to the next
     static final Duration LINGER = Duration.ofSeconds(1); // a shorter wait costs less than a new run
-    static final Duration BUSY_MAX = Duration.ofMinutes(1); // a function that works for longer outside steps probably polls
-    private static final Duration BUSY_IN_A_HURRY = Duration.ofSeconds(2); // somebody waits for a question, or for a test
+    static final Duration BUSY_MAX =
+            Duration.ofMinutes(1); // a function that works for longer outside steps probably polls
+    private static final Duration BUSY_IN_A_HURRY =
+            Duration.ofSeconds(2); // somebody waits for a question, or for a test
 
     /** What the function does beside its waits. */
     enum Activity {
@@ -207,7 +209,9 @@ final class Waits {
 
     /** The waits for this signal return without an outcome. */
     void wake(String signal) {
-        change(() -> waits.keySet().stream().filter(wait -> wait.signal.equals(signal)).forEach(wait -> waits.get(wait).cancel(true)));
+        change(() -> waits.keySet().stream()
+                .filter(wait -> wait.signal.equals(signal))
+                .forEach(wait -> waits.get(wait).cancel(true)));
     }
 
     /** The branch may do nothing more. This throws the end of the run. */
@@ -282,23 +286,43 @@ final class Waits {
         boolean hasQuestion = Wait.firstQuestion(given) != null;
         boolean isInAHurry = isUrgent || hasQuestion || ending.isInAHurry();
         Duration busyMax = hasQuestion || linger.isZero() ? BUSY_IN_A_HURRY : BUSY_MAX;
+        // A side branch listens for a signal that may never come, and the function can wait for the IO of a library.
+        boolean mayHang = !hasQuestion
+                && !linger.isZero()
+                && given.stream().allMatch(wait -> !wait.signal.isEmpty() && !function.runsIn(wait.branch));
         long startNs = System.nanoTime();
         long activeNs = startNs;
         while (!isUrgent) {
             Activity activity = run.dispatcher.activity(given.size());
+            activity = mayHang && activity == Activity.UNKNOWN ? Activity.BUSY : activity;
             long nowNs = System.nanoTime();
+            if (activity == Activity.BUSY && nowNs - startNs >= BUSY_IN_A_HURRY.toNanos()) {
+                onLongBusy();
+            }
             if (activity == Activity.BUSY && nowNs - startNs >= busyMax.toNanos()) {
-                Connection.log("a task waits, although its function still works outside steps: put this work into a step", null);
+                Connection.log(
+                        "a task waits, although its function may still work outside steps: use a step, or `first`",
+                        null);
                 return;
             }
             if (activity == Activity.BUSY || activity == Activity.REPLAYING) {
                 activeNs = nowNs;
-            } else if (nowNs - activeNs >= linger.minus(SETTLE).toNanos() || (isInAHurry && activity == Activity.BLOCKED)) {
+            } else if (nowNs - activeNs >= linger.minus(SETTLE).toNanos()
+                    || (isInAHurry && activity == Activity.BLOCKED)) {
                 return;
             }
             if (awaitUntil(hasNews, SETTLE)) {
                 return;
             }
+        }
+    }
+
+    /** The function may only seem busy, so it must hold up neither a shutdown nor other tasks. */
+    private void onLongBusy() {
+        if (run.link.place.isDraining().getAsBoolean()) {
+            becomeUrgent();
+        } else if (run.link.place.yieldsPlace()) {
+            run.task.giveUpPlace();
         }
     }
 

@@ -263,7 +263,8 @@ final class Workers {
     /** Tells the broker how the function has ended. */
     private void report(RunningTask task, Message message) {
         if (task.release() != null) {
-            consumer.nack(message, task.release().release().reason(task.release().getMessage()));
+            consumer.nack(
+                    message, task.release().release().reason(task.release().getMessage()));
             return;
         }
         if (task.isSuspended()) {

@@ -1,7 +1,7 @@
 package mq9;
 
-import java.util.function.BooleanSupplier;
 import java.time.Duration;
+import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
 
 /**
@@ -23,17 +23,31 @@ record Workplace(
         Runnable makeRoom,
         boolean yieldsPlace,
         Duration linger,
-        int inlineBytesMax, Release release, BooleanSupplier isDraining) {
+        int inlineBytesMax,
+        Release release,
+        BooleanSupplier isDraining) {
     /** The version is as configured, or empty. */
     record Release(String version, boolean isStrict) {
         static Release of(ConsumeOptions options) {
-            return new Release(options.get("version", Environment.variable("MQ9_WORKER_VERSION", "")).strip(), options.get("strict", false));
+            return new Release(
+                    options.get("version", Environment.variable("MQ9_WORKER_VERSION", ""))
+                            .strip(),
+                    options.get("strict", false));
         }
     }
 
     /** For a simulation or a replay check. */
     static Workplace withoutWorker(Commands client, String mailAddress, boolean isStrict) {
         Lease lease = new Lease(mailAddress, Client.DEFAULT_GROUP, Consumer.LEASE, "1", (id, reason) -> {}, 0, 0);
-        return new Workplace(client, mailAddress, () -> lease, () -> {}, false, Duration.ZERO, Integer.MAX_VALUE, new Release("", isStrict), () -> false);
+        return new Workplace(
+                client,
+                mailAddress,
+                () -> lease,
+                () -> {},
+                false,
+                Duration.ZERO,
+                Integer.MAX_VALUE,
+                new Release("", isStrict),
+                () -> false);
     }
 }

@@ -1,28 +1,28 @@
 package mq9;
 
-import java.util.List;
-import java.util.Map;
-import java.util.ArrayList;
-import java.util.HashMap;
-import java.util.Collections;
-import java.util.function.Function;
-import java.util.stream.Stream;
-import java.util.stream.Collectors;
-import java.time.Duration;
-import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.FutureTask;
-import java.util.concurrent.Executor;
-import java.util.concurrent.Executors;
-import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Semaphore;
-import java.util.concurrent.CountDownLatch;
-import java.util.concurrent.ExecutorCompletionService;
-import java.util.concurrent.atomic.AtomicInteger;
-import java.io.IOException;
 import static mq9.Habits.check;
 import static mq9.Habits.checkEqual;
 
+import java.io.IOException;
 import java.sql.SQLException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutorCompletionService;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Function;
+import java.util.stream.Collectors;
+import java.util.stream.Stream;
 
 /** Threads and exceptions as Java programs use them. The oracle is the first run. {@link Habits} runs these tests. */
 final class Concurrency {
@@ -60,7 +60,9 @@ final class Concurrency {
     }
 
     private static <T> List<CompletableFuture<T>> each(Executor executor, Function<String, T> work) {
-        return ITEMS.stream().map(item -> CompletableFuture.supplyAsync(() -> work.apply(item), executor)).toList();
+        return ITEMS.stream()
+                .map(item -> CompletableFuture.supplyAsync(() -> work.apply(item), executor))
+                .toList();
     }
 
     private static String joined(List<CompletableFuture<String>> futures) {
@@ -103,7 +105,8 @@ final class Concurrency {
         AtomicInteger calls = new AtomicInteger();
         checkReplay("a4b3c2d1", task -> {
             Collections.reverse(order);
-            List<Semaphore> permits = Stream.of(1, 0, 0, 0, 0).map(Semaphore::new).toList();
+            List<Semaphore> permits =
+                    Stream.of(1, 0, 0, 0, 0).map(Semaphore::new).toList();
             return joined(each(task.executor(), item -> {
                 permits.get(order.indexOf(item)).acquireUninterruptibly();
                 try {
@@ -133,7 +136,8 @@ final class Concurrency {
 
     /** The next job of a thread is no reaction to the error of its previous one. */
     private static void transientErrorInAPool(Client client) {
-        String box = client.mailboxCreate("", new MailboxOptions().retryDelay(Duration.ZERO)).address();
+        String box = client.mailboxCreate("", new MailboxOptions().retryDelay(Duration.ZERO))
+                .address();
         ExecutorService pool = Executors.newSingleThreadExecutor();
         AtomicInteger calls = new AtomicInteger();
         Function<String, String> read = item -> {
@@ -143,7 +147,9 @@ final class Concurrency {
             return item;
         };
         Consumer worker = client.work(box, task -> {
-            List<CompletableFuture<String>> pages = each(pool, item -> task.step("read", String.class, new StepOptions().input(item), () -> read.apply(item)));
+            List<CompletableFuture<String>> pages = each(
+                    pool,
+                    item -> task.step("read", String.class, new StepOptions().input(item), () -> read.apply(item)));
             pages.get(ITEMS.size() - 1).join();
             return joined(pages);
         });
@@ -198,7 +204,11 @@ final class Concurrency {
                 });
             } catch (Declined declined) {
                 Decision decision = task.step("decide", Decision.class, () -> new Reject("no"));
-                return List.of(declined.getMessage(), declined.status, ((SQLException) declined.getCause()).getSQLState(), decision);
+                return List.of(
+                        declined.getMessage(),
+                        declined.status,
+                        ((SQLException) declined.getCause()).getSQLState(),
+                        decision);
             }
         });
     }

@@ -64,9 +64,27 @@ final class Driver {
             Part.class,
             List.of("text", "cursor"),
             TaskStatus.class,
-            List.of("due", "waiting", "waitingCode", "routing", "msgId", "tags", "running", "inputPreview", "failedAttempts", "unreadSignals"),
+            List.of(
+                    "due",
+                    "waiting",
+                    "waitingCode",
+                    "routing",
+                    "msgId",
+                    "tags",
+                    "running",
+                    "inputPreview",
+                    "failedAttempts",
+                    "unreadSignals"),
             MailboxInfo.class,
-            List.of("keyLimit", "holdKey", "rateLimit", "overtakeLimit", "attemptTimeout", "ackWait", "retryDelay", "taskKeep"));
+            List.of(
+                    "keyLimit",
+                    "holdKey",
+                    "rateLimit",
+                    "overtakeLimit",
+                    "attemptTimeout",
+                    "ackWait",
+                    "retryDelay",
+                    "taskKeep"));
 
     private Driver() {}
 
@@ -305,7 +323,8 @@ final class Driver {
                 break;
             case "signal_or_submit":
                 Object signaled = options.containsKey("value") ? options.remove("value") : true;
-                args.add(new TaskSignal((String) options.remove("signal"), signaled, (String) options.remove("signal_id")));
+                args.add(new TaskSignal(
+                        (String) options.remove("signal"), signaled, (String) options.remove("signal_id")));
                 break;
             case "task_bulk":
                 return bulk(request, commands(target, options));
@@ -372,7 +391,8 @@ final class Driver {
         List<Long> progress = new ArrayList<>();
         TaskListOptions filter = options(new TaskListOptions(), request.options);
         BulkOptions options = options(new BulkOptions(), own).onProgress(each -> progress.add(each.done()));
-        Object result = encoded(client.taskBulk((String) request.args.get(0), (String) request.args.get(1), filter, options), "");
+        Object result = encoded(
+                client.taskBulk((String) request.args.get(0), (String) request.args.get(1), filter, options), "");
         if (hasProgress) {
             Fields.of(result).object("$record").map().put("progress", progress);
         }

@@ -1,7 +1,5 @@
 package mq9;
 
-import java.util.List;
-import java.util.concurrent.CompletableFuture;
 import static mq9.Driver.OBJECTS;
 import static mq9.Driver.duration;
 import static mq9.Driver.emit;
@@ -11,9 +9,11 @@ import static mq9.Driver.withFiles;
 
 import java.nio.file.Path;
 import java.util.LinkedHashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.LinkedBlockingQueue;
@@ -36,11 +36,15 @@ final class Runs implements WorkFunction {
         private final CompletableFuture<List<ReplayReport>> reports;
 
         Check(Client client, String address, Runs runs) {
-            reports = CompletableFuture.supplyAsync(() -> client.checkReplay(address, runs), client.connection.executor);
+            reports =
+                    CompletableFuture.supplyAsync(() -> client.checkReplay(address, runs), client.connection.executor);
         }
 
         public List<Map<String, String>> join() {
-            return reports.join().stream().filter(each -> !each.problem().isEmpty()).map(each -> Map.of("task", each.task(), "problem", each.problem())).toList();
+            return reports.join().stream()
+                    .filter(each -> !each.problem().isEmpty())
+                    .map(each -> Map.of("task", each.task(), "problem", each.problem()))
+                    .toList();
         }
     }
 
@@ -153,7 +157,10 @@ final class Runs implements WorkFunction {
     }
 
     private static Object race(RunningTask task, List<Object> signals) {
-        List<CompletableFuture<Object>> waits = signals.stream().map(name -> CompletableFuture.supplyAsync(() -> task.waitFor((String) name, Object.class), task.executor())).toList();
+        List<CompletableFuture<Object>> waits = signals.stream()
+                .map(name ->
+                        CompletableFuture.supplyAsync(() -> task.waitFor((String) name, Object.class), task.executor()))
+                .toList();
         return signals.get(task.first("race", waits));
     }
 
