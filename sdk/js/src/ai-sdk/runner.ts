@@ -47,15 +47,9 @@ export async function runAgent(
   watchOtherModels();
   const run = new AgentRun(task, options, agent.id);
   const span = { operation: "invoke_agent", target: agent.id ?? "", attributes: { "gen_ai.agent.name": agent.id } } as const;
-  return new Promise((resolve, reject) => {
-    const traced = genAiSpan(options.tracer, span, () => {
-      const running = runToEnd(agent, prompt, run, options.options);
-      running.then(resolve, reject);
-      // The promise of a run that waits never settles, but its span must end.
-      return Promise.race([running, new Promise((end) => task.signal.addEventListener("abort", end))]);
-    });
-    traced.catch(() => {}); // the caller gets the error
-  });
+  // The promise of a run that waits never settles, but its span must end.
+  const until = options.tracer && task.signal;
+  return genAiSpan(options.tracer, { ...span, until }, () => runToEnd(agent, prompt, run, options.options));
 }
 
 async function runToEnd(
@@ -71,7 +65,7 @@ async function runToEnd(
     copy.generate({
       messages: [...earlier, ...responses],
       options,
-      abortSignal: run.task.signal,
+      abortSignal: run.task.run.link.signal, // unlike `task.signal`, it lets the worker keep a suspended run
       onStart({ callId }) {
         run.callId = callId;
       },

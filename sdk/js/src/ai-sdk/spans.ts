@@ -18,15 +18,31 @@ export interface Tracer {
   startActiveSpan(name: string, options: { kind: number; attributes: Attributes }, work: (span: Span) => unknown): unknown;
 }
 
-/** `target` is the name of the agent, the model or the tool. @internal */
+interface SpanOptions {
+  operation: keyof typeof KINDS;
+  /** The name of the agent, the model or the tool. */
+  target: string;
+  attributes: Attributes;
+  /** Ends the span before its work. */
+  until?: AbortSignal;
+}
+
+/** @internal */
 export function genAiSpan<T>(
   tracer: Tracer | undefined,
-  { operation, target, attributes }: { operation: keyof typeof KINDS; target: string; attributes: Attributes },
+  { operation, target, attributes, until }: SpanOptions,
   work: (span?: Span) => Promise<T>,
 ): Promise<T> {
   if (!tracer) return work();
   const options = { kind: KINDS[operation], attributes: { "gen_ai.operation.name": operation, ...attributes } };
   const traced = async (span: Span) => {
+    let isOpen = true;
+    const end = () => {
+      if (isOpen) span.end();
+      isOpen = false;
+      until?.removeEventListener("abort", end);
+    };
+    until?.addEventListener("abort", end);
     try {
       return await work(span);
     } catch (failure) {
@@ -34,7 +50,7 @@ export function genAiSpan<T>(
       span.setAttributes({ "error.type": className(failure) });
       throw failure;
     } finally {
-      span.end();
+      end();
     }
   };
   return tracer.startActiveSpan(`${operation} ${target}`.trim(), options, traced) as Promise<T>;
