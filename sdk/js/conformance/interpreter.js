@@ -180,7 +180,7 @@ async function serve(client, address) {
 }
 
 const client = await connect(url, { logger: process.env.MQ9_DRIVER_LOG ? console : { warn() {}, error() {} } });
-client.busyMs = client.lingerMs = 2 * JITTER_MS; // so that some waits suspend the task
+client.busyMsMax = client.busyMs = client.lingerMs = 2 * JITTER_MS; // so that some waits suspend the task
 for (const address of addresses) serve(client, address);
 await text(process.stdin);
 await client.close();

@@ -170,6 +170,8 @@ export class CommandClient {
   protected readonly fileCalls = new Set<Promise<unknown>>();
   /** A function that awaits I/O outside steps gets at least this time before its run suspends. @internal */
   busyMs = 1000;
+  /** The same if only a signal or a sleep would continue its task. @internal */
+  busyMsMax = 60_000;
   /** A worker waits so long for a task, because that is cheaper than a new run. @internal */
   lingerMs = 1000;
   /** @internal */

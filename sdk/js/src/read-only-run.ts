@@ -25,7 +25,7 @@ export async function openReadOnlyRun(
   const branches = new Branches();
   const waits = new Waits({
     lingerMs: 0,
-    busyMs: link.client.busyMs,
+    busyMs: () => link.client.busyMs,
     isBusy: () => missingCleanups(run).length > 0 && branches.isBusy,
     isInAHurry: async () => true,
     handOver: async () => {}, // this run only ends

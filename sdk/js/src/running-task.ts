@@ -82,6 +82,7 @@ export class RunningTask {
   #stored = new Snapshot();
   #sends: Send[] = [];
   #usesSignal = false;
+  #hasFramework = false; // its open streams look like I/O
   #waiting?: { resolve(result: unknown): void; reject(failure: unknown): void }; // the worker can continue without the function
   // Most functions need none of these:
   #output?: RunOutput;
@@ -375,6 +376,7 @@ export class RunningTask {
 
   /** @internal */
   keyedStep(name: string, key: string, work: StepFunction<unknown>): Promise<unknown> {
+    this.#hasFramework = true;
     const result = async () =>
       this.#step(this.run, { ...this.#checked("step", () => planStep("step", name, work, { key })), role: "framework" });
     return this.run.forFunction(result());
@@ -660,7 +662,7 @@ export class RunningTask {
     const leave = () => this.#waiting?.resolve(undefined);
     const waits = new Waits({
       lingerMs: link.client.lingerMs,
-      busyMs: link.client.busyMs,
+      busyMs: (mayHang) => (mayHang && !this.#hasFramework ? link.client.busyMsMax : link.client.busyMs),
       isBusy: () => branches.isBusy,
       isInAHurry: async () => link.isDraining || this.#hasBacklog(),
       handOver: (waits) => this.#handOver(run, waits),
@@ -737,6 +739,9 @@ export class RunningTask {
     await this.#link.update(fields);
     if (!run.isDurable) return;
     run.store.onAppended(sends.map(({ row }) => row as Row));
+    if (run.branches.isBusy && !this.#hasFramework && !asked && !fields.wait?.children) {
+      this.#link.client.logger.warn("a task is suspended although a branch awaits I/O or a limiter: move slow I/O into a step");
+    }
     run.waits.isCutOff = run.branches.isBusy !== false;
     run.waits.isParked = this.#mayPark(run);
   }

@@ -22,6 +22,7 @@ export interface StoredTask {
 /** @internal */
 export class StandIn extends CommandClient {
   override lingerMs = 0;
+  override busyMsMax = 1000;
   override readonly names = new Names(async (name) => name);
   override readonly objects = new Objects(
     async (_target, payload, _options, headers) => this.#onPart(payload, headers),

@@ -10,7 +10,6 @@ import type { Asked } from "./snapshots.js";
 import type { Fields } from "./wire.js";
 
 export const SETTLE_MS = 20; // enough for a branch to get from one step to the next
-const BUSY_FACTOR = 5; // for a task that only a signal or a sleep would continue
 
 /** The run has ended. A function gets this error only if its run is not durable; see `Run.forFunction`. */
 export class Suspended extends Error {
@@ -40,7 +39,8 @@ export interface Wait {
 export interface WaitsOwner {
   /** A worker waits so long for a task, because that is cheaper than a new run. */
   lingerMs: number;
-  busyMs: number;
+  /** The time for a busy branch. `mayHang`: only a signal or a sleep would continue the task. */
+  busyMs(mayHang: boolean): number;
   /** See `Branches.isBusy`. */
   isBusy(): boolean | undefined;
   /** Whether the run cannot wait for `lingerMs`. */
@@ -185,7 +185,7 @@ export class Waits {
     const lingerMs = isUrgent || (await this.owner.isInAHurry()) ? 0 : this.owner.lingerMs;
     const check = () => {
       const isBusy = this.owner.isBusy();
-      const busyMs = isBusy === false ? 0 : this.owner.busyMs * (isBusy && mayLastLong ? BUSY_FACTOR : 1);
+      const busyMs = isBusy === false ? 0 : this.owner.busyMs(Boolean(isBusy) && mayLastLong);
       const remainingMs = startMs + Math.max(lingerMs, busyMs) - performance.now();
       if (remainingMs <= 0) this.#beginEnd();
       else this.#timer = setTimeout(check, isBusy ? SETTLE_MS : remainingMs);
