@@ -24,8 +24,10 @@ interface Context<Store> {
   getStore(): Store | undefined;
 }
 
+type Within = <T>(call: () => T) => T;
+
 interface Hooks {
-  AsyncLocalStorage: new <Store>() => Context<Store>;
+  AsyncLocalStorage: (new <Store>() => Context<Store>) & { snapshot?(): Within };
 }
 
 class SynchronousContext<Store> implements Context<Store> {
@@ -52,6 +54,11 @@ const context = newContext<Scope>();
 
 export function newContext<Store>(): Context<Store> {
   return hooks ? new hooks.AsyncLocalStorage<Store>() : new SynchronousContext<Store>();
+}
+
+/** For a later call with the values that each AsyncLocalStorage has now, such as the active span or the user of a request. */
+export function presentContexts(): Within {
+  return hooks?.AsyncLocalStorage.snapshot?.() ?? ((call) => call());
 }
 
 /** Call the function of a worker or of a step. */

@@ -9,7 +9,7 @@
  *                                            Without: the caller gets it, also in later runs, unless it ends the attempt
  */
 
-import { runFunction, type Scope } from "./context.js";
+import { presentContexts, runFunction, type Scope } from "./context.js";
 import { invalidRequest, Mq9Error, TaskFailed } from "./errors.js";
 import { deciding, hasCode } from "./failures.js";
 import { checkName, inputJson, resultIn, shapeOf, valueWith } from "./history.js";
@@ -122,6 +122,7 @@ export function planStep(call: string, name: string, work: StepFunction<unknown>
 
 /** One call of a step in one run. */
 export class Step {
+  readonly #asCaller = presentContexts(); // the dispatcher starts the step, in the context of any branch
   #sharesKey = false;
   #thrown?: unknown; // in this run
 
@@ -292,7 +293,8 @@ export class Step {
           timer = setTimeout(() => stopping.abort(new DOMException(text, "TimeoutError")), timeoutMs);
           stopping.signal.addEventListener("abort", () => reject(stopping.signal.reason));
         }
-        this.run.tries.run({ name: storedName, stopping }, () => runFunction(scope, () => work(running))).then(resolve, reject);
+        const call = () => this.#asCaller(() => runFunction(scope, () => work(running)));
+        this.run.tries.run({ name: storedName, stopping }, call).then(resolve, reject);
       });
     } catch (failure) {
       throw deciding(failure, (each) => hasCode(each, "TASK_FAILED"));
