@@ -1,6 +1,8 @@
 /** Tests of replay with the idioms of JavaScript. They need the broker at MQ9_URL. */
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
 import { after, describe, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { connect, RetryLater, TaskFailed } from "mq9";
@@ -150,6 +152,17 @@ describe("replay", { concurrency: true }, () => {
       return task.step("think", () => "done");
     });
     assert.equal(await task.result(DEADLINE), "done");
+  });
+
+  test("a function stays during its fetch, and suspends after it", async (context) => {
+    const server = createServer((_, response) => setTimeout(1200).then(() => response.end("page")));
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    context.after(() => server.close());
+    const read = async () => (await fetch(`http://127.0.0.1:${server.address().port}`)).text();
+    const { task } = await start(async (task) => task.waitFor(await Promise.race([read(), task.waitFor("stop")])));
+    await until(task, "signal");
+    await task.signal("page");
+    assert.equal(await task.result(DEADLINE), true);
   });
 
   test("of two waits that end without a worker, the earlier one wins", async () => {

@@ -27,6 +27,8 @@ interface Trace {
   /** The value of `awaitCount` at its creation. An async function or a combinator awaits something before it is awaited. */
   awaitsBefore: number;
   isLeaf: boolean;
+  /** Of an open promise without `awaits`. V8 formats the stack only when it is read. */
+  creator?: { stack?: string };
 }
 
 const TRACE = Symbol("mq9");
@@ -50,10 +52,12 @@ let hasHooks: boolean | undefined;
 const hooks = {
   init(promise: Traced, awaits?: Traced): void {
     if (!current) return;
-    promise[TRACE] = { origin: current, awaits, awaitsBefore: awaits ? NO_LEAF : awaitCount, isLeaf: false };
+    const creator = awaits ? undefined : captureCreator();
+    promise[TRACE] = { origin: current, awaits, awaitsBefore: awaits ? NO_LEAF : awaitCount, isLeaf: false, creator };
     if (!awaits) return;
     const awaited = awaits[TRACE];
     if (awaited?.awaitsBefore === awaitCount) setLeaf(awaited, true);
+    if (awaited?.creator) awaited.origin.branches.awaited.add(awaited);
     awaitCount++;
   },
   before(promise: Traced): void {
@@ -86,6 +90,23 @@ function setLeaf(trace: Trace, isLeaf: boolean): void {
   trace.origin.branches.leafCount += change;
   trace.isLeaf = isLeaf;
   trace.awaitsBefore = NO_LEAF;
+  if (trace.creator) trace.origin.branches.awaited.delete(trace);
+  trace.creator = undefined;
+}
+
+function captureCreator(): { stack?: string } {
+  const errors = Error as unknown as { stackTraceLimit: number; captureStackTrace(target: object, below: unknown): void };
+  const creator = {};
+  const limit = errors.stackTraceLimit;
+  Reflect.set(errors, "stackTraceLimit", 2); // Node.js can have one frame between the creator and the hook
+  errors.captureStackTrace(creator, hooks.init);
+  Reflect.set(errors, "stackTraceLimit", limit);
+  return creator;
+}
+
+/** Finds the leaves that start other promises before they are awaited, as that of `fetch` does. */
+function isConstructed({ creator }: Trace): boolean {
+  return /new Promise|withResolvers/.test(String(creator?.stack));
 }
 
 function installHooks(): boolean {
@@ -130,6 +151,8 @@ export function afterReactions(call: () => void): void {
 export class Branches {
   hasEnded = false;
   leafCount = 0;
+  /** Open promises that may be leaves too. */
+  readonly awaited = new Set<Trace>();
   /** The time before the latest stall is no lateness, or each run would wait twice as long. */
   stalledMs = 0;
   readonly #start: Origin = { branches: this, id: 0, number: 0, timeMs: performance.now(), leafCount: 0 };
@@ -139,7 +162,7 @@ export class Branches {
 
   /** Whether a branch awaits something other than a call. Undefined if the runtime does not show this. */
   get isBusy(): boolean | undefined {
-    return hasHooks ? this.leafCount > 0 : undefined;
+    return hasHooks ? this.leafCount > 0 || [...this.awaited].some(isConstructed) : undefined;
   }
 
   /** That of the running code. */
