@@ -15,7 +15,7 @@ from tests.support.server import ServerProcess
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900, func_only=True)]
 
 
-@pytest.mark.parametrize("seeds", [pytest.param([3], id="one"), pytest.param(range(40), id="many", marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [pytest.param([3, 8], id="two"), pytest.param(range(40), id="many", marks=pytest.mark.long)])
 def test_ai_sdk_chat_is_the_same_as_without_mq9(seeds: range, shared_server: ServerProcess) -> None:
     chats = [vars(chat) | {"prompts": [f"{each} Chat {chat.seed}." for each in chat.prompts]} for chat in map(Chat, seeds)]
     with SeededModel() as model:
