@@ -151,7 +151,7 @@ class Partition:
         self._id_mover = IdMover(self.mailboxes)
 
         # mailbox/tasks/ and mailbox/context/, and the changes that can concern a task.
-        self.pins = Pins(self.mailboxes)
+        self.pins = Pins(self.writer, self.transfers)
         self.tasks = Tasks(self.writer, self.transfers, self.pins, fit=host.fit)
         self.contexts = Contexts(self.writer, self.transfers, host)
         self.entries = Entries(self.writer, self.transfers, self.contexts)

@@ -58,6 +58,8 @@ async def show(
         if (agent or not client.needs_credentials) and (own := await own_mailbox(client, address)):
             client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
         reply = await task.reader.get(limit=0, details=True)  # the client has no methods for most details
+        if reply.get("task", "") not in status.id:  # the user has given a msg_id
+            status = msgspec.structs.replace(status, id=f"{address.partition('~')[0]}/{reply['task']}")
         details: dict[str, Any] = {name: reply[name] for name in _DETAILS if name in reply}
         waiting = reply.get("waiting", {})
         details |= {name: waiting[name] for name in ("expected", "actual", "version") if name in waiting}

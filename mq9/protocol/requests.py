@@ -367,10 +367,10 @@ def milliseconds_since(moment: float) -> int:
 
 
 def tag_list(tags: list[str] | str | None) -> tuple[bytes, ...]:
-    """The tags of a filter, which is a list or a string with commas."""
+    """The tags of a filter, which is a list or a string. Each comma separates two tags, as in mq9-tags."""
     if not tags:
         return ()
-    parts = tags.split(",") if isinstance(tags, str) else tags
+    parts = (tags if isinstance(tags, str) else ",".join(tags)).split(",")
     if len(parts) > limits.TAGS_MAX:
         raise error("INVALID_REQUEST", reason=f"more than {limits.TAGS_MAX} tags")
     return tuple(tag.strip().encode() for tag in parts if tag.strip())

@@ -161,12 +161,13 @@ def test_sealed_task_shows_no_content_and_takes_no_answer(tab: Browser, boss: Ra
 
 def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClient) -> None:
     _command(boss, "MAILBOX.CREATE", {"name": "other"})
-    other = _command(boss, "MSG.SEND.other", b"x", mq9_task="new")["task"]
+    other = _command(boss, "MSG.SEND.other", b"x", mq9_task="new", mq9_msg_id="orders/820982911946")["task"]
     first, second = _submit(boss, mq9_fair_key="a&b/c"), _submit(boss)
     tab.run("location.hash = '#/tasks'")
     _see(tab, "No task waits")
     for name, value, expected in (
         ("id", f"{BOX}/{second[:12]}", [second]),
+        ("id", "orders/820982911946", [other]),
         ("until", "2020-01-01T00:00", []),
         ("key", "a&b/c", [first]),
         ("since", "2200-01-01T00:00", []),

@@ -10,7 +10,8 @@ def test_commands_accept_a_msg_id(cli: Cli, box: str) -> None:
     [task] = {cli.ok("task", "submit", box, "a lamp", "--msg-id", msg_id, "--signal", each).out.strip() for each in ("a", "b=2")}
     named = f"{box}/{msg_id}"
     cli.ok("task", "signal", named, "c")
-    assert [each["name"] for each in cli.ok("task", "show", named, "--json").json["signals"]] == ["a", "b", "c"]
+    shown = cli.ok("task", "show", named, "--json").json
+    assert (shown["id"], [each["name"] for each in shown["signals"]]) == (task, ["a", "b", "c"])
     assert "not paused" in cli("task", "resume", named).err
     assert cli("task", "cancel", named, "--dry-run").code == 2
     cli.ok("task", "cancel", named)

@@ -43,6 +43,22 @@ def test_retry_finds_its_task_after_any_change(fleet: Fleet) -> None:
     assert fleet.submit(msg_id="8")["code"] == "UNAVAILABLE"
 
 
+def test_id_outlasts_the_agent_of_an_open_task(fleet: Fleet) -> None:
+    def submit_after(hours: int) -> Reply:
+        fleet.scene.host.clock.advance(hours * 3600)
+        fleet.advance(2)
+        return fleet.submit(msg_id="7")
+
+    fleet.add("one")
+    first = fleet.submit(msg_id="7")
+    fleet.agents.clear()
+    fleet.add("better")
+    assert [submit_after(hours)["task"] for hours in (72, 30, 12)] == [first["task"]] * 3
+    fleet.on_task("UPDATE", fleet.take("one"), state="completed")
+    assert submit_after(23)["task"] == first["task"]
+    assert submit_after(2)["agent"] == "better"
+
+
 def test_id_belongs_to_a_user_and_a_capability(fleet: Fleet) -> None:
     fleet.add("one", "two")
     fleet.scene.grant("anyone may receive $agents", "eve may send >")
@@ -103,6 +119,7 @@ def test_pins_expire(fleet: Fleet) -> None:
     assert fleet.submit(msg_id="7", session="missing")["code"] == "MAILBOX_NOT_FOUND"
     assert not fleet.pins()
     fleet.submit(msg_id="7", session="talk")
+    fleet.on_task("UPDATE", fleet.take("one"), state="completed")
     for seconds, pins in ((86_000, 2), (1000, 1), (CONVERSATION_PIN_S, 0)):
         fleet.scene.host.clock.advance(seconds)
         fleet.advance(2)

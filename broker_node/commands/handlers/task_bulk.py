@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -61,14 +61,21 @@ class _Cursor(msgspec.Struct, array_like=True):
     failures: list[dict[str, str]] = []
 
 
+class _Given(msgspec.Struct):
+    """The filters as the client has written them, with those that are null."""
+
+    filter: dict[str, Any] = {}
+
+
 _decoder: Final = msgspec.json.Decoder(TaskBulkRequest)
+_given_decoder: Final = msgspec.json.Decoder(_Given)
 
 
 def handle(request: Request) -> None:
     """Reply: `{error, total, done, failed, failures, pause_ms, next?}`, once the changes are durable."""
     body, mailbox = decode(_decoder, request.payload), request.mailbox()
     request.partition.check_level(TASK_LABELS, "bulk operations")
-    _check(body)
+    _check(body, decode(_given_decoder, request.payload).filter)
     need = Need(_ACTIONS[body.action].permission, mailbox.address, bool(request.owner_hash))
     if (refusal := request.broker.access.refusal(request.author, [need])) is not None:
         raise error("FORBIDDEN", reason=refusal.reason)
@@ -78,14 +85,13 @@ def handle(request: Request) -> None:
     request.partition.run_scan(request, mailbox, _Batch(request, body).run())
 
 
-def _check(body: TaskBulkRequest) -> None:
+def _check(body: TaskBulkRequest, given: dict[str, Any]) -> None:
     """An empty variable in a script must not select more tasks."""
-    given = {name: value for name, value in msgspec.structs.asdict(body.filter).items() if value is not None}
     if not given:
         raise error("INVALID_REQUEST", reason="a bulk operation needs at least one filter")
     for name, value in given.items():
         is_empty = value == [] or any(not str(each).strip() for each in (value if isinstance(value, list) else [value]))
-        if (is_empty and name != "error_group") or (name == "tags" and not tag_list(value)):
+        if value is None or (is_empty and name != "error_group") or (name == "tags" and not tag_list(value)):
             raise error("INVALID_REQUEST", reason=f"the filter {name} is empty")
     if body.from_step is not None and body.action != "retry":
         raise error("INVALID_REQUEST", reason="from_step needs the action retry")
@@ -102,6 +108,7 @@ class _Batch:
         self._search = TaskSearch(request.partition, request.mailbox(), body.filter, self._cursor.position)
         self._search.states &= self._action.states
         self._search.is_exhaustive = True
+        self._search.needs_whole_id = True
         self._commits: list[Mq9Error | None] = []
 
     def run(self) -> Scan:

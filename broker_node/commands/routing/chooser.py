@@ -24,6 +24,7 @@ from broker_node.commands.visibility import only_recipients, visibility_of
 from broker_node.mailbox.model import Choice
 from broker_node.mailbox.routing.load import Load
 from broker_node.mailbox.routing.pins import PERMANENT, Claim, Stay, Withdraw, pin_name
+from broker_node.mailbox.tasks.labels import is_chosen
 from broker_node.registry.fit.query import BELOW_THRESHOLD, FITS, Candidate, Fit
 from broker_node.registry.visibility import PUBLIC
 from mq9.errors import CapacityError, Forbidden, Mq9Error, error, from_reply
@@ -67,6 +68,8 @@ class Chooser:
         given_id = b"" if purpose is Purpose.DRY_RUN else need.route_id or need.options.idempotency_id
         self._id = given_id and id_owner(request.author) + given_id
         self._pin = pin_name(need.names.tenant, self._id, need.digest) if self._id and self.has_pins else b""
+        has_identity = need.options.task and is_chosen(need.options.idempotency_id)
+        self._identity = id_owner(request.author) + need.options.idempotency_id if has_identity else b""
         self._holder = PERMANENT
         self._conversation = b""  # the name of its pin
         self._observation = Observation(broker.cluster.routed)
@@ -109,7 +112,7 @@ class Chooser:
         window_s = TASK_DEDUP_WINDOW_S if is_long else self._broker.settings.dedup_window_s
         if self._purpose is Purpose.MESSAGE:
             self._holder = secrets.randbits(63) | 1
-        claim = Claim(self._pin, self._holder, proposal, keep_ms=(window_s + _DELIVERY_S) * 1000)
+        claim = Claim(self._pin, self._holder, proposal, keep_ms=(window_s + _DELIVERY_S) * 1000, identity=self._identity)
         choice: Choice | None = await ask_pin(self._broker, claim, Choice | None)
         return choice
 

@@ -75,6 +75,7 @@ class TaskSearch:
         self.has_ended = False
         self.states = parse_states(wanted.state)
         self.is_exhaustive = False  # it also finds the open tasks that change meanwhile
+        self.needs_whole_id = False  # the msg_id 17 is also the beginning of the ids of other tasks
         self._partition, self._wanted = partition, wanted
         self._id = (wanted.id or "").strip().encode()
         self._msg_id = None if wanted.msg_id is None else wanted.msg_id.strip().encode()
@@ -127,7 +128,7 @@ class TaskSearch:
 
     def _has_labels(self, task: Task) -> bool:
         labels = task.head.labels or _NO_LABELS
-        has_id = task.id.startswith(self._id) or labels.msg_id == self._id
+        has_id = self._id in (b"", task.id, labels.msg_id) or (not self.needs_whole_id and task.id.startswith(self._id))
         return has_id and self._msg_id in (None, labels.msg_id) and self._tags.issubset(labels.tag_list)
 
     def _has_error(self, reason: str) -> bool:

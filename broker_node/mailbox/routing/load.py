@@ -11,7 +11,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import NO_CONNECTION
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.group import Group
-from broker_node.mailbox.tasks.labels import holder_of
+from broker_node.mailbox.tasks.labels import held_for_ms, identity_of
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.errors import CapacityError, Mq9Error
@@ -35,6 +35,7 @@ class Load(msgspec.Struct, array_like=True, frozen=True):
     newest: tuple[int, int] = (0, 0)  # the time and the id of its latest message
     has_id: bool = False  # it has stored a message with the idempotency id
     refusal: tuple[str, str] | None = None  # the code and the text of the error that a message would get
+    held_ms: int = 0  # a task keeps the idempotency id at least so much longer
 
 
 _queries: Final = msgspec.msgpack.Decoder(LoadQuery)
@@ -46,9 +47,9 @@ def on_load_query(writer: MessageWriter, body: bytes, done: ReplyDone) -> None:
     done(None, msgspec.msgpack.encode(load_of(writer, _queries.decode(body))))
 
 
-def ask_load(writer: MessageWriter, address: bytes, done: Callable[[Load], None]) -> None:
+def ask_load(writer: MessageWriter, address: bytes, done: Callable[[Load], None], idempotency_id: bytes = b"") -> None:
     """From a partition, for any mailbox."""
-    mailboxes, query = writer.mailboxes, LoadQuery(address)
+    mailboxes, query = writer.mailboxes, LoadQuery(address, idempotency_id)
     slot = mailboxes.durable.slot_of(address)
     if slot is None:
         done(load_of(writer, query))
@@ -77,18 +78,17 @@ def _load(writer: MessageWriter, mailbox: Mailbox, query: LoadQuery) -> Load:
     # An abandoned group must not count, and an observer that keeps up must not hide the backlog of the workers.
     backlogs = [each.lag for each in summaries if each.name in served]
     backlog = max(backlogs) if backlogs else min((each.lag for each in summaries), default=mailbox.messages)
+    identity = identity_of(mailbox, query.idempotency_id)
+    held_ms = 0 if identity is None else held_for_ms(mailbox, identity, writer.mailboxes.clock.wall_ms())
     return Load(
         exists=True,
         backlog=backlog,
         has_workers=bool(backlogs) or mailbox.waiters.has_subscribers,
         newest=(mailbox.last_ms, mailbox.last_id),
-        has_id=bool(query.idempotency_id) and _has_id(writer, mailbox, query.idempotency_id),
+        has_id=bool(query.idempotency_id) and bool(held_ms or writer.ids.find(mailbox, query.idempotency_id)),
         refusal=_refusal(writer, mailbox),
+        held_ms=held_ms,
     )
-
-
-def _has_id(writer: MessageWriter, mailbox: Mailbox, idempotency_id: bytes) -> bool:
-    return bool(writer.ids.find(mailbox, idempotency_id) or holder_of(mailbox, idempotency_id, writer.mailboxes.clock.wall_ms()))
 
 
 def _is_working(group: Group) -> bool:

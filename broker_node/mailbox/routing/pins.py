@@ -9,6 +9,7 @@ The name of a pin selects its slot, so one leader orders all requests about it. 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -17,9 +18,10 @@ from msgspec.structs import replace
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
-from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Choice
-from broker_node.mailbox.writing.transfers import ReplyDone
+from broker_node.mailbox.routing.load import Load, ask_load
+from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
+from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, pin_key, slot_of
 from broker_node.storage.records import seal, unseal
@@ -30,6 +32,10 @@ PIN: Final = b"$mq9.IN.ROUTING.PIN"
 PERMANENT: Final = 0  # a holder that never withdraws
 _HOLDERS_MAX: Final = 8  # further ones count as PERMANENT
 _RENEWAL_MS: Final = 3_600_000  # the pin of a conversation stays so much longer, so that most of its messages write nothing
+_RECHECK_MS: Final = 60_000  # if the mailbox of a task does not reply
+_ARRIVAL_MS: Final = (
+    2 * _RECHECK_MS
+)  # from a claim until its mailbox knows the task. Longer, so that a claim voids a running check
 _CHUNK: Final = 64
 
 
@@ -40,6 +46,7 @@ class Pin(msgspec.Struct, array_like=True, frozen=True):
     choice: Choice | None = None  # this field and the next one: for an id
     holders: frozenset[int] = frozenset()  # the requests that may have stored their message
     agents: tuple[tuple[bytes, str], ...] = ()  # of a conversation, the latest first: the digest of a need, and a mailbox
+    identity: bytes = b""  # the chosen msg_id of a task, with its owner: the pin stays while its mailbox keeps this id
 
 
 class PinRequest(msgspec.Struct, array_like=True, frozen=True, tag=True):
@@ -54,6 +61,7 @@ class Claim(PinRequest, frozen=True):
     holder: int
     proposal: Choice | None
     keep_ms: int
+    identity: bytes = b""
 
 
 class Withdraw(PinRequest, frozen=True):
@@ -104,8 +112,9 @@ def _start_of(tenant: str) -> bytes:
 class Pins:
     """Those of one partition."""
 
-    def __init__(self, mailboxes: Mailboxes) -> None:
-        self._mailboxes = mailboxes
+    def __init__(self, writer: MessageWriter, transfers: Transfers) -> None:
+        self._writer, self._transfers = writer, transfers
+        mailboxes = self._mailboxes = writer.mailboxes
         self._backend = mailboxes.durable
         self._clock = mailboxes.clock
         self._staged: dict[bytes, Pin] = {}  # by key: their commit has not returned
@@ -123,7 +132,7 @@ class Pins:
         request = _requests.decode(body)
         key = pin_key(slot_of(request.name, self._mailboxes.slots), request.name)
         pin = self._read(key)
-        if pin.until_ms <= self._clock.wall_ms():
+        if pin.until_ms <= self._clock.wall_ms() and not pin.identity:
             pin = _NO_PIN
         reply: object = None
         with self._backend.commit.atomic():
@@ -146,7 +155,10 @@ class Pins:
             pin = Pin(self._clock.wall_ms() + claim.keep_ms, claim.proposal)
         if PERMANENT not in pin.holders:
             holder = claim.holder if len(pin.holders) < _HOLDERS_MAX else PERMANENT
-            self._stage(key, replace(pin, holders=pin.holders | {holder}))
+            pin = replace(pin, holders=pin.holders | {holder})
+        if identity := pin.identity or claim.identity:
+            pin = replace(pin, identity=identity, until_ms=max(pin.until_ms, self._clock.wall_ms() + _ARRIVAL_MS))
+        self._stage(key, pin)
         return pin.choice
 
     def _withdraw(self, key: bytes, pin: Pin, request: Withdraw) -> bool:
@@ -175,9 +187,23 @@ class Pins:
     # --- Rows -----------------------------------------------------------------------------------------------------
 
     def expire(self, key: bytes) -> None:
-        """Delete a row, unless it has a later end, which has another EXPIRY row."""
-        if self._read(key).until_ms <= self._clock.wall_ms():
+        """Delete a row, unless it has a later end, which has another EXPIRY row, or its task still has the id."""
+        pin, now_ms = self._read(key), self._clock.wall_ms()
+        if pin.until_ms > now_ms:
+            return
+        if pin.choice is None or not pin.identity:
             self._stage(key, Pin())
+            return
+        checked = replace(pin, until_ms=now_ms + _RECHECK_MS)
+        self._stage(key, checked)
+        ask_load(self._writer, pin.choice.routing.mail_address.encode(), partial(self._on_checked, key, checked), pin.identity)
+
+    def _on_checked(self, key: bytes, pin: Pin, load: Load) -> None:
+        is_unknown = load.refusal is not None and not load.exists
+        if is_unknown or self._transfers.is_closed or self._read(key) != pin:
+            return
+        with self._backend.commit.atomic():
+            self._stage(key, replace(pin, until_ms=self._clock.wall_ms() + load.held_ms) if load.held_ms else Pin())
 
     def keys_of(self, tenant: str, slot: int) -> Iterator[bytes]:
         """Those of the stored pins."""

@@ -119,4 +119,6 @@ def _belongs(message: StoredMessage, order: DropCopies) -> bool:
         return False
     if original := value(message.header, "mq9-original-id"):
         return original.isdigit() and int(original) in order.original_ids
+    if order.msg_id and value(message.header, "mq9-msg-id") == order.msg_id:
+        return True
     return message.payload.startswith(b'{"mail_address":') and b',"task":"%b","generation":' % order.task in message.payload

@@ -101,7 +101,8 @@ class Erasure:
         if head.opening.moved_from:
             self._send(mailbox, head.opening.moved_from, Erase(task.id))
         if head.opening.session:
-            note = DropCopies(task.id, since_ms=copies.since_ms, source=mailbox.address, original_ids=msg_ids)
+            msg_id = b"" if head.labels is None else head.labels.msg_id
+            note = DropCopies(task.id, since_ms=copies.since_ms, source=mailbox.address, original_ids=msg_ids, msg_id=msg_id)
             self._send(mailbox, head.opening.session, note)
 
     def _delete_messages(self, mailbox: Mailbox, task: Task, copies: DropCopies) -> tuple[int, ...]:

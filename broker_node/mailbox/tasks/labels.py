@@ -107,13 +107,16 @@ def identity_of(mailbox: Mailbox, idempotency_id: bytes) -> Identity | None:
 def holder_of(mailbox: Mailbox, idempotency_id: bytes, now_ms: int) -> Identity | None:
     """`identity_of`, if a new task with this id would be a duplicate."""
     found = identity_of(mailbox, idempotency_id)
-    if found is None:
-        return None
-    head = _head_of(mailbox, found)
+    return found if found is not None and held_for_ms(mailbox, found, now_ms) else None
+
+
+def held_for_ms(mailbox: Mailbox, identity: Identity, now_ms: int) -> int:
+    """The task keeps its id at least so much longer."""
+    head = _head_of(mailbox, identity)
     if head is None:
-        return found if found.until_ms > now_ms else None
+        return max(0, identity.until_ms - now_ms)
     may_be_open = not head.has_ended or head.moved_to
-    return found if may_be_open or head.updated_ms + _WINDOW_MS > now_ms else None
+    return _WINDOW_MS if may_be_open else max(0, head.updated_ms + _WINDOW_MS - now_ms)
 
 
 def tasks_of_all_users(mailbox: Mailbox, msg_id: bytes, limit: int) -> list[bytes]:

@@ -263,6 +263,8 @@ class Sends:
             fields["duplicate"] = True
             if head is not None or (task_id and send.message.options.task == NEW_TASK):  # also if it is evicted or deleted
                 fields.update(task=task_id.decode(), generation=head.generation if head is not None else 0)
+            elif send.message.options.task == NEW_TASK and msg_id > 0:
+                failure = error("INVALID_HEADER", name="mq9-msg-id", reason="a message without a task has this id")
         send.done(failure, fields)
 
     def _stage(self, send: _Send, on_stored: SendDone, fields: dict[str, object]) -> None:

@@ -113,8 +113,8 @@ export async function tasks({ state, parts: [address = "", wanted, query = "", s
 
 function filtersIn(query) {
   const { id, since, until, ...others } = Object.fromEntries(new URLSearchParams(query));
-  // Clients write the id of a task as ADDRESS/ID, and a msg_id can contain a slash too.
-  const task = id?.match(/\/([a-z0-9]{12,})(?:\.[0-9a-f.]{49})?$/)?.[1];
+  // Clients write the id of a task as ADDRESS/ID, and a msg_id can contain a slash too, often before a long number.
+  const task = id?.match(/\/(?!\d+$|[0-9a-f]{16,}$)([a-z0-9]{12,26})(?:\.[0-9a-f.]{49})?$/)?.[1];
   return { ...others, id: task ?? id, since: since && Date.parse(since), until: until && Date.parse(until) };
 }
 

@@ -10,11 +10,14 @@ import msgspec
 
 from broker_node.protocols.http.caller import HttpCaller
 from broker_node.protocols.http.shapes import Capability
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
+from mq9.protocol.requests import decode
 from mq9.protocol.routing import CAPABILITY, FILTER
 
+WEBHOOK_ID: Final = b"webhook-id"  # the idempotency key of senders that follow the specification Standard Webhooks
 _OWN: Final = b"mq9-header-"
 _KEY: Final = b"idempotency-key"
+_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _is_object_or_list: Final = re.compile(rb"[{\[]").match
 
 
@@ -25,11 +28,22 @@ def command_header(caller: HttpCaller, lines: bytes = b"", *, other_key: bytes =
         lower = name.lower()
         if lower == key:
             lines += b"mq9-msg-id: %b\r\n" % value.strip(b'" \t')
+        elif lower == b"mq9-signal" and (event := caller.request.headers.get(WEBHOOK_ID.decode())):
+            lines += b"mq9-signal: %b\r\n" % _with_id(value, event)
         elif lower.startswith(_OWN) and lower != _OWN:
             lines += b"%b: %b\r\n" % (name[len(_OWN) :], value)
         elif lower.startswith(b"mq9-") or lower in (b"traceparent", b"tracestate"):
             lines += b"%b: %b\r\n" % (lower, value)
     return lines and b"NATS/1.0\r\n%b\r\n" % lines
+
+
+def _with_id(signal: bytes, event: str) -> bytes:
+    """The Idempotency-Key names the task, so the id of the webhook is the default for that of its signal."""
+    try:
+        fields = decode(_fields, signal)
+    except Mq9Error:
+        return signal  # the command explains what is wrong
+    return msgspec.json.encode({"id": event.strip('" \t').encode(errors="replace").decode(), **fields})
 
 
 def message_header(caller: HttpCaller, lines: bytes = b"") -> bytes:
@@ -40,7 +54,8 @@ def message_header(caller: HttpCaller, lines: bytes = b"") -> bytes:
     is_json = request.headers.get("Content-Type", "").partition(";")[0].strip().lower() == "application/json"
     if is_json and not _is_object_or_list(caller.body) and "mq9-type" not in request.headers:
         lines += b"mq9-type: json\r\n"
-    return command_header(caller, lines)
+    has_other_id = "mq9-msg-id" in request.headers or "mq9-signal" in request.headers
+    return command_header(caller, lines, other_key=_KEY if has_other_id else WEBHOOK_ID)
 
 
 def capability_headers(wanted: Capability) -> dict[str, str]:

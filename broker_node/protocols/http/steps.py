@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 
 from broker_node.protocols.http import shapes
 from broker_node.protocols.http.caller import HttpCaller
-from broker_node.protocols.http.headers import capability_headers, command_header
+from broker_node.protocols.http.headers import WEBHOOK_ID, capability_headers, command_header
 from broker_node.protocols.http.tasks import find_task
 from mq9.clock import shown_ms
 from mq9.errors import TaskEnded, error
@@ -18,7 +18,6 @@ from mq9.protocol.requests import decode
 
 _fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _value: Final = msgspec.json.Decoder(msgspec.Raw)
-_WEBHOOK_ID: Final = b"webhook-id"  # the idempotency key of senders that follow the specification Standard Webhooks
 
 
 async def update(caller: HttpCaller, body: shapes.Update) -> bytes:
@@ -70,7 +69,7 @@ async def send_signal(caller: HttpCaller, _: object) -> bytes:
     """The body is the value. The URL of a webhook cannot change, so the signal follows the task to its next agent."""
     value = decode(_value, caller.body) if caller.body.strip() else True
     payload = encode({"name": caller.request.match_info["name"].encode(errors="replace").decode(), "value": value})
-    header = command_header(caller, other_key=_WEBHOOK_ID)
+    header = command_header(caller, other_key=WEBHOOK_ID)
     try:
         return await caller.on_mailbox("TASK.SIGNAL", payload, header)
     except TaskEnded:

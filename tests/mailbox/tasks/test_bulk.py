@@ -150,3 +150,16 @@ def test_sums_continue_across_requests(desk):
     first, last = replies(desk, "COUNT", filter={"waiting": "no_worker"})
     assert (first["total"] < 1100, last["states"]) == (True, {"submitted": 1100})
     assert bulk(desk, "cancel", {"waiting": "no_worker"}) == (1100, 1100, 0)
+
+
+def test_missing_order_selects_no_other_task(desk):
+    task = desk.start(msg_id="order-1")["task"]
+    assert [bulk(desk, "cancel", {"id": each}, dry_run=True)[0] for each in (task[:2], task, "order-1")] == [0, 1, 1]
+    reply = desk.boss.command("TASK.BULK.box", {"action": "cancel", "filter": {"state": "open", "msg_id": None}})
+    assert "msg_id is empty" in reply["error"]
+
+
+def test_filter_reads_a_comma_as_the_submission_does(desk):
+    for name in ("Doe, John", "Doe, Jane"):
+        desk.start(tags=name)
+    assert bulk(desk, "cancel", {"tags": ["Doe, John"]}) == (1, 1, 0)

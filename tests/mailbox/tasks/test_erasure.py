@@ -79,3 +79,13 @@ def test_delete_reaches_the_previous_agent(desk):
     desk.wait(2)
     good(desk.update(desk.take("other"), "completed"))
     erase(desk, {"mail_address": "other", "task": "moved"})
+
+
+def test_delete_reaches_an_old_copy_of_a_delayed_task(desk, monkeypatch):
+    monkeypatch.setattr("broker_node.mailbox.writing.sends.OF_TASK_LINE", b"%.0b")  # release 0.6 has no such header
+    good(send(desk.boss, b"harmless", session="talk", delay=999, msg_id="case-1"))
+    kept = desk.info("talk")["messages"]
+    task = good(send(desk.boss, SECRET.encode(), session="talk", delay=999, msg_id="case-2")) | {"mail_address": "box"}
+    good(desk.call("CANCEL", task))
+    erase(desk, task)
+    assert desk.info("talk")["messages"] == kept > 0

@@ -135,3 +135,13 @@ def test_tasks_of_an_earlier_release_are_indexed():
         desk.restart()
         assert [send(desk.eve, msg_id=f"order-{n}")["task"] for n in range(250)] == tasks
         assert set(listed(desk, tags="t0", limit=1000)) == set(tasks[::2])
+
+
+def test_pasted_id_finds_its_task(desk):
+    run = desk.start(msg_id="order-7")
+    assert desk.status(named(" order-7\N{NO-BREAK SPACE}"))["task"] == run["task"]
+
+
+def test_task_with_the_id_of_a_message_is_refused(desk):
+    good(desk.eve.send("box", b"a note", msg_id="order-7"))
+    assert "a message without a task" in send(desk.eve, msg_id="order-7")["error"]

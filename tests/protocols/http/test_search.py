@@ -20,3 +20,11 @@ def test_member_finds_repairs_and_deletes_an_order(job: Job) -> None:  # noqa: F
     assert member.post(f"{job.box}/task-count", wanted)["states"] == {"canceled": 1}
     assert [member.post(f"{named}/delete", b"", {"Idempotency-Key": "once"}).status for _ in range(2)] == [200, 200]
     assert member.get(named).status == 404
+
+
+def test_repeated_webhook_counts_once(job: Job) -> None:  # noqa: F811
+    member = job.member
+    assert member.submit(job.box, {"webhook-id": "created"}) == member.submit(job.box, {"webhook-id": "created"})
+    for event in ("tea", "milk", "tea"):
+        member.submit(job.box, {"Idempotency-Key": "cart", "webhook-id": event, "mq9-signal": '{"name": "add"}'})
+    assert len(member.get(f"{job.box}/tasks/cart/signals")["signals"]) == 2
