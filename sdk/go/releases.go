@@ -80,18 +80,23 @@ func (r *taskRun) keepWarnings() {
 		return
 	}
 	for _, warning := range r.machine.warnings {
-		added := callID{Name: warning.code}.newRow(kindWarning, rowValue{})
+		text := r.describe(&warning).Error()
 		if call := warning.actual; call != nil { // without the inputs, which can differ in each run
-			added.Error = fmt.Sprintf("%s: %s %q", mismatchTexts[warning.code], call.Kind, call.Name)
-		} else {
-			added.Error = r.describe(&warning).Error()
+			text = fmt.Sprintf("%s: %s %q", mismatchTexts[warning.code], call.Kind, call.Name)
 		}
-		if !r.warned[added.Error] {
-			r.warned[added.Error], r.queue = true, append(r.queue, &queuedRow{row: added})
-			r.task.client.logger.Warn("mq9: a replay may differ from the first run", "difference", r.describe(&warning))
-		}
+		r.keepWarning(warning.code, text)
 	}
 	r.machine.warnings = nil
+}
+
+func (r *taskRun) keepWarning(name, text string) {
+	if r.warned[text] {
+		return
+	}
+	added := callID{Name: name}.newRow(kindWarning, rowValue{})
+	added.Error, r.warned[text] = text, true
+	r.queue = append(r.queue, &queuedRow{row: added})
+	r.task.client.logger.Warn("mq9: "+text, "msg_id", r.task.current.MsgID)
 }
 
 // interrupt reports a pause. It returns a *RetryLater if the worker must return the message, and false if the run was not interrupted.
@@ -160,7 +165,7 @@ func (w taskWorker) check(ctx context.Context, id string, function WorkFunc) (di
 		return nil, err
 	}
 	rows, err := store.load(ctx)
-	if err != nil || len(rows) == 0 { // a function without steps would do its work
+	if err != nil {
 		return nil, err
 	}
 	run := newTaskRun(task, store, rows, task.stored.floor)
@@ -179,22 +184,23 @@ func (w taskWorker) check(ctx context.Context, id string, function WorkFunc) (di
 	return differences, ctx.Err()
 }
 
-// firstMessage returns nil for a task that has not begun.
+// firstMessage returns nil for a task without a journal.
 func (w taskWorker) firstMessage(ctx context.Context, id string) (*Message, error) {
 	var reply struct {
-		Attempt int
-		Input   *wireMessage
+		Steps int
+		Input *wireMessage
 	}
 	parts, _ := splitID(id, "", w.client.keys) // TaskList has made it
 	if err := w.client.call(ctx, 0, "", fields{"limit": 0, "details": true}, &reply, "TASK.GET", w.mailAddress, parts.name); err != nil {
 		return nil, err
 	}
-	if reply.Attempt == 0 {
+	if reply.Steps == 0 { // a function without steps would do its work
 		return nil, nil
 	}
 	if reply.Input == nil {
 		return nil, errors.New("the broker does not have its input")
 	}
+	reply.Input.MsgID = new(int64) // the broker does not keep it
 	message, err := reply.Input.message()
 	if err != nil {
 		return nil, err

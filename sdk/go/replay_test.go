@@ -298,3 +298,19 @@ func TestNextJobDoesNotHandleAnError(t *testing.T) {
 		t.Fatal(outcome, err)
 	}
 }
+
+func TestSuspensionBesideATimerWarns(t *testing.T) {
+	outcome, err := Simulate(context.Background(), func(ctx context.Context, task *RunningTask) (any, error) {
+		late := make(chan error, 1)
+		go func() { late <- task.Sleep(ctx, "deadline", day) }()
+		select {
+		case err := <-late:
+			return "late", err
+		case <-time.After(time.Hour):
+			return "in time", nil
+		}
+	}, "go", Script{})
+	if err != nil || !slices.Equal(outcome.Warnings, []string{cutOffWarning}) {
+		t.Fatal(outcome, err)
+	}
+}

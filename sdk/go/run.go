@@ -16,6 +16,9 @@ import (
 	"time"
 )
 
+const cutOffWarning = "the task is suspended while a goroutine waits outside steps. Unless it waits for another goroutine, it cannot " +
+	"continue before a signal or a sleep ends: put its work into a step, and use Sleep and First"
+
 type taskRun struct {
 	task   *RunningTask
 	store  *stepStore
@@ -40,6 +43,7 @@ type taskRun struct {
 	warned     map[string]bool
 	aborted    error // the journal cannot be read or written, so the attempt fails
 	misfit     error // the result of a child has not had its type
+	mayCutOff  bool  // a goroutine outside calls could still continue
 	isReleased bool  // the worker drains, so another one continues
 }
 
@@ -139,6 +143,7 @@ func (r *taskRun) patience(hasQuestion bool, silence time.Duration) (rest time.D
 	if !isSequential {
 		outside = r.lookOutside()
 	}
+	r.locked(func() { r.mayCutOff = outside.most() >= receiving })
 	if outside.main == busy && !hasQuestion && !r.isDry || outside.most() == busy && silence < busyTimeMax {
 		return min(silence, lingerTime), true
 	}
@@ -155,6 +160,12 @@ func (r *taskRun) handOver(waits []*branchWait, isDurable bool) error {
 	if r.isDry || isPaused {
 		return nil // the worker reports a pause or a release when the function has returned
 	}
+	endsSoon := slices.ContainsFunc(waits, func(wait *branchWait) bool { return wait.question != nil || wait.child != "" })
+	r.locked(func() {
+		if r.mayCutOff && !endsSoon && !isReleased {
+			r.keepWarning("suspended", cutOffWarning)
+		}
+	})
 	if err := r.flushEvents(); err != nil || isReleased {
 		return err
 	}

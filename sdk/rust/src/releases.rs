@@ -17,6 +17,7 @@ use crate::dispatcher::Sight;
 use crate::errors::{Error, Failure};
 use crate::logs::report;
 use crate::options::{CheckReplay, ConsumeOptions, Reply};
+use crate::reference::damaged;
 use crate::replay::journal::{Began, FORMAT};
 use crate::replay::matching::{Difference, Mismatch};
 use crate::rows::{Row, WARNING};
@@ -91,6 +92,15 @@ impl Mismatch {
     }
 }
 
+impl State {
+    pub fn keep_warning(&mut self, name: &str, error: String) {
+        if self.warned.insert(error.clone()) {
+            warn!("{error}");
+            self.writer.queue.push(Row { error, ..Row::new(WARNING, name) }.into());
+        }
+    }
+}
+
 impl Run {
     /// Make rows of the new warnings, which leave with the next write.
     pub fn keep_warnings(&self, state: &mut State) {
@@ -100,13 +110,7 @@ impl Run {
         for warning in take(&mut state.machine.warnings) {
             let call = warning.actual.clone().or(warning.expected.clone()).unwrap_or_default();
             let error = format!("{}: {} {:?}", warning.reason(), call.kind, call.name); // its input can differ in each run
-            if state.warned.insert(error.clone()) {
-                warn!("a replay may differ from the first run: {}", warning.describe(&self.id, false));
-                state
-                    .writer
-                    .queue
-                    .push(Row { error, ..Row::new(WARNING, &format!("{:?}", warning.code).to_lowercase()) }.into());
-            }
+            state.keep_warning(&format!("{:?}", warning.code).to_lowercase(), error);
         }
     }
 
@@ -159,8 +163,13 @@ impl Client {
 
 async fn check(consumer: &Arc<Consumer>, name: &str, function: &Function) -> Result<Vec<ReplayDifference>, Error> {
     let (client, address) = (&consumer.client, consumer.mail_address());
-    let reply = client.call("TASK.GET", &[address, name], json!({"limit": 0, "details": true})).await?;
-    let mut message = WireMessage::from(&reply["input"])?.message()?;
+    let mut reply = client.call("TASK.GET", &[address, name], json!({"limit": 0, "details": true})).await?;
+    if integer(&reply["steps"]) == 0 {
+        return Ok(Vec::new()); // a function without steps would do its work
+    }
+    let input = reply.get_mut("input").ok_or_else(|| damaged("the broker does not have the input of a task"))?;
+    input["msg_id"] = 0.into(); // the broker does not keep it
+    let mut message = WireMessage::from(input)?.message()?;
     message.task = name.into();
     client.on_fetched(from_mut(&mut message), address, false).await;
     if !message.seal_error.is_empty() {
@@ -174,8 +183,8 @@ async fn check(consumer: &Arc<Consumer>, name: &str, function: &Function) -> Res
     if !store.has_journal() {
         return Err(Error::needs_upgrade("cannot give a replay its snapshot"));
     }
-    if rows.is_empty() || header(&link.current.headers, CLEANUP_OF).is_some() {
-        return Ok(Vec::new()); // a function without steps would do its work
+    if header(&link.current.headers, CLEANUP_OF).is_some() {
+        return Ok(Vec::new());
     }
     let run = Run::new(&link, store, rows, snapshot, true);
     run.execute(call_function(&run, function)).await;

@@ -35,7 +35,10 @@ use crate::task_signals::Signals;
 use crate::waits::{Wait, Waits, first_question, wait_fields};
 
 const FINISH: Duration = Duration::from_secs(60); // after an error in one branch, for the steps of the others
-const BUSY: Duration = Duration::from_secs(10); // for IO outside steps, while another branch listens for a signal
+const BUSY: Duration = Duration::from_secs(30); // for IO outside steps, while another branch listens for a signal
+
+const CUT_OFF: &str = "the task is suspended while a branch may wait outside steps. Unless it waits for another branch, it cannot \
+    continue before a signal or a sleep ends: put its work into a step";
 
 pub(crate) struct Run {
     pub link: Arc<Link>,
@@ -270,6 +273,10 @@ impl Run {
             let waits = self.waits.begin_end(|waits| Box::pin(self.patience(waits))).await;
             if self.is_dry || self.state().paused.is_some() {
                 return;
+            }
+            let ends_soon = waits.iter().any(|wait| wait.question.is_some() || !wait.child.is_empty());
+            if self.sight() >= Sight::Collection && !ends_soon && !self.state().is_released {
+                self.state().keep_warning("suspended", CUT_OFF.into());
             }
             if Box::pin(self.flush_events()).await.is_err() || self.state().is_released {
                 return;

@@ -16,6 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
@@ -33,6 +34,7 @@ use crate::scope::{Scope, StepKeys, StepScope};
 use crate::sends::send_items;
 use crate::step_store::{Extras, result_value};
 use crate::values::Decoded;
+use crate::waits::run_has_ended;
 use crate::wire::{list, milliseconds, short_reason};
 
 const NESTED_KEYS: &str = "nested_keys"; // in the value of a failure
@@ -243,7 +245,7 @@ impl Tries<'_> {
         Ok(outcome)
     }
 
-    async fn until_ended(&mut self, call: &Execution) -> Result<(), Error> {
+    async fn until_ended(&mut self, call: &Arc<Execution>) -> Result<(), Error> {
         if let Some(first) = call.record.row_of(FAILURE) {
             self.shares_key = call.run.store.value(first).await?[NESTED_KEYS] != true;
         }
@@ -251,7 +253,9 @@ impl Tries<'_> {
             Vec::from_iter(call.record.rows.iter().filter(|row| row.kind == FAILURE && row.number > call.run.store.retried_at));
         let (mut count, mut next_try) = (failures.len(), Some(failures.last().map_or(0, |last| last.due_ms)));
         while let Some(due_ms) = next_try {
-            call.sleep_until(due_ms).await?;
+            if due_ms != 0 {
+                back_off(call.clone(), due_ms).await?;
+            }
             call.begin_new_work().await?;
             let _work = call.run.waits.work(); // also after the end of the function, and before a pause
             count += 1;
@@ -348,6 +352,12 @@ impl Tries<'_> {
         };
         result.map_err(|failure| step_error(&failure, is_sealed))
     }
+}
+
+/// This is spawned like all other waits, so that it counts as one future of the function.
+async fn back_off(call: Arc<Execution>, due_ms: i64) -> Result<(), Error> {
+    let mut sleeping = JoinSet::from_iter([async move { call.sleep_until(due_ms).await }]);
+    sleeping.join_next().await.and_then(Result::ok).unwrap_or_else(|| Err(run_has_ended()))
 }
 
 /// What the caller of a step gets for the error of its function.

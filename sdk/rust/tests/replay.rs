@@ -214,3 +214,12 @@ async fn next_job_does_not_handle_an_error() {
     };
     assert_eq!(Simulation::new(function, "go").run().await.result::<Vec<String>>().unwrap(), NAMES);
 }
+
+#[tokio::test]
+async fn suspension_beside_other_work_warns() {
+    let function = async |task: RunningTask| {
+        tokio::select! { late = task.sleep("deadline", DAY) => late, () = sleep(DAY / 24) => Ok(()) }
+    };
+    let outcome = Simulation::new(function, "go").run().await;
+    assert!(outcome.steps.iter().any(|step| step.error.contains("outside steps")), "{outcome:?}");
+}

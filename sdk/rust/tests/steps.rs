@@ -84,6 +84,7 @@ async fn errors_and_panics_of_a_step_are_tried_again() {
     let outcome = Simulation::new(function, "go").run().await;
     assert!(outcome.reason.contains("pay has failed in try 3") && outcome.reason.contains("a bug"), "{}", outcome.reason);
     assert_eq!(names(&outcome.steps, "failure"), ["parse", "pay", "pay", "pay"]);
+    assert!(names(&outcome.steps, "warning").is_empty());
 }
 
 #[tokio::test]
