@@ -274,7 +274,8 @@ impl Run {
         match decision {
             Some(Decision::Deliver(call)) => self.deliver(call).await?,
             Some(Decision::StallAfter(patience)) => {
-                if timeout(patience, self.changed.notified()).await.is_err() {
+                let is_silent = timeout(patience, self.changed.notified()).await.is_err();
+                if is_silent {
                     let is_hidden = self.sight() >= Sight::Collection;
                     let mut state = self.state();
                     let result = state.machine.stall(Some(is_hidden));

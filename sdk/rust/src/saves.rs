@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::dispatcher::Sight;
 use crate::errors::Error;
 use crate::replay::journal::{Dropped, Ended, Event};
+use crate::replay::matching::By;
 use crate::rows::{CALLS, CLEANUP, RESULT, Row, SIGNAL};
 use crate::run::{Run, State};
 use crate::sends::send_items;
@@ -129,7 +130,7 @@ fn calls_of(row: &Row) -> impl Iterator<Item = i64> {
 fn kept_count(rows: &[Arc<Row>]) -> usize {
     let mut seen = HashSet::new();
     let mut repeats =
-        |event| matches!(event, &Event::Call(ref began) if !began.optional && !seen.insert((&began.kind, &began.name)));
+        |event: &Event| matches!(event, Event::Call(began) if !began.optional && !seen.insert(began.by(By::Name)));
     let count = rows.iter().take(KEPT_ROWS_MAX).take_while(|row| !row.order.iter().any(&mut repeats)).count();
     rows[..count].iter().rposition(|row| !is_save(row)).map_or(0, |index| index + 1)
 }

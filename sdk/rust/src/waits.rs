@@ -204,7 +204,7 @@ impl Waits {
     pub async fn begin_end<F: Future<Output = Duration>>(&self, patience: impl Fn(Vec<Wait>) -> F) -> Vec<Wait> {
         let pause_begins = |state: &mut State| {
             let can_end = if state.is_durable { state.can_end() } else { state.asks() };
-            (can_end && state.phase == Phase::Open).then(|| (state.news, state.is_durable))
+            (can_end && state.phase == Phase::Open).then_some((state.news, state.is_durable))
         };
         loop {
             let (news, is_durable) = self.until(&self.on_news, pause_begins).await;
