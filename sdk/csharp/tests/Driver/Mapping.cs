@@ -189,7 +189,7 @@ internal static class Mapping
         var result = Activator.CreateInstance(type)!;
         foreach (var (key, value) in options)
         {
-            if (result is TaskFilter filter && key == Key("state") && $"{value}" == "open")
+            if (result is TaskFilter filter && key == Key("state") && To<IReadOnlyList<string>>(value) is ["open"])
             {
                 result = filter with { Open = true };
                 continue;

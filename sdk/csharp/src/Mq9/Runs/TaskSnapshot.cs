@@ -191,7 +191,7 @@ internal sealed class TaskSnapshot(TaskLink link)
                 ["sends"] = Wire.List(sends),
                 ["free"] = await run.Trimming.FreeFieldsAsync(replaced).ConfigureAwait(false),
             };
-            await link.UpdateAsync(body, link.Stopping).ConfigureAwait(false); // the journal has its mark, so it is too late to cancel
+            await link.UpdateAsync(body, link.Stopping).ConfigureAwait(false); // after the mark, it is too late to cancel
             (StoredValue, Floor, run.Floor) = (value, floor, floor);
             _answered.ForEach(each => each.IsSaved |= each.IsUsed);
             run.Trimming.OnFreed(replaced);

@@ -644,7 +644,7 @@ public final class RunningTask {
         }
     }
 
-    /** Whether the broker has the task back, because it asks, waits or is paused. Then it does not matter how the function has ended. */
+    /** Whether the broker has the task back, because it asks, waits or is paused. Then the end of the function is void. */
     boolean isSuspended() {
         return run != null && (run.waits.isSuspended() || run.ending.isPaused);
     }

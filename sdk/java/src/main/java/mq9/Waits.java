@@ -286,7 +286,7 @@ final class Waits {
         boolean hasQuestion = Wait.firstQuestion(given) != null;
         boolean isInAHurry = isUrgent || hasQuestion || ending.isInAHurry();
         Duration busyMax = hasQuestion || linger.isZero() ? BUSY_IN_A_HURRY : BUSY_MAX;
-        // A side branch listens for a signal that may never come, and the function can wait for the IO of a library.
+        // The signal of a side branch may never come, while the function waits for the IO of a library.
         boolean mayHang = !hasQuestion
                 && !linger.isZero()
                 && given.stream().allMatch(wait -> !wait.signal.isEmpty() && !function.runsIn(wait.branch));
@@ -300,9 +300,7 @@ final class Waits {
                 onLongBusy();
             }
             if (activity == Activity.BUSY && nowNs - startNs >= busyMax.toNanos()) {
-                Connection.log(
-                        "a task waits, although its function may still work outside steps: use a step, or `first`",
-                        null);
+                Connection.log("a task waits, but its function may still be busy: use a step, or `first`", null);
                 return;
             }
             if (activity == Activity.BUSY || activity == Activity.REPLAYING) {
