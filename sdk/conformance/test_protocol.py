@@ -50,6 +50,8 @@ WITHOUT_VECTOR = {
 # In the other clients, only `work` sends `worker`, `version` and `traceback`: see test_first_steps.py.
 # `on_progress` is a function: see test_task_search.py.
 WITHOUT_OPTION = {"on_progress", "timeout_s", "wait_s", "msg_id", "stream", "seal_for", "worker", "version", "traceback"}
+# Only the Python client filters by the prefix of a task id and by fair key.
+PYTHON_FILTERS = {(call, option) for call in ("task_list", "task_count", "task_bulk") for option in ("id", "key")}
 
 
 @pytest.fixture
@@ -121,7 +123,7 @@ def test_vectors_contain_every_call_and_option() -> None:
     tested = {(vector["call"], option) for vector in vectors for option in ("", *vector.get("options", {}))}
     methods = {name: method for name, method in inspect.getmembers(mq9.Client, inspect.isfunction) if name[0] != "_"}
     expected = {(name, option) for name in methods.keys() - WITHOUT_VECTOR for option in ("", *_options(methods[name]))}
-    assert not {(name, option) for name, option in expected - tested if option not in WITHOUT_OPTION}
+    assert not {(name, option) for name, option in expected - tested - PYTHON_FILTERS if option not in WITHOUT_OPTION}
 
 
 async def test_error_codes(client: Any, broker: ScriptedBroker) -> None:
