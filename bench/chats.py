@@ -12,7 +12,7 @@ import multiprocessing
 import secrets
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from multiprocessing.connection import Connection
@@ -93,17 +93,21 @@ async def _cpu_time(client: mq9.Client, model: Any, pipe: Connection) -> str:
     return f"alone {alone_s:.1f} s, as a worker {worker_s:.1f} s: {worker_s / alone_s:.2f} times"
 
 
+async def _measure(framework: str, part: Callable[..., Awaitable[object]]) -> None:
+    with MemoryServer() as server, _models.ModelServer() as model:
+        async with mq9.connect(server.url, timeout_s=60) as client:
+            await client.mailbox_create("agent", max_deliver=1)
+            with _worker(framework, model.url, server.url) as pipe:
+                print(f"{framework}: {await part(client, model, pipe)}", flush=True)
+
+
 async def main() -> None:
     parts = {"bytes": _stored_bytes, "cpu": _cpu_time}
     if set(sys.argv[1:]) - {*parts, *FRAMEWORKS}:
         sys.exit(__doc__)
     for framework in [each for each in FRAMEWORKS if each in sys.argv] or FRAMEWORKS:
         for part in [each for each in parts if each in sys.argv] or parts:
-            with MemoryServer() as server, _models.ModelServer() as model:
-                async with mq9.connect(server.url, timeout_s=60) as client:
-                    await client.mailbox_create("agent", max_deliver=1)
-                    with _worker(framework, model.url, server.url) as pipe:
-                        print(f"{framework}: {await parts[part](client, model, pipe)}", flush=True)
+            await _measure(framework, parts[part])
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ class Labelled(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 _decoder: Final = msgspec.json.Decoder(Labelled)
 
 
-def check_label(part_type: str, source: str, part_id: str) -> None:
+def check_label(part_type: str, source: object, part_id: object) -> None:
     """Raise INVALID_REQUEST."""
     if part_type not in PART_TYPES:
         raise error("INVALID_REQUEST", reason=f"the type of a part is one of {', '.join(PART_TYPES)}; it is {part_type!r:.60}")

@@ -73,8 +73,8 @@ async def test_branches_change_their_order(client: Any) -> None:
 
     run = await worker.event("run")
     one, two = await run.branch("one"), await run.branch("two")
-    assert await asyncio.gather(one.step("read", input="a"), two.step("read", input="b")) == [texts["a"], texts["b"]]
-    assert await asyncio.gather(two.step("draft"), one.step("draft")) == [texts["second"], texts["first"]]
+    assert list(await asyncio.gather(one.step("read", input="a"), two.step("read", input="b"))) == [texts["a"], texts["b"]]
+    assert list(await asyncio.gather(two.step("draft"), one.step("draft"))) == [texts["second"], texts["first"]]
 
 
 async def test_answer_waits_for_its_own_branch(client: Any) -> None:

@@ -42,7 +42,12 @@ async def test_signal_or_submit(clocked: MemoryServer, sdk: Driver, seal: dict[s
     caller, agent = await sdk.connect(clocked.url, **PLANNER), await sdk.connect(clocked.url, **TRANSLATOR)
     box, item = await new_box(agent), {"name": "Tür\r\n\x7f🚪"}
     options = {"msg_id": ORDER, "signal": "add", **seal}
-    signals = [{"value": item, "signal_id": "a"}, {"value": item, "signal_id": "a"}, {"value": 2}, {"value": 2}]
+    signals: list[dict[str, Any]] = [
+        {"value": item, "signal_id": "a"},
+        {"value": item, "signal_id": "a"},
+        {"value": 2},
+        {"value": 2},
+    ]
     ids = {(await caller.signal_or_submit(box, number, **options, **each)).id for number, each in enumerate(signals)}
     task = await caller.find_task(box, ORDER, **seal)
     assert ids == {task.id}
@@ -83,7 +88,11 @@ async def test_search_and_repair(client: Any) -> None:
 
 async def test_cursors(sdk: Driver, nats_server: NatsServer) -> None:
     """S44: the client repeats its request with each cursor, keeps the pause of the rate limit, and returns the last reply."""
-    pages = [{"total": 5, "next": "a"}, {"total": 9, "done": 4, "next": "b", "pause_ms": 100}, {"total": 9, "done": 9}]
+    pages: list[dict[str, Any]] = [
+        {"total": 5, "next": "a"},
+        {"total": 9, "done": 4, "next": "b", "pause_ms": 100},
+        {"total": 9, "done": 9},
+    ]
     now_s = asyncio.get_running_loop().time
     async with scripted_broker(nats_server) as broker:
         caller = await sdk.connect(nats_server.url)

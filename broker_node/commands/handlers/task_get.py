@@ -96,18 +96,7 @@ def _head(request: Request, mailbox: Mailbox, task: bytes) -> TaskHead:
 def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest) -> Scan:
     store = request.partition.tasks.store
     head = _head(request, mailbox, task)
-    fields = describe(task, head, request.partition.clock)
-    if body.why or body.details:
-        fields |= _why(request, mailbox, Task(task, head))
-    if body.details:
-        fields |= _details(request, mailbox, Task(task, head))
-    if body.expiry:
-        fields["expires_ms"] = _expires_ms(mailbox, head, request.partition.clock)
-    if body.queue and request.is_receiver(mailbox):
-        fields |= _queue(request, mailbox, Task(task, head))
-    if body.questions_mark is not None:
-        questions = oldest_questions(mailbox, task, head, request.partition.clock)
-        fields |= {"questions": questions, "questions_mark": questions_mark(head)}
+    fields = _state_fields(request, mailbox, task, head, body)
     limit = bounded("limit", body.limit, _EVENTS_DEFAULT, 0, TASK_EVENTS_MAX)
     after = min(body.after or 0, _GENERATION_MAX)
     found = store.read_events(mailbox, task, after, head.generation, limit, FETCH_BYTES_MAX // 2) if limit else []
@@ -138,6 +127,23 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
             fields.setdefault("steps", 1)
     store.get_durable(mailbox, task)  # it can be evicted while this scan waits, and must not seem to have no result
     _respond(request, mailbox, task, fields, is_read=not (body.why or body.details))
+
+
+def _state_fields(request: Request, mailbox: Mailbox, task: bytes, head: TaskHead, body: TaskGetRequest) -> dict[str, Any]:
+    """The state, with the optional fields that need no scan."""
+    fields = describe(task, head, request.partition.clock)
+    if body.why or body.details:
+        fields |= _why(request, mailbox, Task(task, head))
+    if body.details:
+        fields |= _details(request, mailbox, Task(task, head))
+    if body.expiry:
+        fields["expires_ms"] = _expires_ms(mailbox, head, request.partition.clock)
+    if body.queue and request.is_receiver(mailbox):
+        fields |= _queue(request, mailbox, Task(task, head))
+    if body.questions_mark is not None:
+        questions = oldest_questions(mailbox, task, head, request.partition.clock)
+        fields |= {"questions": questions, "questions_mark": questions_mark(head)}
+    return fields
 
 
 def _why(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:

@@ -92,10 +92,7 @@ def _commit(
         _add_steps_and_wait(request, body, update)
     if (body.pause or body.free or body.question_key) and partition.feature_level >= JOURNALS:
         _add_journal_fields(request, body, mailbox, update)
-    if body.running is not None and update.fence and partition.feature_level >= TASK_LABELS:
-        update.running = tuple(body.running[:RUNNING_STEPS_MAX])
-        for name in update.running:
-            check_name(name, "the name of a running step")
+    _add_running_steps(request, body, update)
     update.link, beginning = _link_of(request, mailbox, task, update)
     if request.broker.access.checks is not None:
         screen_with_files(request, mailbox, update, beginning, beginnings)
@@ -118,6 +115,13 @@ def _add_steps_and_wait(request: Request, body: TaskUpdateRequest, update: TaskU
     if update.state in ENDED:
         raise error("INVALID_REQUEST", reason=f"a task cannot wait in the state {update.state}")
     update.wait, update.signals_after = parse_wait(body.wait, clock), body.wait.signals_after or 0
+
+
+def _add_running_steps(request: Request, body: TaskUpdateRequest, update: TaskUpdate) -> None:
+    if body.running is not None and update.fence and request.partition.feature_level >= TASK_LABELS:
+        update.running = tuple(body.running[:RUNNING_STEPS_MAX])
+        for name in update.running:
+            check_name(name, "the name of a running step")
 
 
 def _add_journal_fields(request: Request, body: TaskUpdateRequest, mailbox: Mailbox, update: TaskUpdate) -> None:

@@ -151,16 +151,7 @@ class Subtasks:
         elif (old := latest_node(mailbox, task.id, node.id)) is None and task.head.family.descendants >= SUBTASKS_MAX:
             reply = None if node.state in ENDED else Dismiss(node.task, f"more than {_TOO_MANY}", is_released=False)
         else:
-            if old is not None:
-                node = replace(
-                    node,
-                    times=old.times,
-                    position=old.position,
-                    parent_rerun_id=old.parent_rerun_id,
-                    usage=node.usage or old.usage,
-                )
-                if node.question_id and node.question_id == old.question_id and not node.question:  # other branches run
-                    node = replace(node, question=old.question, ask=old.ask)
+            node = _merged(node, old)
             if node != old:
                 task.head.family.has_crowded_child |= report.is_child and report.is_crowded
                 self._put(mailbox, task, old, node)
@@ -322,3 +313,19 @@ class Subtasks:
             self._store.stage(mailbox, task, None)
         elif not head.has_ended:
             self._store.stage(mailbox, task, TaskEvent(TaskState.CANCELED, reason=note.reason))
+
+
+def _merged(node: Node, old: Node | None) -> Node:
+    """A reported node, with what only the stored one knows."""
+    if old is None:
+        return node
+    node = replace(
+        node,
+        times=old.times,
+        position=old.position,
+        parent_rerun_id=old.parent_rerun_id,
+        usage=node.usage or old.usage,
+    )
+    if node.question_id and node.question_id == old.question_id and not node.question:  # other branches run
+        node = replace(node, question=old.question, ask=old.ask)
+    return node

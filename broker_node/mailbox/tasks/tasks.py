@@ -41,6 +41,7 @@ from broker_node.mailbox.tasks.erasure import STEP_ROWS, Erasure
 from broker_node.mailbox.tasks.events import SessionCopies
 from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.key_holds import advance_waiting_message, hold_place, note_backoffs, release_place
+from broker_node.mailbox.tasks.keyed_questions import KeyedQuestions
 from broker_node.mailbox.tasks.labels import add_labels, id_in_header, remove_labels
 from broker_node.mailbox.tasks.ledger import missing_task
 from broker_node.mailbox.tasks.moves import Moves
@@ -56,7 +57,6 @@ from broker_node.mailbox.tasks.notes import (
     decode_note,
 )
 from broker_node.mailbox.tasks.overdraft import check_task_room
-from broker_node.mailbox.tasks.questions import KeyedQuestion
 from broker_node.mailbox.tasks.ranking import Ranking
 from broker_node.mailbox.tasks.reruns import Reruns
 from broker_node.mailbox.tasks.signals import Signals, free_signals
@@ -65,7 +65,7 @@ from broker_node.mailbox.tasks.steps import Step, Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import inherit, options_in
-from broker_node.mailbox.tasks.task_store import OWN_NODE, Attempt, Task, TaskEvent, TaskHead, TaskStore, keep_ms, result_key
+from broker_node.mailbox.tasks.task_store import Attempt, Task, TaskEvent, TaskHead, TaskStore, keep_ms, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.mailbox.tasks.tree import Node
 from broker_node.mailbox.tasks.turn_queue import TurnQueues
@@ -85,7 +85,6 @@ from mq9.protocol.options import SendOptions
 from mq9.protocol.task_states import ASKING, ENDED, UNFINISHED, TaskState
 
 _DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r\n"
-_UNUSED_ANSWER: Final = "an answer was discarded: the function had stopped waiting for it"
 
 
 class Tasks:
@@ -101,6 +100,7 @@ class Tasks:
         self.cleanups = Cleanups(writer, self.store, self.inputs)
         self._steps = Steps(writer, self.inputs)
         self._waits = Waits(writer, self.store, self.inputs, self.subtasks)
+        self._questions = KeyedQuestions(writer.fetcher, self.store)
         self.signals = Signals(self.store, self._waits)
         self.turns = TurnQueues(self.store, self.signals, writer.mailboxes.clock)
         self.reruns = Reruns(writer, self.store, transfers)
@@ -388,10 +388,7 @@ class Tasks:
             _skip(mailbox, group, delivery)
         else:
             self._begin_attempt(mailbox, task, group=group, delivery=delivery, lease=lease)
-            if head.rerun_id == delivery.msg_id and head.needs_snapshot:
-                shown = as_continued(shown)
-            create_ms, expires_ms, header, key, tags, reply, payload = shown
-            return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
+            return _for_worker(task, delivery, shown)
         return None
 
     def _stop_if_unwanted(self, mailbox: Mailbox, task: Task) -> None:
@@ -468,7 +465,7 @@ class Tasks:
     def on_processed(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], failure: str = "") -> None:
         """The group is about to acknowledge these messages: a worker has processed them, or they are dead letters."""
         for task, _ in self._tasks_of(mailbox, group, deliveries):
-            self._close_question(mailbox, task, group)
+            self._questions.close(mailbox, task, group)
             self._end_message(mailbox, task, group, is_last=bool(failure) or len(task.head.messages) == 1)
             state = TaskState.SUBMITTED if task.head.messages else TaskState.COMPLETED
             self.store.change(mailbox, task, TaskEvent(TaskState.FAILED if failure else state, reason=failure))
@@ -628,7 +625,7 @@ class Tasks:
             self._fetcher.leases.renew(mailbox, group, lease, update.owner, update.lease_ms)
             return task, state
         if update.question_key or head.keyed_question is not None:
-            state = self._update_question(mailbox, task, group, update)
+            state = self._questions.update(mailbox, task, group, update)
         if state not in ENDED and self._writer.mailboxes.owner.feature_level >= TASK_LABELS:
             hold_place(mailbox, task, update.wait)
         GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
@@ -639,38 +636,6 @@ class Tasks:
             return task, TaskState.SUBMITTED
         self._end_message(mailbox, task, group, is_last=state in ENDED)
         return task, state
-
-    def _update_question(self, mailbox: Mailbox, task: Task, group: Group, update: TaskUpdate) -> TaskState:
-        """A run ends: keep the question that it has asked again, or replace it. Returns the new state."""
-        head, question = task.head, task.head.keyed_question
-        if question is None or question.key != update.question_key:
-            self._close_question(mailbox, task, group)
-            if update.question_key:
-                head.keyed_question = KeyedQuestion(
-                    key=update.question_key, first=head.generation + 1, last=head.generation + 1, ask=update.ask
-                )
-        elif question.answer_id:  # the next run gets the answer at once
-            head.keyed_question = update.wait = update.ask = None
-            update.event = b""
-            return TaskState.SUBMITTED
-        else:
-            question.last, question.ask = head.generation + 1, update.ask
-        return update.state or TaskState.WORKING
-
-    def _close_question(self, mailbox: Mailbox, task: Task, group: Group) -> None:
-        """The function has given up its question. An answer to it must not reach the next one."""
-        head = task.head
-        question, head.keyed_question = head.keyed_question, None
-        if question is None or head.family is None:
-            return
-        head.family.set_question(OWN_NODE, is_open=False)
-        if not question.answer_id:
-            return
-        head.messages = [each for each in head.messages if each[1] != question.answer_id]
-        self.store.change(mailbox, task, TaskEvent(head.state, reason=_UNUSED_ANSWER))
-        if (delivery := group.separate_by_id().get(question.answer_id)) is not None:
-            group.end_delay([delivery])
-            self._fetcher.wake(mailbox)
 
     def add_traceback(self, mailbox: Mailbox, name: str, fence: int, msg_id: int, text: str) -> None:
         """A worker of this group is about to return a message. Does nothing unless it has a task with this token."""
@@ -793,6 +758,14 @@ class Tasks:
         with mailbox.backend.commit.atomic():
             self._writer.accept(mailbox, admit(self._writer.mailboxes, answer))
             self.add_message(mailbox, task, options.tier, mailbox.last_id)
+
+
+def _for_worker(task: Task, delivery: Delivery, shown: StoredMessage) -> StoredMessage:
+    head = task.head
+    if head.rerun_id == delivery.msg_id and head.needs_snapshot:
+        shown = as_continued(shown)
+    create_ms, expires_ms, header, key, tags, reply, payload = shown
+    return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
 
 
 def _is_progress(head: TaskHead, update: TaskUpdate) -> bool:

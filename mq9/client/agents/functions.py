@@ -93,8 +93,8 @@ class Function:
             message = await message.loaded()
         try:
             arguments: list[Any] = [self._convert(message)]
-        except TaskFailed as failure:
-            task.link.final_errors += (failure,)  # this pauses a task that an earlier release has accepted
+        except TaskFailed as refusal:
+            task.link.final_errors += (refusal,)  # this pauses a task that an earlier release has accepted
             raise
         if self._has_task:
             arguments.append(task if self._threads is None else SyncRunningTask(task))

@@ -48,7 +48,7 @@ async def check_replay(
         async with limit:
             try:
                 task = await _task_of(client, mail_address, name)
-                return task and await _check(task, runner, strict=strict)
+                return None if task is None else await _check(task, runner, strict=strict)
             except NotFound:  # it was deleted meanwhile
                 return None
 

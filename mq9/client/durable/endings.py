@@ -61,12 +61,20 @@ def recorded_floor(run: Run) -> int:
     return run.floor
 
 
+def _has_undelivered_outcome(run: Run) -> bool:
+    return any(call.record is not None and call.record.ended is not None for call in run.replay.open)
+
+
+def _last_before_snapshot(run: Run) -> int:
+    """The last row of the calls that the function makes before it reads its snapshot."""
+    return max((row.number for call in run.before_snapshot if call.record for row in call.record.rows), default=0)
+
+
 def replaced_rows(run: Run, floor: int) -> list[Row]:
     """The rows that no run needs after a snapshot with this floor. docs/decisions/0094 has the rules."""
-    is_undelivered = any(call.record is not None and call.record.ended is not None for call in run.replay.open)
-    if run.store.is_unordered or is_undelivered or not run.replay.matcher.has_read_snapshot:
+    if run.store.is_unordered or _has_undelivered_outcome(run) or not run.replay.matcher.has_read_snapshot:
         return []
-    kept = max((row.number for call in run.before_snapshot if call.record for row in call.record.rows), default=0)
+    kept = _last_before_snapshot(run)
     rows = [row for row in run.store.rows if kept < row.number < floor]
     older = {row.name for row in rows if row.number <= run.floor and row.kind not in (CALLS, WARNING)}
     newer = [row for row in rows if row.number > run.floor or (row.number, row.kind) == (run.floor, CALLS)]

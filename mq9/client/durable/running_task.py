@@ -121,19 +121,6 @@ class RunningTask:
 
     @overload
     def step(
-        self,
-        name: str | StepOptions,
-        function: Callable[Params, Awaitable[Result]],
-        /,
-        *args: Params.args,
-        **keywords: Params.kwargs,
-    ) -> Coroutine[Any, Any, Result]: ...
-    @overload
-    def step(
-        self, name: str | StepOptions, function: Callable[Params, Result], /, *args: Params.args, **keywords: Params.kwargs
-    ) -> Coroutine[Any, Any, Result]: ...
-    @overload
-    def step(
         self, name: str, function: Callable[..., Any], /, *args: Any, type: Any, **keywords: Any
     ) -> Coroutine[Any, Any, Any]: ...
     @overload
@@ -151,6 +138,19 @@ class RunningTask:
     @overload
     def step(
         self, name: str, function: Callable[..., Result], /, *args: Any, timeout_s: Duration | None, **keywords: Any
+    ) -> Coroutine[Any, Any, Result]: ...
+    @overload
+    def step(
+        self,
+        name: str | StepOptions,
+        function: Callable[Params, Awaitable[Result]],
+        /,
+        *args: Params.args,
+        **keywords: Params.kwargs,
+    ) -> Coroutine[Any, Any, Result]: ...
+    @overload
+    def step(
+        self, name: str | StepOptions, function: Callable[Params, Result], /, *args: Params.args, **keywords: Params.kwargs
     ) -> Coroutine[Any, Any, Result]: ...
     def step(
         self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any

@@ -47,7 +47,7 @@ from mq9.protocol.reason import describe, short_reason
 log = logging.getLogger("mq9.client")
 
 RETRY_DELAYS_S: Final = (1, 2, 5, 10, 30, 60)  # those of the attempts of an agent
-_KEYWORDS: Final = ("attempts", "retry_delay_s", "timeout_s", "type")  # beside a plain name, these are options
+_KEYWORDS: Final[tuple[str, ...]] = ("attempts", "retry_delay_s", "timeout_s", "type")  # options beside a plain name
 _NESTED_KEYS: Final = "nested_keys"  # in the value of a failure; unless true, the try has given its own key to nested steps
 _POSITIONS: Final = "nested_positions"  # in the same value: those of the nested calls in all tries so far
 
@@ -118,10 +118,7 @@ def plan_step(call: str, name: str | StepOptions, function: object, args: tuple[
         attempts=options.attempts,
         key=options.key,
     )
-    if plan.attempts is not None and (type(plan.attempts) is not int or plan.attempts < 1):
-        raise error("INVALID_REQUEST", reason=f"attempts must be a whole number from 1; it is {plan.attempts!r:.60}")
-    if plan.key is not None and not (isinstance(plan.key, str) and plan.key):
-        raise error("INVALID_REQUEST", reason=f"the key of a step must be a text; it is {plan.key!r:.60}")
+    _check_options(plan.attempts, plan.key)
     if options.retry_delay_s is not None:
         if plan.attempts is None:
             raise error("INVALID_REQUEST", reason="`retry_delay_s` of a step needs `attempts`")
@@ -129,6 +126,13 @@ def plan_step(call: str, name: str | StepOptions, function: object, args: tuple[
     if options.timeout_s is not None:
         plan.timeout_s = seconds("timeout_s", options.timeout_s) or None
     return plan
+
+
+def _check_options(attempts: object, key: object) -> None:
+    if attempts is not None and (type(attempts) is not int or attempts < 1):
+        raise error("INVALID_REQUEST", reason=f"attempts must be a whole number from 1; it is {attempts!r:.60}")
+    if key is not None and not (isinstance(key, str) and key):
+        raise error("INVALID_REQUEST", reason=f"the key of a step must be a text; it is {key!r:.60}")
 
 
 def _check_keywords(bound: partial[Any], options: dict[str, Any]) -> None:

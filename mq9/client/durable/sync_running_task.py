@@ -107,10 +107,6 @@ class SyncRunningTask:
         self._task.count_model_call(model, input_tokens=input_tokens, output_tokens=output_tokens)
 
     @overload
-    def step(
-        self, name: str | StepOptions, function: Callable[Params, Result], /, *args: Params.args, **keywords: Params.kwargs
-    ) -> Result: ...
-    @overload
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, type: Any, **keywords: Any) -> Any: ...
     @overload
     def step(
@@ -119,6 +115,10 @@ class SyncRunningTask:
     @overload
     def step(
         self, name: str, function: Callable[..., Result], /, *args: Any, timeout_s: Duration | None, **keywords: Any
+    ) -> Result: ...
+    @overload
+    def step(
+        self, name: str | StepOptions, function: Callable[Params, Result], /, *args: Params.args, **keywords: Params.kwargs
     ) -> Result: ...
     def step(self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Any:
         """Call a function once, and store its result; see `RunningTask.step`. Without `timeout_s`, it runs in this thread."""

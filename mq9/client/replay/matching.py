@@ -234,12 +234,16 @@ class Matcher:
             record = self._first("name", *topic)
         return record if record is not None and record.began.main else self._first("place", *topic, call.place)
 
+    def _due_with_other_input(self, call: Call, position: int) -> list[Record]:
+        named = self._all("name", call.kind, call.name)
+        return [each for each in named if each.began.after <= position and each.input != call.input]
+
     def similar(self, call: Call, held: Iterable[Call], position: int, *, hidden: bool | None) -> Record | None:
         """The only record that a call with a changed input can be. Raises Mismatch if there are several."""
         topic, cause = (call.kind, call.name), self._cause(call.cause)
         if (record := self._first("place", *topic, call.place)) or call.exact or call.keyed:
             return record
-        due = [each for each in self._all("name", *topic) if each.began.after <= position and each.input != call.input]
+        due = self._due_with_other_input(call, position)
         records = [each for each in due if self._cause(each.began.cause) == cause]
         peers = [each for each in held if (each.kind, each.name) == topic and (not records or self._cause(each.cause) == cause)]
         records = records or due

@@ -217,8 +217,10 @@ class Dispatcher:
                 self._decide(has_settled=has_settled)
             except Mismatch as mismatch:
                 self.stop(mismatch)
-        is_active = bool(self._turns or self._timer or self._receiver) and self.mismatch is None
-        self._waits.set_replaying(is_replaying=is_active)
+        self._waits.set_replaying(is_replaying=self._is_active())
+
+    def _is_active(self) -> bool:
+        return bool(self._turns or self._timer or self._receiver) and self.mismatch is None
 
     def _decide(self, *, has_settled: bool) -> None:
         replay = self._replay
@@ -253,14 +255,17 @@ class Dispatcher:
         elif self._replay.patience_ms() is not None:
             self._timer = self._loop.call_later(SETTLE_S, self._on_silence)
 
+    def _is_blocked(self) -> bool:
+        """Whether the expected call must come from the only branch, which waits."""
+        missing = self._replay.missing()
+        return self.is_sequential and missing is not None and missing.began.main and not self._expects_drop()
+
     def _on_silence(self) -> None:
         """Stall, if the expected call cannot come any more."""
         if self._waits.is_over or self.mismatch is not None:
             return
         replay, survey, silence_s = self._replay, self._waits.survey(), time.monotonic() - self._news_s
-        missing = replay.missing()
-        is_blocked = self.is_sequential and missing is not None and missing.began.main and not self._expects_drop()
-        is_certain = is_blocked or not (replay.late_ms() or survey.is_queued)
+        is_certain = self._is_blocked() or not (replay.late_ms() or survey.is_queued)
         is_working = (survey.is_busy or self._waits.has_work or self._waits.is_waking()) and silence_s < BUSY_S_MAX
         if is_working or not (is_certain or silence_s * 1000 >= (replay.patience_ms() or 0)):
             self._timer = self._loop.call_later(max(SETTLE_S, silence_s / 8), self._on_silence)

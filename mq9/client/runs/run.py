@@ -302,8 +302,13 @@ class Run:
                 with self.waits.work():
                     await asyncio.sleep(remaining_s)
                 return
-            if await self.waits.wait(Wait(until_ms=due_ms, name=name), partial(asyncio.sleep, remaining_s, result=True)):
+            if await self.waits.wait(Wait(until_ms=due_ms, name=name), partial(_has_slept, remaining_s)):
                 return
+
+
+async def _has_slept(seconds: float) -> bool:
+    await asyncio.sleep(seconds)
+    return True
 
 
 class OpenCall:

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from itertools import count
-from typing import Any, Final, Literal, NamedTuple, TypedDict
+from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -64,6 +64,13 @@ class AgentOptions(TypedDict, total=False):
     if_busy: Literal["wait", "interrupt", "refuse"]
     conversation: bool
     hold_text: bool
+
+
+class Recording(TypedDict, total=False):
+    """What a tool call stores beside its result."""
+
+    items: ItemsIn | None
+    replays_errors: bool
 
 
 class Framework(NamedTuple):
@@ -311,7 +318,7 @@ class AgentRun:
         try:
             with self._watched():
                 value = await self.steps.step("model", function, replays_errors=replays_errors, **keys)
-        except BaseException:
+        except BaseException:  # also a cancellation; it is raised again
             if not replays_errors:  # the next call takes the place of this one
                 numbers.discard(number)
             raise
@@ -354,7 +361,7 @@ class AgentRun:
         """Whether the program has said that this tool is no step itself."""
         return tool in self._tools_with_steps
 
-    async def call_tool(  # noqa: PLR0913  # keywords with defaults, which adapters of users pass too
+    async def call_tool(
         self,
         call: ToolCall,
         function: Callable[[], Awaitable[Any]],
@@ -363,14 +370,16 @@ class AgentRun:
         scope: str = "",
         variant: str = "",
         passing: tuple[type[Exception], ...] = (),
-        items: ItemsIn | None = None,
-        replays_errors: bool = False,
+        **recording: Unpack[Recording],
     ) -> Any:
         """The stored result, or that of the function; of a step, it must be JSON. Raises Refused.
 
         `variant` distinguishes two steps for the same call.
         The exceptions in `passing` are no failures: they control the framework.
         """
+        if unknown := recording.keys() - Recording.__optional_keys__:
+            raise TypeError(f"call_tool() got an unexpected keyword argument {min(unknown)!r}")
+        items, replays_errors = recording.get("items"), recording.get("replays_errors", False)
         self.failures.check()
         key = self.key_of(call, scope)
         with self._watched():

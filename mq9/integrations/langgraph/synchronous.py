@@ -47,7 +47,7 @@ def move_into_threads(graph: Pregel[Any, Any, Any, Any]) -> None:
 
 
 def _unimplemented_in(values: list[Any], seen: set[int]) -> Iterator[Any]:
-    """The methods that only raise NotImplementedError. A compiled agent has its middleware nowhere but in closures."""
+    """The methods that a middleware does not implement. A compiled agent has its middleware nowhere but in closures."""
     for value in values:
         if inspect.ismethod(value) and value.__qualname__.startswith(("AgentMiddleware.wrap_", "AgentMiddleware.awrap_")):
             yield value

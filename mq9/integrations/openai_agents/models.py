@@ -99,14 +99,18 @@ class _StepModel:
             raise
         return _reply_with(whole.output, whole.usage, whole.response_id)
 
+    def _bill(self, event: Any) -> None:
+        usage = getattr(getattr(event, "response", None), "usage", None)
+        self._run.on_billed(getattr(usage, "input_tokens", 0) or 0, getattr(usage, "output_tokens", 0) or 0)
+
     async def _read_stream(self, events: AsyncIterator[Any], on_event: OnEvent | None) -> ModelReply:
         progress = current_progress.get()
         output = progress.output and progress.output.response()
         items, deltas, response, has_begun = [], [], None, False
         async for event in events:
             if event.type in _ENDS or not has_begun:
-                usage, has_begun = getattr(getattr(event, "response", None), "usage", None), True
-                self._run.on_billed(getattr(usage, "input_tokens", 0) or 0, getattr(usage, "output_tokens", 0) or 0)
+                has_begun = True
+                self._bill(event)
             if event.type in _DELTAS:
                 deltas.append(event)
             elif event.type == "response.output_item.done":

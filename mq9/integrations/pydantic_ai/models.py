@@ -100,20 +100,23 @@ class StepModel(WrapperModel):
         assert isinstance(response, ModelResponse)
         return response
 
-    async def _read_stream(self, *request: Any) -> ModelResponse:
+    async def _streamed_response(self, *request: Any) -> ModelResponse:
         output = self._output.response() if self._output else None
+        async with self.wrapped.request_stream(*request) as stream:
+            try:
+                async for event in stream:
+                    if output is not None:
+                        _show(event, output)
+            finally:
+                self._run.on_billed(stream.usage.input_tokens, stream.usage.output_tokens)
+        response = stream.get()
+        if _is_truncated(stream, response):  # fallbacks and retries know this class
+            raise ModelConnectionError(model_name=self.model_name, message=str(Truncated()), phase="read")
+        return response
+
+    async def _read_stream(self, *request: Any) -> ModelResponse:
         with suppress(NotImplementedError):  # the model has no streams
-            async with self.wrapped.request_stream(*request) as stream:
-                try:
-                    async for event in stream:
-                        if output is not None:
-                            _show(event, output)
-                finally:
-                    self._run.on_billed(stream.usage.input_tokens, stream.usage.output_tokens)
-            response = stream.get()
-            if _is_truncated(stream, response):  # fallbacks and retries know this class
-                raise ModelConnectionError(model_name=self.model_name, message=str(Truncated()), phase="read")
-            return response
+            return await self._streamed_response(*request)
         return await self.wrapped.request(*request)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -31,6 +33,22 @@ async def answer(task: mq9.Task, question: Any, chat: Chat) -> None:
     assert await task.answer(chat.approves(question.value["arguments"]["text"]), question=question)
 
 
+def worker(client: mq9.Client, address: str, new_subject: Callable[[], Any]) -> Any:
+    return client.work(address, new_subject().work)
+
+
+async def finish(task: mq9.Task, chat: Chat, new_worker: Callable[[], Any], *, is_cold: bool) -> str:
+    """Answer all questions. Returns the text that a reader has seen."""
+    page: list[str] = []
+    while True:
+        async with new_worker():
+            while (question := await next_question(task, page)) and not is_cold:
+                await answer(task, question, chat)
+        if question is None:
+            return "".join(page)
+        await answer(task, question, chat)  # for a new worker with a new agent
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("module", SUBJECTS)
 async def test_chat_is_the_same_as_without_mq9(module: str, seed: int, shared_server: ServerProcess) -> None:
@@ -41,20 +59,15 @@ async def test_chat_is_the_same_as_without_mq9(module: str, seed: int, shared_se
         turns = [(prompt, await alone.plain(prompt), model.take()) for prompt in right.prompts]
         async with mq9.connect(shared_server.url) as client:
             for is_cold in (False, True):
-                chat, page = Chat(seed), []
+                chat, page = Chat(seed), ""
                 address = await client.mailbox_create(ttl_s=3600, max_deliver=1)
                 session = await client.mailbox_create(ttl_s=3600)
+                new_worker = partial(worker, client, address, partial(subject, chat, model.url))
                 for prompt, result, requests in turns:
                     task = await client.submit(address, prompt, session=session, context=1024)
-                    while True:
-                        async with client.work(address, subject(chat, model.url).work):
-                            while (question := await next_question(task, page)) and not is_cold:
-                                await answer(task, question, chat)
-                        if question is None:
-                            break
-                        await answer(task, question, chat)  # for a new worker with a new agent
+                    page += await finish(task, chat, new_worker, is_cold=is_cold)
                     assert model.take() == requests
                     assert await task.result() == result
                     assert (await task.status()).usage.model_calls == len(requests)
                 assert (chat.effects, chat.questions) == (right.effects, right.questions)
-                assert not (chat.has_guardrail and SECRET in "".join(page))
+                assert not (chat.has_guardrail and SECRET in page)
