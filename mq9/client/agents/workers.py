@@ -79,7 +79,7 @@ class Workers:
         self._unwatched: dict[RunningTask, float] = {}  # those of tasks, with their start; the oldest first
         self._watchers: dict[RunningTask, asyncio.Task[None]] = {}  # those that have run for WATCH_AFTER_S
         self._loop = asyncio.get_running_loop()
-        self._context = copy_context()  # of watchers and new workers: not that of one function
+        self._base_context = copy_context()  # of watchers and new workers: not that of one function
         self._has_timer = False  # for the oldest unwatched task
         self._owner: asyncio.Task[Any] | None = None  # the consumer cancels it to stop all workers
         self._group = asyncio.TaskGroup()
@@ -96,7 +96,7 @@ class Workers:
 
     async def run(self) -> None:
         """Process messages until the consumer has no more."""
-        self._owner, self._context = asyncio.current_task(), copy_context()
+        self._owner, self._base_context = asyncio.current_task(), copy_context()
         # asyncio's task group cancels a function once, so that the function can clean up, for example roll back
         # a transaction. anyio's task group would also cancel every `await` of the clean-up.
         async with self._group:
@@ -168,7 +168,7 @@ class Workers:
             self._consumer.add_workers(-1)
         else:
             self._function.add_workers(1)
-            self._group.create_task(self._work(), context=self._context.copy())
+            self._group.create_task(self._work(), context=self._base_context.copy())
         return self._parked.add(task, worker, self._client.cached_runs)
 
     async def _resume(self, delivery: RunningTask) -> bool:
@@ -184,7 +184,7 @@ class Workers:
         if task in self._running and task not in self._replaced and not self._is_stopping:
             self._replaced.add(task)
             self._add_workers(1)
-            self._group.create_task(self._work(), context=self._context.copy())
+            self._group.create_task(self._work(), context=self._base_context.copy())
 
     def _add_workers(self, count: int) -> None:
         self._function.add_workers(count)
@@ -265,7 +265,7 @@ class Workers:
         while self._unwatched and not self._has_timer:
             task, started_s = next(iter(self._unwatched.items()))
             if started_s + WATCH_AFTER_S > self._loop.time():
-                self._loop.call_at(started_s + WATCH_AFTER_S, self._begin_watches, context=self._context)
+                self._loop.call_at(started_s + WATCH_AFTER_S, self._begin_watches, context=self._base_context)
                 self._has_timer = True
             else:
                 del self._unwatched[task]

@@ -13,6 +13,7 @@ import logging
 import random
 import sys
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, Final
 
 import mq9
@@ -34,8 +35,15 @@ class OverloadedError(Exception):
 FAILURES: Final = (OverloadedError, mq9.TaskFailed, TimeoutError)
 
 
+async def latency(seconds: float) -> None:
+    """Injected to vary the order of events. Nothing relies on its length."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await asyncio.Future()
+
+
 async def jitter() -> None:
-    await asyncio.sleep(random.choice((0, random.random() * JITTER_S)))
+    await latency(random.choice((0, random.random() * JITTER_S)))
 
 
 class Lane:

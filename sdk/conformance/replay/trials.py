@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import mq9
-from sdk.conformance.replay.interpreter import jitter
+from sdk.conformance.replay.interpreter import jitter, latency
 from sdk.conformance.replay.oracle import Runs, faults, read_runs
 from sdk.conformance.replay.programs import Node, generate, nodes
 
@@ -92,7 +92,7 @@ async def _feed(client: mq9.Client, box: str, seeds: Iterator[int], ends: dict[i
 async def _signal(task: mq9.Task, program: Node) -> None:
     for node in nodes(program["root"]):
         if node["kind"] in ("signal", "poll"):
-            await asyncio.sleep(random.random() * POLL_S / 2)
+            await latency(random.random() * POLL_S / 2)
             await task.signal(node["name"], random.random())
 
 
