@@ -18,7 +18,7 @@ import pytest
 
 import mq9
 from mq9.integrations.durable.agent_run import ToolCall
-from mq9.integrations.durable.context_log import ContextLog, own_copy
+from mq9.integrations.durable.context_log import ContextLog, WorkerContext
 from mq9.integrations.durable.failures import retry_after_s
 from mq9.integrations.durable.turns import Turn, history_in, paired, split
 
@@ -103,9 +103,15 @@ def test_value_that_cannot_be_restored_is_named() -> None:
         ContextLog(Context(), object()).apply(changes_of(Context(), threading.Lock()))
 
 
-def test_tasks_share_services_and_no_data() -> None:
-    own = own_copy(given := Context(Database()))
-    own.notes[0]["old"] = 2
+def test_tasks_share_services_and_no_data(caplog: pytest.LogCaptureFixture) -> None:
+    context = WorkerContext(given := Context(Database()), "deps")
+    with context.copied() as own:
+        own.value.rows = [1]
+    assert not caplog.messages
+    for _ in range(2):
+        with context.copied() as own:
+            own.notes[0]["old"] = 2
+    assert caplog.text.count("its own copy of `deps.notes.0`") == 1
     assert (own.value is given.value, given.notes) == (True, Context().notes)
 
 

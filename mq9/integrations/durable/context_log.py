@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import inspect
+import logging
 import sys
 import threading
 from collections import OrderedDict, deque
@@ -24,6 +25,8 @@ from uuid import UUID
 import msgspec
 
 from mq9 import TaskFailed
+
+log = logging.getLogger("mq9.client")
 
 _VALUES: Final = (str, int, float, bytes, date, time, timedelta, Decimal, UUID, Enum, PurePath, type(None))
 _SEQUENCES: Final = (list, deque, tuple, set, frozenset)
@@ -89,9 +92,34 @@ class ContextLog:
         return writer is self._run
 
 
-def own_copy(context: Any) -> Any:
-    """For one task: a copy of the data in a context. Objects with methods, such as a database, stay shared."""
-    return _copied(_snapshot(context), {}, is_root=True)
+class WorkerContext:
+    """What a program has given to its worker in this `option`. It may expect to find there what its tools write."""
+
+    def __init__(self, context: Any, option: str) -> None:
+        self._context, self._option = context, option
+        self._has_warned = False
+
+    @contextmanager
+    def copied(self) -> Iterator[Any]:
+        """A copy of the data for one run; objects with methods, such as a database, stay shared. Warns of the first change."""
+        copies: dict[int, Any] = {}
+        own = _copied(_snapshot(self._context), copies, is_root=True)
+        before = _snapshot(own) if copies and not self._has_warned else None
+        try:
+            yield own
+        finally:
+            if before is not None:
+                self._warn_of_changes(before, {id(each) for each in copies.values()})
+
+    def _warn_of_changes(self, before: _Node, copied_ids: set[int]) -> None:
+        for container, (path, *_) in _changes(before, _snapshot(before.value), []):
+            if id(container) in copied_ids and not self._has_warned:
+                self._has_warned = True
+                log.warning(
+                    "a task has changed its own copy of `%s`, which the program and other tasks do not see. "
+                    "To share data, put it into an instance of a plain class with methods",
+                    ".".join(map(str, [self._option, *path])),
+                )
 
 
 def _copied(node: _Node, copies: dict[int, Any], *, is_root: bool = False) -> Any:

@@ -146,6 +146,12 @@ class Conversation:
                 if self._task.link.stopped_by is None:
                     log.warning("cannot add to the conversation: %s", failure)
 
+    async def revise(self, revised: Callable[[list[Any]], list[Any]]) -> None:
+        """Replace the items of this turn with what the function makes of them."""
+        if self._stored is not None:
+            async with self._lock:
+                await self._append(self._own, self._own.entry_for(revised(self._own.items)))
+
     async def set_state(self, state: Any) -> None:
         """Replace the thread state of the framework."""
         if self._stored is not None and self.is_open and (state is not None or self._has_state):
@@ -174,7 +180,7 @@ class Conversation:
             own = self._own
             accepted = max((added.stop for key, added in own.keys.items() if key.startswith("model")), default=0)
             kept = [each for each in own.order if each < accepted or len(canonical(own.pool[each])) < _REFUSED_BYTES_MIN]
-            has_only_prompt = own.keys.keys() <= {"prompt"}
+            has_only_prompt = all(each in own.keys.get("prompt", ()) for each in own.order)
             await self._append(own, own.entry_for([] if has_only_prompt else [own.pool[each] for each in kept]))
 
     async def _append(self, turn: Turn, entry: Entry | None) -> None:

@@ -10,6 +10,7 @@ import hashlib
 import heapq
 from collections import defaultdict
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -93,6 +94,25 @@ def _repaired(items: list[Item]) -> list[Item]:
     )
 
 
+def _call_ids(item: Item) -> set[str]:
+    return {call["id"] for call in item.get("tool_calls", ())}
+
+
+def _with_tool_use(of_graph: list[Item], stored: list[Item]) -> list[Item]:
+    """The calls and results in the state of the graph replace those that steps have stored. It lacks the newest results."""
+    calls = {each for item in of_graph for each in _call_ids(item)}
+    results = {item["tool_call_id"] for item in of_graph if "tool_call_id" in item}
+    others = [item for item in stored if calls.isdisjoint(_call_ids(item)) and item.get("tool_call_id") not in results]
+    older = [item for item in others if item.get("tool_call_id") not in calls]
+    newer = [item for item in others if item.get("tool_call_id") in calls]
+    return [*older, *of_graph, *newer]
+
+
+def without_lone_prompt(turn: list[Item]) -> list[Item]:
+    """A prompt that the model has answered has passed the guardrails."""
+    return turn if any(map(_call_ids, turn)) else []
+
+
 class Thread:
     """That of one task."""
 
@@ -111,6 +131,8 @@ class Thread:
                 self.earlier.add(name, hashlib.sha256(canonical(item)).hexdigest()[:12], encode(serde, value))
         if preface := run.conversation.preface:
             self._values[MESSAGES] = [HumanMessage(preface, id=_PREFACE_ID), *self._values.get(MESSAGES, ())]
+        self._earlier_ids = {getattr(each, "id", None) for each in self._values.get(MESSAGES, ())}
+        self._tool_use: dict[int, tuple[BaseMessage, Item]] = {}  # by `id` of the message, which this keeps alive
 
     async def begin(self, saver: BaseCheckpointSaver[Any], config: RunnableConfig) -> None:
         """Give a new thread the state of the conversation. The root comes last, because it shows that all are stored."""
@@ -132,11 +154,26 @@ class Thread:
         new = (messages or [])[len(self._values.get(MESSAGES, ())) :]
         if not any(isinstance(each, AIMessage | ToolMessage) for each in new):  # middleware can still redact it
             await self._run.conversation.add([item_of(self._serde, each) for each in new], key="prompt")
+        await self._keep_tool_use(messages or [])
         forms = {name: _state_form(self._serde, name, value) for name, value in _lasting(graph, values).items()}
         state = self._state | {name: each for name, each in forms.items() if each is not None}
         if state != self._state:
             self._state = state
             await self._run.conversation.set_state(state)
+
+    async def _keep_tool_use(self, messages: list[Any]) -> None:
+        """Middleware can hide, redact or reject a call, and a node can run tools without a ToolNode."""
+        known, self._tool_use = self._tool_use, {}
+        earlier_count = len(self._values.get(MESSAGES, ()))
+        for position, message in enumerate(messages):
+            if not (isinstance(message, ToolMessage) or (isinstance(message, AIMessage) and message.tool_calls)):
+                continue
+            if message.id in self._earlier_ids if message.id else position < earlier_count:
+                continue
+            is_known = id(message) in known and message is not messages[-1]  # middleware edits the last one in place
+            self._tool_use[id(message)] = known[id(message)] if is_known else (message, item_of(self._serde, message))
+        if self._tool_use:
+            await self._run.conversation.revise(partial(_with_tool_use, [item for _, item in self._tool_use.values()]))
 
     async def end(self, graph: Pregel[Any, Any, Any, Any], config: RunnableConfig, snapshot: StateSnapshot) -> None:
         saver = graph.checkpointer

@@ -6,6 +6,7 @@ After a crash, another worker continues from the last checkpoint. Inside a node,
 from __future__ import annotations
 
 import secrets
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import closing, nullcontext
 from dataclasses import dataclass
@@ -27,10 +28,10 @@ from mq9 import RunningTask
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput, Hold
 from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, split_options
-from mq9.integrations.durable.context_log import own_copy
+from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.langgraph.breakpoints import find_breakpoints
 from mq9.integrations.langgraph.checkpoints import TASK_PREFIX, TaskSaver
-from mq9.integrations.langgraph.conversation import MESSAGES, Thread, awaits_input, take_over_newer, upgrade
+from mq9.integrations.langgraph.conversation import MESSAGES, Thread, awaits_input, take_over_newer, upgrade, without_lone_prompt
 from mq9.integrations.langgraph.effects import Effects, open_effects
 from mq9.integrations.langgraph.models import ModelSteps
 from mq9.integrations.langgraph.questions import Questions, is_caused_by_answer
@@ -45,6 +46,11 @@ _KEEPING_TEXT: Final = (
     "ToolCallLimitMiddleware",
     "_ParentNotifierMiddleware",  # of deepagents
 )
+_VERDICTS: Final = {  # exceptions of LangChain's middleware, by module
+    "model_call_limit": "ModelCallLimitExceededError",
+    "tool_call_limit": "ToolCallLimitExceededError",
+    "pii": "PIIDetectionError",
+}
 
 Graph = CompiledStateGraph[Any, Any, Any, Any]
 
@@ -63,11 +69,16 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
     for each in with_subgraphs(graph):
         move_into_threads(each)
     serde = (graph.checkpointer if isinstance(graph.checkpointer, BaseCheckpointSaver) else BaseCheckpointSaver).serde
-    framework = Framework("langgraph", (GraphRecursionError,), skips_steps=True, upgrade=partial(upgrade, serde))
+    framework = Framework("langgraph", _final_errors(), skips_steps=True, upgrade=partial(upgrade, serde))
     holds_text = own.get("hold_text", _can_refuse_text(graph))
+    given = WorkerContext(others.get("context"), "context")
 
     async def work(payload: Any, task: RunningTask) -> Any:
-        context, output = _own_context(graph, others.get("context")), AgentOutput(task, graph.get_name())
+        with given.copied() as context:
+            return await work_with(_converted(graph, context), payload, task)
+
+    async def work_with(context: Any, payload: Any, task: RunningTask) -> Any:
+        output = AgentOutput(task, graph.get_name())
         async with open_run(framework, graph.get_name(), None, own) as run:
             with Hold("text", "reasoning") if holds_text else nullcontext():
                 async with open_effects(run, output, context, holds_text=holds_text) as effects:
@@ -81,15 +92,26 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
     return work
 
 
+def _final_errors() -> tuple[type[Exception], ...]:
+    """Another attempt would renew a `run_limit`. LangChain is optional, and a graph that uses it has imported it."""
+    modules = {name: sys.modules.get(f"langchain.agents.middleware.{module}") for module, name in _VERDICTS.items()}
+    return GraphRecursionError, *(getattr(module, name) for name, module in modules.items() if hasattr(module, name))
+
+
+def _refuses_input(failure: Exception) -> bool:
+    """Whether middleware before the model has raised it. LangGraph names the node in a note."""
+    return any(".before_agent'" in note or ".before_model'" in note for note in getattr(failure, "__notes__", ()))
+
+
 def _can_refuse_text(graph: Graph) -> bool:
     """Whether middleware stands between the text of the model and the output."""
     nodes = [name for each in with_subgraphs(graph) for name in each.nodes]
     return any(name.endswith((".after_model", ".after_agent")) and not name.startswith(_KEEPING_TEXT) for name in nodes)
 
 
-def _own_context(graph: Graph, context: Any) -> Any:
+def _converted(graph: Graph, context: Any) -> Any:
     """LangGraph would convert a dictionary at each resumption, into an object that the adapter does not see."""
-    context, schema = own_copy(context), graph.context_schema
+    schema = graph.context_schema
     is_record = hasattr(schema, "__dataclass_fields__") or hasattr(schema, "model_fields")
     return schema(**context) if schema is not None and is_record and isinstance(context, dict) else context
 
@@ -149,6 +171,8 @@ class _Driver:
             try:
                 await self._advance(graph, next_input, options)
             except Exception as failure:  # only an unusable answer is handled here
+                if _refuses_input(failure) and not self.run.failures.is_of_call(failure):
+                    await self.run.conversation.revise(without_lone_prompt)
                 if not (state.interrupts and is_caused_by_answer(failure)):
                     raise
                 await self.questions.reopen(state.interrupts[0], failure)

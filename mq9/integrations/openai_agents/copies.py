@@ -67,6 +67,14 @@ class Copies:
             own.clone = partial(self._clone_of, own)  # type: ignore[method-assign]  # the SDK has no hook for its clones
         return self._agents[id(agent)][1]
 
+    def of_first(self, active: Agent[Any]) -> Agent[Any]:
+        """The SDK runs only the input guardrails of the first agent. Those of the program's agent must outlast a hand-off."""
+        first, start = self.of(active), self.of(self._start)
+        for given, own in zip(self._start.input_guardrails, start.input_guardrails, strict=True):
+            if given not in active.input_guardrails:
+                first.input_guardrails.append(_for_agent(own, start))
+        return first
+
     def of_config(self, config: RunConfig | dict[str, Any] | None) -> RunConfig:
         config = config if isinstance(config, RunConfig) else RunConfig(**config or {})
         if self.has_config(config):
@@ -182,3 +190,12 @@ class Copies:
             return output
 
         return replace(guardrail, guardrail_function=stored, name=name)
+
+
+def _for_agent(guardrail: Any, agent: Agent[Any]) -> Any:
+    """An input guardrail that gets this agent, whichever is active."""
+
+    async def check(context: RunContextWrapper[Any], _: Agent[Any], prompt: Any) -> Any:
+        return await guardrail.guardrail_function(context, agent, prompt)
+
+    return replace(guardrail, guardrail_function=check)

@@ -42,6 +42,12 @@ def repaired(items: list[Item]) -> list[Item]:
     return paired(items, calls_in, results_in, _placeholder)
 
 
+def without_prompt(prompt: list[Item], turn: list[Item]) -> list[Item]:
+    """What stays of a turn that an input guardrail has refused. It runs beside the model, so tools can have run."""
+    rest = [each for each in turn if each not in prompt]
+    return rest if any(map(results_in, rest)) else []
+
+
 def _placeholder(call: Item, call_id: str) -> Item:
     if call["type"] == _MCP_REQUEST:
         return {"type": "mcp_approval_response", "approval_request_id": call_id, "approve": False}

@@ -7,6 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final
 
 from agents import (
@@ -30,9 +31,9 @@ from mq9.adapters import running_loop
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import REFUSAL, Framework, ToolCall, open_run, prompt_of, split_options
-from mq9.integrations.durable.context_log import own_copy
+from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.openai_agents.copies import Copies
-from mq9.integrations.openai_agents.history import active_agent, reachable, repaired, state_of
+from mq9.integrations.openai_agents.history import active_agent, reachable, repaired, state_of, without_prompt
 from mq9.integrations.openai_agents.progress import Progress, current_progress
 
 _FRAMEWORK: Final = Framework("openai-agents", (AgentsException,))
@@ -51,9 +52,11 @@ def agent_worker(agent: Agent[Any], **options: Any) -> Callable[[Any], Awaitable
         )
     if reason := _obstacle(agent, split_options(options)[1]):
         raise error("INVALID_REQUEST", reason=reason)
+    given = WorkerContext(options.get("context"), "context")
 
     async def work(payload: Any) -> Any:
-        result = await run_agent(agent, prompt_of(payload), **options | {"context": own_copy(options.get("context"))})
+        with given.copied() as context:
+            result = await run_agent(agent, prompt_of(payload), **options | {"context": context})
         return to_jsonable_python(result.final_output)
 
     return work
@@ -81,12 +84,13 @@ async def run_agent(agent: Agent[Any], prompt: Any, *, keep_agent: bool = True, 
         if preface or conversation.items or conversation.quotation:
             prompt = [*preface, *repaired(conversation.items), *new]
         copies = Copies(run, agent)
-        first = copies.of(active_agent(agent, conversation.state) if keep_agent else agent)
+        first = copies.of_first(active_agent(agent, conversation.state) if keep_agent else agent)
         try:
             with _running(copies, first, others, _output_inside(AgentOutput(run.task)), is_nested=False):
                 result = await _run_with_approvals(copies, first, prompt, others)
         except InputGuardrailTripwireTriggered:
-            await conversation.withdraw_refused()
+            if conversation.is_open:
+                await conversation.revise(partial(without_prompt, to_jsonable_python(new)))
             raise
         state = state_of(agent, copies.original(result.last_agent))
         await run.end(lambda: [each for each in to_jsonable_python(result.to_input_list()) if each not in preface], state)

@@ -30,7 +30,7 @@ from mq9.integrations.durable.agent_run import (
     split_options,
     tool_name_for,
 )
-from mq9.integrations.durable.context_log import own_copy
+from mq9.integrations.durable.context_log import WorkerContext
 from mq9.integrations.durable.conversation import Conversation
 from mq9.integrations.pydantic_ai.durability import SUBTASK, Durability, agent_output
 from mq9.integrations.pydantic_ai.history import history_in, item_of, items_of, upgrade
@@ -52,9 +52,11 @@ def agent_worker(agent: AbstractAgent[Any, Any], **options: Any) -> Callable[[An
     if not isinstance(agent, AbstractAgent):
         raise error("INVALID_REQUEST", reason=f"this `agent_worker` needs an Agent of Pydantic AI, and not {type(agent)}")
     split_options(options)
+    given = WorkerContext(options.get("deps"), "deps")
 
     async def work(payload: Any) -> Any:
-        result = await run_agent(agent, prompt_of(payload), **options | {"deps": own_copy(options.get("deps"))})
+        with given.copied() as deps:
+            result = await run_agent(agent, prompt_of(payload), **options | {"deps": deps})
         return to_jsonable_python(result.output, bytes_mode="base64")
 
     return work

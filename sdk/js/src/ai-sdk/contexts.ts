@@ -33,6 +33,27 @@ export function copyOf<T>(value: T, copies = new Map<unknown, unknown>()): T {
   return copy;
 }
 
+const warnedOf = new WeakSet<object>();
+
+/** Gives a copy to one run. The program may expect what tools write in its original, so each `owner` warns once. @internal */
+export async function withCopy<T, R>(owner: object, given: T, run: (copy: T) => Promise<R>): Promise<R> {
+  if (warnedOf.has(owner)) return run(copyOf(given));
+  const before = copyOf(given);
+  const copy = copyOf(given);
+  try {
+    return await run(copy);
+  } finally {
+    const [change] = changesIn(before, copy);
+    if (change && !warnedOf.has(owner)) {
+      warnedOf.add(owner);
+      console.warn(
+        `mq9: a task has changed its own copy of \`${change.path.join(".")}\`, which the program and other tasks do not see. ` +
+          "To share data, put it into an instance of a class",
+      );
+    }
+  }
+}
+
 /** `before` is an earlier copy of `after`. @internal */
 export function changesIn(before: unknown, after: unknown, path: string[] = [], outer: unknown[] = []): Change[] {
   if (Object.is(before, after) || outer.includes(after)) return [];

@@ -5,7 +5,7 @@ import { currentTask } from "../context.js";
 import { invalidRequest, TaskFailed } from "../errors.js";
 import { AgentRun, type RunOptions, type ToolCall } from "./agent-run.js";
 import { checkBudget } from "./budget.js";
-import { copyOf } from "./contexts.js";
+import { withCopy } from "./contexts.js";
 import { placeholder, resultMessage } from "./conversation/messages.js";
 import { stepModel } from "./models.js";
 import { watchOtherModels } from "./other-models.js";
@@ -32,7 +32,11 @@ export interface AgentResult {
 /** A function for `work`. The payload is the prompt, and the output is the result. */
 export function agentWorker(agent: AnyAgent, options: AgentOptions = {}): (payload: unknown) => Promise<unknown> {
   checkArguments(agent, options);
-  return async (payload) => (await runAgent(agent, promptOf(payload), { ...options, options: copyOf(options.options) })).output;
+  return (payload) =>
+    withCopy(options, { options: options.options }, async (copy) => {
+      const result = await runAgent(agent, promptOf(payload), { ...options, ...copy });
+      return result.output;
+    });
 }
 
 /** `agent.generate` inside the function of a worker. */
@@ -49,18 +53,21 @@ export async function runAgent(
   const span = { operation: "invoke_agent", target: agent.id ?? "", attributes: { "gen_ai.agent.name": agent.id } } as const;
   // The promise of a run that waits never settles, but its span must end.
   const until = options.tracer && task.signal;
-  return genAiSpan(options.tracer, { ...span, until }, () => runToEnd(agent, prompt, run, options.options));
+  const { toolsContext, runtimeContext } = agent.settings;
+  return withCopy(agent, { toolsContext, runtimeContext }, (copy) =>
+    genAiSpan(options.tracer, { ...span, until }, () => runToEnd({ ...agent.settings, ...copy }, prompt, run, options.options)),
+  );
 }
 
 async function runToEnd(
-  agent: AnyAgent,
+  settings: Settings,
   prompt: string | ModelMessage[],
   run: AgentRun,
   options: unknown,
 ): Promise<AgentResult> {
   const earlier = await run.begin(prompt);
   const responses: ModelMessage[] = [];
-  const copy: AnyAgent = new ToolLoopAgent(stepSettings(agent.settings, run));
+  const copy: AnyAgent = new ToolLoopAgent(stepSettings(settings, run));
   const generate = () =>
     copy.generate({
       messages: [...earlier, ...responses],
@@ -77,7 +84,7 @@ async function runToEnd(
       responses.push(...result.responseMessages);
       if (await answerApprovals(result, responses, run)) continue;
       await run.end(responses);
-      return { output: run.handOff ?? outputOf(agent, result), messages: [...earlier, ...responses] };
+      return { output: run.handOff ?? outputOf(settings, result), messages: [...earlier, ...responses] };
     }
   });
 }
@@ -95,10 +102,8 @@ function emitOtherResults({ content, toolCalls }: Generated["finalStep"], { outp
 
 /** The hooks of the program can replace the tools and the model, so the adapter changes what they return. */
 function stepSettings(settings: Settings, run: AgentRun): Settings {
-  const { toolsContext, runtimeContext } = settings;
   return {
     ...settings,
-    ...copyOf({ toolsContext, runtimeContext }),
     async prepareCall(first) {
       const call = (await settings.prepareCall?.(first)) ?? first;
       // A condition can read what a tool has changed since, so a replay continues as far as the earlier run.
@@ -156,7 +161,7 @@ function openCalls({ finalStep: { content, toolCalls } }: Generated): ToolCall[]
 }
 
 /** A call of a tool without `execute` ends the agent, and its input is the answer. */
-function outputOf({ settings }: AnyAgent, result: Generated): unknown {
+function outputOf(settings: Settings, result: Generated): unknown {
   const last = openCalls(result).find((call) => !settings.tools?.[call.toolName]?.execute);
   if (settings.output) return result.output;
   return last ? last.input : result.text;
