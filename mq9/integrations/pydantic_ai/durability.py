@@ -48,6 +48,7 @@ from mq9 import TaskFailed
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, current_run
 from mq9.integrations.durable.context_log import ContextLog
+from mq9.integrations.pydantic_ai.controls import Controls, apply_controls
 from mq9.integrations.pydantic_ai.models import StepModel, with_steps
 
 SUBTASK: Final = "mq9_subtask"  # in the metadata of a tool
@@ -173,6 +174,7 @@ class Durability(BaseDurabilityCapability[Any]):
         """Run `body` in `step`. A replay also restores what it has queued, emitted, used and written."""
         with unit_bodies_run_here() as run_here:
             outcome = await _keeping_state(ctx, owner, partial(self._outcome_of, ctx, body), step)
+        apply_controls(ctx, outcome)
         if "usage" in outcome:
             ctx.usage.incr(JSON_CODEC.load(RunUsage, outcome["usage"]))
         if "kind" not in outcome or "deferred" in outcome:
@@ -183,7 +185,8 @@ class Durability(BaseDurabilityCapability[Any]):
         before = copy.deepcopy(ctx.usage)
         with durable_unit_scope(), self._tool_run_context_scope(ctx) as own:
             own.usage = copy.deepcopy(before)  # parallel tools must not count each other's subagents
-            outcome = outcome_of(await record_tool_call_result(body(own)))
+            controls = Controls(ctx, own)
+            outcome = outcome_of(await record_tool_call_result(body(own))) | controls.recorded
         return outcome if own.usage == before else outcome | {"usage": JSON_CODEC.dump(RunUsage, own.usage - before)}
 
 

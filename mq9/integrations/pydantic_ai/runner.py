@@ -38,6 +38,7 @@ from mq9.integrations.pydantic_ai.models import CountedModels, with_steps
 from mq9.integrations.pydantic_ai.supervisor import OUTPUT_HOOKS, Supervisor, has_hooks, has_validators
 
 _FINAL: Final = (
+    exceptions.RunCancelled,
     exceptions.UnexpectedModelBehavior,
     exceptions.UsageLimitExceeded,
     exceptions.UserError,

@@ -13,6 +13,7 @@ export type Stream = Awaited<ReturnType<Model["doStream"]>>["stream"];
 type Text = Extract<Response["content"][number], { type: "text" | "reasoning" }>;
 
 const WHOLE_PARTS = ["tool-call", "tool-result", "tool-approval-request", "file", "reasoning-file", "source", "custom"];
+let hasWarned = false;
 
 /** @internal */
 export function stepModel(given: LanguageModel, run: AgentRun): Model {
@@ -20,6 +21,12 @@ export function stepModel(given: LanguageModel, run: AgentRun): Model {
   // A stream would bypass a guardrail or a fallback that has only `wrapGenerate`. The models of providers have classes.
   const mayHaveMiddleware = Object.getPrototypeOf(model) === Object.prototype;
   const streams = run.options.stream ?? !mayHaveMiddleware;
+  if (mayHaveMiddleware && run.options.stream === undefined && !hasWarned) {
+    hasWarned = true;
+    console.warn(
+      "mq9: a model with middleware does not stream. If each `wrapGenerate` has a `wrapStream`, pass `stream: true`",
+    );
+  }
   return wrapLanguageModel({
     model,
     middleware: {
