@@ -22,6 +22,7 @@ KEPT_ROWS_MAX: Final = 100  # a longer journal with snapshots belongs to a loop,
 FUTILE_RUNS_MAX: Final = 5  # each has stored only steps that no replay uses
 PAUSE_S: Final = 30  # an older broker cannot pause a task, so the task returns after this time
 _BUGS: Final = (TypeError, LookupError, AttributeError, NameError, ImportError, AssertionError, ArithmeticError)
+_EXACT_BUGS: Final = (ValueError, NotImplementedError, SyntaxError, RecursionError)  # a subclass can come from a bad response
 
 
 # --- Snapshots --------------------------------------------------------------------------------------------------
@@ -115,7 +116,7 @@ def _blames_release(run: Run, failure: Exception) -> bool:
     worker = run.link.worker
     for each in chain_of(failure, with_context=False):
         is_invalid = type(each).__name__ == "ValidationError" or each in run.link.final_errors
-        if isinstance(each, _BUGS) or is_invalid:
+        if isinstance(each, _BUGS) or type(each) in _EXACT_BUGS or is_invalid:
             return True
         if isinstance(each, TaskFailed) and (worker.is_strict or worker.version != run.replay.journal.version):
             return True

@@ -19,6 +19,7 @@ from mq9.client.durable.steps import StepOptions, first_of
 from mq9.client.durable.subtasks import Subtask
 from mq9.client.runs.nested_keys import calling_thread
 from mq9.client.runs.run import Branch, branch_of, current_branch
+from mq9.client.runs.task_link import running_task
 from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.green import Handover
@@ -79,6 +80,7 @@ class SyncRunningTask:
         async def call() -> Result:
             if is_function:
                 self._link.function_call = asyncio.current_task()
+            running_task.set(self._task)  # a thread of a pool has not inherited it
             current_branch.set(branches[0])
             try:
                 return await work

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from mq9.client.replay.journal import SLEEP, Began, Dropped, Ended, Event, Journal, Marked, Patched, Record, Voided, Wrote
-from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, Call, Matcher, Mismatch
+from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, SHUFFLED, Call, Matcher, Mismatch
 
 FIRST_STALL_MS: Final = 1000  # for code outside steps that was quick in the first run
 NEXT_STALL_MS: Final = 20  # the order is lost already
@@ -240,8 +240,9 @@ class Replay:
 
     def _claim(self, call: Call, record: Record) -> None:
         if record.input != call.input and not call.keyed:
-            if self.may_have_raced and record.began.shape == call.shape and not record.is_by_name:
-                raise Mismatch(CHANGED, record, call)
+            may_be_other_item = record.began.shape == call.shape and not record.is_by_name
+            if may_be_other_item and (self.may_have_raced or call.shuffled):
+                raise Mismatch(SHUFFLED if call.shuffled else CHANGED, record, call)
             self._warn(Mismatch(CHANGED, record, call))
             self.matcher.on_changed(record)
         self.matcher.remove(record)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, TAKEN, Mismatch
+from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, SHUFFLED, TAKEN, Mismatch
 from mq9.protocol.reason import short_reason
 
 # The differences that only the client sees.
@@ -17,6 +17,7 @@ _REASONS: Final = {
     CHANGED: "the input of a call has changed",
     AMBIGUOUS: "calls with one name cannot be told apart: give each its own name, `key` or `task.branch`",
     TAKEN: "another call has got the outcome of this one: their order has changed",
+    SHUFFLED: "a set, `wait` or `as_completed` has changed the order of items: use a list, or `gather`",
     CANCELED: "the function does not cancel the same calls as its first run",
     PATCH: "the code lacks a patch marker that the task has passed",
     TYPE: "a stored value does not fit its type",

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from mq9.client.replay.journal import STEP
+from mq9.client.replay.journal import ANSWER, STEP
 from mq9.client.replay.machine import Replay
 from mq9.client.replay.matching import Call, Mismatch
 from mq9.client.runs.task_link import running_task
 from mq9.client.runs.waits import SETTLE_S, Waits
-from mq9.client.runtime.stacks import may_have_callbacks
+from mq9.client.runtime.stacks import iterates_set, may_have_callbacks
 
 TURNS: Final = 64  # of the event loop at most, in which an outcome passes twenty levels of `gather`
 PROMPT_S: Final = 0.002  # in sequential code, nobody counts turns: a call within this time has not waited for IO
@@ -28,6 +28,8 @@ class Dispatcher:
         self.is_sequential = True  # the function itself has made all calls, one after another
         self.latest: Call | None = None  # that was delivered or dropped
         self.stalled_s = 0.0  # the end of the latest stall
+        self.has_got_set = False  # `wait` has returned several branches at once
+        self._has_lost_order = False  # `as_completed` has started its tasks in another order, and a semaphore has kept this
         self._replay = replay
         self._waits = waits
         self._on_warnings = on_warnings
@@ -244,6 +246,8 @@ class Dispatcher:
 
     def _deliver(self) -> None:
         self._position_before = self._replay.position
+        for each in self._unmatched:
+            each.shuffled = each.main and self._is_shuffled(each)
         call = self._replay.to_deliver()
         matched = [each for each in self._unmatched if each.record is not None]
         self._unmatched.difference_update(matched)
@@ -258,7 +262,18 @@ class Dispatcher:
     def _is_blocked(self) -> bool:
         """Whether the expected call must come from the only branch, which waits."""
         missing = self._replay.missing()
-        return self.is_sequential and missing is not None and missing.began.main and not self._expects_drop()
+        if not self.is_sequential or missing is None or not missing.began.main or self._expects_drop():
+            return False
+        survey = self._waits.survey()
+        return not (survey.has_join or survey.is_shuffled)  # else a timeout can wake it
+
+    def _is_shuffled(self, call: Call) -> bool:
+        """After the loop, a step usually gets all items, whose order does not matter. An approval is not worth this guess."""
+        if call.kind == ANSWER and (self.has_got_set or self._has_lost_order):
+            return True
+        function = self._waits.function
+        is_taking_items = self._has_lost_order and bool(self._waits.branches)
+        return is_taking_items or (function is not None and iterates_set(function))
 
     def _on_silence(self) -> None:
         """Stall, if the expected call cannot come any more."""
@@ -274,6 +289,7 @@ class Dispatcher:
         replay.journal.is_timed |= survey.is_shuffled or (
             survey.is_limited and any(each.kind == STEP for each in self._unmatched)
         )
+        self._has_lost_order |= survey.is_shuffled
         hidden = survey.is_limited or survey.is_shuffled
         try:
             replay.stall(hidden=None if survey.is_queued and not hidden else hidden)

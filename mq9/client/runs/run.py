@@ -31,7 +31,7 @@ from mq9.client.runs.row_writer import RowWriter, Write
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Wait, Waits
-from mq9.client.runtime.stacks import Survey, is_raced, task_arguments
+from mq9.client.runtime.stacks import Survey, has_finished_rival, is_raced, task_arguments
 from mq9.client.tasks.task import TaskFailed
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.usage import Usage
@@ -217,6 +217,8 @@ class Run:
     def _on_branch_ended(self, task: asyncio.Task[Any], *, has_rivals: bool) -> None:
         self.waits.branches.remove(task)
         self._has_winner = has_rivals or bool(self.waits.branches)
+        if self.link.function is not None and not (self.dispatcher.has_got_set or self.has_new_work):
+            self.dispatcher.has_got_set = has_finished_rival(task, self.link.function)
 
     def _follows_timed_race(self, call: Call) -> bool:
         """Whether the end of another branch has caused this call, at a point that the journal does not fix."""

@@ -184,6 +184,8 @@ class Waits:
             await asyncio.sleep(self.linger_s - SETTLE_S)
         await self._wait_while_busy(QUESTION_S_MAX if has_question else BUSY_S_MAX)
         if not any(future.done() for future in self._waits.values()):  # otherwise its branch is about to continue
+            if not self.is_urgent and self.survey().has_timeout:
+                log.warning("task %s suspends, so its asyncio timeout cannot fire: use `timeout_s`", self._link.current.task)
             self._begin_end()
 
     async def _wait_while_busy(self, limit_s: float) -> None:

@@ -21,6 +21,7 @@ _LOCKS: Final = ("asyncio.locks", "asyncio.queues", "threading", "queue")
 _NETWORK: Final = frozenset(("httpcore", "httpx", "aiohttp", "mcp", "psycopg", "psycopg_pool", "asyncpg", "redis", "websockets"))
 _PASSIVE: Final = "_passive_packages"
 _RUNTIME: Final = ("mq9", "asyncio", "threading", "concurrent", "contextlib", "queue")
+_SET_ITERATOR: Final = type(iter({0}))
 
 _job: Final[ContextVar[Any]] = ContextVar("job", default=None)  # of a ThreadPoolExecutor
 
@@ -33,6 +34,7 @@ class Survey:
         self.is_queued = False  # one waits for a lock, a queue or a thread, behind which anything can happen
         self.is_limited = False  # it is a lock, a full queue or a pool, which may have admitted other branches
         self.is_shuffled = False  # `as_completed` has started tasks in the order of a set
+        self.has_join = False  # one waits for tasks that can outlive this wait, as with `wait` or `shield`
         self.has_timeout = False
         self._frames: list[FrameType] = []
         self._seen: set[asyncio.Future[Any]] = set()
@@ -75,6 +77,7 @@ class Survey:
         if isinstance(waiter, asyncio.Task) or hasattr(waiter, "_children"):
             return [waiter]
         if joined := self._joined_in(frames[-1]) or _shielded_by(waiter):
+            self.has_join = True
             return joined
         is_queued = _module(frames[-1]) in _LOCKS and _NETWORK.isdisjoint(map(_package, frames))
         self.is_queued |= is_queued
@@ -165,6 +168,23 @@ def may_have_callbacks(
 def is_raced(task: asyncio.Task[Any]) -> bool:
     """Whether `wait` or `as_completed` waits for it."""
     return any(getattr(each, "__name__", "").endswith("_completion") for each, _ in getattr(task, "_callbacks", None) or ())
+
+
+def has_finished_rival(task: asyncio.Task[Any], waiter: asyncio.Task[Any]) -> bool:
+    """Whether `waiter` is about to get this task from `wait`, in a set with others."""
+    frames = (each for each in _frames_of(waiter.get_coro()) if (_package(each), each.f_code.co_name) == ("asyncio", "_wait"))
+    tasks: Any = next((each.f_locals["fs"] for each in frames), ())
+    return task in tasks and any(each.done() for each in tasks if each is not task)
+
+
+def iterates_set(task: asyncio.Task[Any]) -> bool:
+    """Whether it waits inside a loop over a set. A suspended coroutine refers to the iterators of its loops."""
+    coroutine: Any = task.get_coro()
+    while inspect.iscoroutine(coroutine):
+        if any(type(each) is _SET_ITERATOR for each in gc.get_referents(coroutine)):
+            return True
+        coroutine = coroutine.cr_await
+    return False
 
 
 def enter_job() -> bool:

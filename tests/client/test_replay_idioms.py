@@ -1,0 +1,124 @@
+"""Idioms whose path does not follow from the outcomes alone: sets, timeouts that cancel nothing, and pools."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+import pytest
+
+import mq9
+from mq9.testing import ScriptError, simulate
+from sdk.conformance.stepping import DAY_S
+
+pytestmark = pytest.mark.anyio
+
+SHUFFLED = "paused: a set, `wait` or `as_completed`"
+
+
+async def echo(value: Any) -> Any:
+    return value
+
+
+async def test_item_of_a_set_gets_no_receipt_of_another() -> None:
+    orders = [[0, 8], [8, 0]]  # they collide in a set, so the first one stays first
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        for item in set(orders.pop()):
+            assert await task.step("pay", echo, item) == item
+            await task.sleep("night", DAY_S)
+
+    with pytest.raises(ScriptError, match=SHUFFLED):
+        await simulate(function)
+
+
+async def test_result_of_wait_gets_no_approval_of_another() -> None:
+    choices = [max, min]  # as from `done.pop()`
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        done, _pending = await asyncio.wait([asyncio.create_task(task.step("offer", echo, each)) for each in (5, 9000)])
+        await task.ask(choices.pop()(each.result() for each in done), name="approval")
+
+    with pytest.raises(ScriptError, match=SHUFFLED):
+        await simulate(function, answers={"approval": True})
+
+
+def limited_offers(task: mq9.RunningTask) -> Any:
+    """A replay starts them in another order, as `as_completed` does with coroutines."""
+    limit = asyncio.Semaphore(1)
+
+    async def offer(euros: int) -> Any:
+        async with limit:
+            return await task.step("offer", echo, euros)
+
+    prices = sorted([5, 9000], reverse=task.message.attempt != 1)
+    return asyncio.as_completed([asyncio.create_task(offer(each)) for each in prices])
+
+
+@pytest.mark.slow
+async def test_semaphore_gives_no_approval_to_another_offer() -> None:
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        await task.ask(await next(limited_offers(task)), name="approval")
+
+    with pytest.raises(ScriptError, match=SHUFFLED):
+        await simulate(function, answers={"approval": True})
+
+
+@pytest.mark.slow
+async def test_step_may_get_all_offers_in_another_order() -> None:
+    async def function(_: None, task: mq9.RunningTask) -> Any:
+        total = await task.step("total", sum, [await each for each in limited_offers(task)])
+        await task.sleep("night", DAY_S)
+        return total
+
+    assert (await simulate(function)).result == 9005
+
+
+@pytest.mark.parametrize("form", ["wait", "shield"])
+async def test_timeout_that_cancels_no_step_replays(form: str) -> None:
+    is_notified, seen = asyncio.Event(), []
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        slow = asyncio.create_task(task.step("model", is_notified.wait))
+        with suppress(TimeoutError):
+            await (asyncio.wait([slow], timeout=0.1) if form == "wait" else asyncio.wait_for(asyncio.shield(slow), 0.1))
+        seen.append(slow.done())
+        await task.step("notify", echo, "this takes longer")
+        is_notified.set()
+        await slow
+        await task.sleep("night", DAY_S)
+
+    await simulate(function)
+    assert seen == [False, False]
+
+
+async def test_timeout_that_cannot_fire_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        await asyncio.wait([asyncio.create_task(task.sleep("night", DAY_S))], timeout=3600)
+
+    await simulate(function)
+    assert "its asyncio timeout cannot fire" in caplog.text
+
+
+@pytest.mark.parametrize("bug", [ValueError, NotImplementedError])
+async def test_release_that_raises_uses_no_attempts(bug: type[Exception]) -> None:
+    runs = count(1)
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        if next(runs) > 1:
+            raise bug
+        await task.sleep("night", DAY_S)
+
+    with pytest.raises(ScriptError, match="paused: the function raises"):
+        await simulate(function)
+
+
+async def test_step_in_a_pool_finds_its_task() -> None:
+    def function(_: None, task: mq9.SyncRunningTask) -> Any:
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(task.step, "pay", lambda: mq9.current_task().id == task.id).result()
+
+    assert (await simulate(function)).result is True
