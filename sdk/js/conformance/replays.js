@@ -219,6 +219,15 @@ describe("replay", { concurrency: true }, () => {
     assert.equal((await client.query(out)).length, 1);
   });
 
+  test("the loser of a race swallows no signal without a warning", async () => {
+    const { task } = await start(async (task) => {
+      await Promise.race([task.waitFor("reply"), task.sleep("reminder", 1)]);
+      await task.waitFor("reply", { timeoutMs: 1 });
+    });
+    await task.result(DEADLINE);
+    assert.match((await task.steps()).find(({ kind }) => kind === "warning").error, /an earlier `waitFor` is open/);
+  });
+
   test("a loop frees its journal, and keeps its first steps, an open wait and its clean-up", async () => {
     const effects = [];
     let onUndone;

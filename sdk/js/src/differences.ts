@@ -16,6 +16,7 @@ const REASONS: Record<MismatchCode, string> = {
   canceled: "the function cancels other calls than in an earlier run",
   patch: "the task has passed a patch marker that this code does not have",
   timing: "a call has another input, and follows another outcome: if I/O outside steps decides a race, move it into a step",
+  loser: "an earlier `waitFor` is open, and gets the next signal: if it has lost a race, abort it, or use `timeoutMs`",
   raised: "the function throws before it has reached the end of its journal",
 };
 

@@ -5,7 +5,7 @@ import { checkName } from "./history.js";
 import { type AskOptions, checkType, fits } from "./questions.js";
 import { newRow } from "./replay/journal.js";
 import { lastRowOf, recordOf } from "./replay/machine.js";
-import type { Call } from "./replay/matching.js";
+import { type Call, Mismatch } from "./replay/matching.js";
 import type { Run } from "./run.js";
 import type { TaskSeal } from "./sealing.js";
 import { WAIT_MS } from "./task.js";
@@ -103,6 +103,7 @@ export class Signals {
         return run.end(call, newRow("signal", began, { ref: found?.number ?? NO_SIGNAL }));
       }
       if (dueMs === undefined) {
+        this.#warnOfLoser(call);
         await run.write(call, newRow("wait", began), { delayMs: timeoutMs });
       } else {
         const wait = { untilMs: dueMs, signalName: call.name, signalsAfter: this.#last };
@@ -112,6 +113,14 @@ export class Signals {
           .finally(() => this.#waiting.delete(call));
       }
     }
+  }
+
+  /** JavaScript does not show whether anybody still awaits an earlier call, which gets the next signal. */
+  #warnOfLoser(call: Call): void {
+    const { after } = recordOf(call).began;
+    const isEarlier = ({ kind, name, record }: Call) =>
+      kind === call.kind && name === call.name && record && !record.ended && record.began.after < after;
+    if ([...this.run.replay.open].some(isEarlier)) this.run.warn(new Mismatch("loser", undefined, call));
   }
 
   /** The loser of a race has not received its signal, so the next call gets it. */

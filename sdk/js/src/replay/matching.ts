@@ -3,7 +3,8 @@
 import type { CallKind, Journal, Recorded } from "./journal.js";
 
 /** How a replay can differ from the journal. */
-export type MismatchCode = "added" | "missing" | "changed" | "ambiguous" | "taken" | "canceled" | "patch" | "raised" | "timing";
+export type MismatchCode =
+  "added" | "missing" | "changed" | "ambiguous" | "taken" | "canceled" | "patch" | "raised" | "loser" | "timing";
 
 interface Topic {
   kind: CallKind;
