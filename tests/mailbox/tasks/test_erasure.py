@@ -2,7 +2,8 @@
 
 import pytest
 
-from broker_node.storage.interface import Table
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.records import pack_message, unpack_message
 from mq9.testing.broker import header_block
 from tests.mailbox.scenes import good
 from tests.mailbox.tasks.test_tasks import send
@@ -81,11 +82,26 @@ def test_delete_reaches_the_previous_agent(desk):
     erase(desk, {"mail_address": "other", "task": "moved"})
 
 
-def test_delete_reaches_an_old_copy_of_a_delayed_task(desk, monkeypatch):
-    monkeypatch.setattr("broker_node.mailbox.writing.sends.OF_TASK_LINE", b"%.0b")  # release 0.6 has no such header
+def make_copies_old(desk):
+    """Release 0.6 has no header mq9-of-task. Another name of the same length keeps the counted bytes right."""
+    changed = 0
+    for store in [each.broker.store for each in desk.brokers]:
+        batch = Batch()
+        for key, row in store.scan(Table.MESSAGE, b"", b"\xff" * 64, 100):
+            message = unpack_message(key, row)
+            header = message.header.replace(b"mq9-of-task", b"x-unrelated")
+            changed += header != message.header
+            batch.put(Table.MESSAGE, key, pack_message(key, message._replace(header=header)))
+        store.commit(batch)
+    assert changed
+    desk.restart()
+
+
+def test_delete_reaches_an_old_copy_of_a_delayed_task(desk):
     good(send(desk.boss, b"harmless", session="talk", delay=999, msg_id="case-1"))
     kept = desk.info("talk")["messages"]
     task = good(send(desk.boss, SECRET.encode(), session="talk", delay=999, msg_id="case-2")) | {"mail_address": "box"}
+    make_copies_old(desk)
     good(desk.call("CANCEL", task))
     erase(desk, task)
     assert desk.info("talk")["messages"] == kept > 0
