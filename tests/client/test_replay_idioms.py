@@ -95,9 +95,34 @@ async def test_timeout_that_cancels_no_step_replays(form: str) -> None:
     assert seen == [False, False]
 
 
-async def test_timeout_that_cannot_fire_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+async def in_block(awaitable, timeout_s):
+    async with asyncio.timeout(timeout_s):
+        await awaitable
+
+
+async def in_set(awaitable, timeout_s):
+    await asyncio.wait([asyncio.ensure_future(awaitable)], timeout=timeout_s)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limited", [in_block, asyncio.wait_for])
+async def test_short_timeout_around_a_signal_fires(client: mq9.Client, limited) -> None:
+    async def function(_: str, task: mq9.RunningTask) -> str:
+        with suppress(TimeoutError):
+            await limited(task.wait_for("paid"), 0.4)
+        await task.sleep("grace", 0.2)
+        return "expired"
+
+    client.linger_s = 0.03
+    address = await client.mailbox_create()
+    async with client.work(address, function):
+        assert await (await client.submit(address, "order")).result(timeout_s=60) == "expired"
+
+
+@pytest.mark.parametrize("limited", [in_block, in_set, asyncio.wait_for])
+async def test_timeout_that_cannot_fire_is_reported(caplog: pytest.LogCaptureFixture, limited) -> None:
     async def function(_: None, task: mq9.RunningTask) -> None:
-        await asyncio.wait([asyncio.create_task(task.sleep("night", DAY_S))], timeout=3600)
+        await limited(task.sleep("night", DAY_S), 3600)
 
     await simulate(function)
     assert "its asyncio timeout cannot fire" in caplog.text

@@ -184,19 +184,29 @@ class Waits:
             await asyncio.sleep(self.linger_s - SETTLE_S)
         await self._wait_while_busy(QUESTION_S_MAX if has_question else BUSY_S_MAX)
         if not any(future.done() for future in self._waits.values()):  # otherwise its branch is about to continue
-            if not self.is_urgent and self.survey().has_timeout:
+            survey = self.survey()
+            if not self.is_urgent and (survey.has_timeout or survey.deadlines()):
                 log.warning("task %s suspends, so its asyncio timeout cannot fire: use `timeout_s`", self._link.current.task)
             self._begin_end()
 
     async def _wait_while_busy(self, limit_s: float) -> None:
         waited_s = 0.0
-        while not self.is_urgent and (self.is_waking() or self.survey(with_background=waited_s < BACKGROUND_S_MAX).is_busy):
+        while not self.is_urgent and (self.is_waking() or self._is_busy(waited_s)):
             if waited_s >= limit_s:
                 log.warning("a task suspends, although its function has been busy outside steps for %d s", limit_s)
                 return
             pause_s = max(SETTLE_S, waited_s / 8)
             await asyncio.sleep(pause_s)
             waited_s += pause_s
+
+    def _is_busy(self, waited_s: float) -> bool:
+        """An asyncio timeout around a signal counts too, if it fires soon: nothing else would end that wait."""
+        survey = self.survey(with_background=waited_s < BACKGROUND_S_MAX)
+        awaits_only_signals = all(wait.signal and not wait.until_ms for wait in self._waits)
+        if survey.is_busy or not (awaits_only_signals and self.linger_s):
+            return survey.is_busy
+        latest_s = self._link.loop.time() + BACKGROUND_S_MAX - waited_s
+        return any(each <= latest_s for each in survey.deadlines())
 
     def _begin_end(self) -> None:
         self._ending = asyncio.create_task(self._end(list(self._waits)))

@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from functools import lru_cache
-from types import AsyncGeneratorType, FrameType
+from types import AsyncGeneratorType, FrameType, MethodType
 from typing import Any, Final
 
 _OWN: Final = ("mq9.client.runs.", "mq9.client.durable.")
@@ -96,6 +96,15 @@ class Survey:
             return [names["fut"]]
         return list(names.get("fs") or getattr(names.get("self"), "_tasks", ()))
 
+    def deadlines(self) -> list[float]:
+        """When `asyncio.timeout` or `wait_for` cancels one of the tasks, in the time of the event loop."""
+        held = (each for task in self._seen if isinstance(task, asyncio.Task) for each in _held_by(task))
+        blocks = [each.__self__ if type(each) is MethodType else each for each in held]  # or their bound `__aexit__`
+        times = [each.when() for each in blocks if type(each) is asyncio.Timeout and "[active]" in repr(each)]
+        calls = (each for each in self._frames if (_package(each), each.f_code.co_name) == ("asyncio", "wait_for"))
+        times += [handle.when() for each in calls if (handle := each.f_locals.get("timeout_handle"))]  # Python 3.11
+        return [each for each in times if each is not None]
+
     def holds_resources(self) -> bool:
         """Whether the program waits inside `with`, or before a `finally`.
 
@@ -178,13 +187,16 @@ def has_finished_rival(task: asyncio.Task[Any], waiter: asyncio.Task[Any]) -> bo
 
 
 def iterates_set(task: asyncio.Task[Any]) -> bool:
-    """Whether it waits inside a loop over a set. A suspended coroutine refers to the iterators of its loops."""
+    """Whether it waits inside a loop over a set."""
+    return any(type(each) is _SET_ITERATOR for each in _held_by(task))
+
+
+def _held_by(task: asyncio.Task[Any]) -> Iterator[object]:
+    """A suspended coroutine refers to its variables, the iterators of its loops, and its context managers."""
     coroutine: Any = task.get_coro()
     while inspect.iscoroutine(coroutine):
-        if any(type(each) is _SET_ITERATOR for each in gc.get_referents(coroutine)):
-            return True
+        yield from gc.get_referents(coroutine)
         coroutine = coroutine.cr_await
-    return False
 
 
 def enter_job() -> bool:
