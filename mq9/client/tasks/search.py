@@ -73,6 +73,7 @@ class SearchCommands(CommandClient):
         """
         if not msg_id:
             raise error("INVALID_REQUEST", reason="msg_id is empty")
+        msg_id = str(msg_id)  # order numbers and UUIDs
         reply = await self.command("TASK.GET", mail_address, quote_msg_id(msg_id), fields={"limit": 0}, timeout_s=timeout_s)
         return submitted_task(self, self.channel.destination(mail_address), reply["task"], seal_for, new_id(msg_id))
 
