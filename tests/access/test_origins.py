@@ -34,6 +34,8 @@ WITHOUT_OWN_GRANT = {
     "task_retry._ORIGIN": "the gate checks `send`; test_reruns.py shows that its conditions apply to the input",
     "task_answer._ORIGIN": "the gate checks `send` for the task in the subject",
     "task_signal._ORIGIN": "the same",
+    "signal_with_start._ORIGIN": "is a SEND; test_identity.py shows that it needs `send`",
+    "entries._ORIGIN": "test_conversations.py shows that it needs the caller's grant for the session",
     "answers._CHECKED": "test_questions.py shows that it needs the grant of the worker that has submitted the task",
     "origins.REFUSED": "becomes a dead letter in a mailbox that no sender chooses",
     "origins.SENDS_TO_PEER": "the gate checks each item of `sends`, and the outbox checks it again",

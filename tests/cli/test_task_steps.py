@@ -198,9 +198,10 @@ async def test_cleanup_is_not_exported_and_its_dead_letter_cleans_up(clocked: Me
 
 @pytest.mark.slow
 def test_bad_release_is_found_paused_and_rolled_back(cli: Cli, box: str, tmp_path: Path) -> None:
-    good, bad = (f"{tmp_path}/{name}.py:shop" for name in ("good_shop", "bad_shop"))
-    (tmp_path / "good_shop.py").write_text(SHOP)
-    (tmp_path / "bad_shop.py").write_text(SHOP.replace("def write(topic)", "def write(topic) -> int"))
+    good, bad = (f"{tmp_path}/{name}.py:released_shop" for name in ("good_shop", "bad_shop"))
+    source = SHOP.replace("def shop", "def released_shop")  # agent names are unique on the shared server
+    (tmp_path / "good_shop.py").write_text(source)
+    (tmp_path / "bad_shop.py").write_text(source.replace("def write(topic)", "def write(topic) -> int"))
     task = cli.ok("task", "submit", box, "tea").out.strip().replace(box.partition("~")[0], box)
     cli.ok("work", good, "--mailbox", box, "--until-empty")
     with running(cli, "task", "replay", box, bad) as check:

@@ -15,7 +15,7 @@ import mq9
 from mq9.integrations.durable.agent_run import ask_agent, tool_name_for
 from mq9.testing import NO_AGENT, InOrder, simulate_sync
 
-ROUTED = {"send", "post", "submit", "submit_many"}
+ROUTED = {"send", "post", "submit", "submit_many", "signal_or_submit"}
 ARGUMENTS = {"msg_id": 1, "function": lambda text: text, "messages": [], "when": 60, "url": "https://hooks.invalid/"}
 READER = mq9.Capability("read a long\n source " * 20)
 WRITTEN = " ".join(READER.split())

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import grpc
@@ -102,8 +102,8 @@ async def test_token_is_not_in_the_log(caplog: pytest.LogCaptureFixture) -> None
 
 async def test_connection_that_is_silent_is_closed() -> None:
     async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while await reader.read(1000):
-            pass
+        with suppress(ConnectionResetError):  # the stream aborts its socket
+            await reader.read()
         writer.close()
 
     async with await asyncio.start_server(ignore, "127.0.0.1", 0) as server:

@@ -23,6 +23,7 @@ from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.server import ServerProcess
 
+TASK_LINK = 'a[href*="task/"]'
 GRANT = "desk may send specialist\n"
 DOCUMENT = f"""\
 user boss password={hash_password("b secret")}
@@ -101,9 +102,10 @@ class Desk:
 
     def explains(self, problem: str, cause: str, link: str, *details: str) -> None:
         """The first page names the `problem`. One click shows the `cause`, and a click on `link` in its row the `details`."""
-        for rows, text, target in ((".todo li", problem, "See why"), ("main tbody tr", cause, link)):
+        for rows, text, target in ((".todo li", problem, "See why"), (f"main tbody tr:has({TASK_LINK})", cause, link)):
             row = f"[...document.querySelectorAll('{rows}')].find(each => each.innerText.includes({json.dumps(text)}))"
-            click = f"![...{row}.querySelectorAll('a')].find(each => each.innerText.includes('{target}')).click()"
+            is_target = f"each.matches('{target}')" if target == TASK_LINK else f"each.innerText.includes('{target}')"
+            click = f"![...{row}.querySelectorAll('a')].find(each => {is_target}).click()"
             if text is problem:
                 self.wait_on("", row)
             self.tab.wait_for(click)
@@ -151,17 +153,19 @@ def test_console_shows_five_causes_within_two_clicks(desk: Desk) -> None:
     desk.kill("web.py")
     desk.run_schedule()
 
-    desk.explains("failed in triage", "the billing system is down", "…", "Why it has failed", "↳ specialist", "Download bill.pdf")
-    desk.explains("failed in specialist", "the billing system is down", "…", "Attempt 2", "specialist.js:12")
+    desk.explains(
+        "failed in triage", "the billing system is down", TASK_LINK, "Why it has failed", "↳ specialist", "Download bill.pdf"
+    )
+    desk.explains("failed in specialist", "the billing system is down", TASK_LINK, "Attempt 2", "specialist.js:12")
     desk.explains("triage: another task uses the same key", "is in use", "See that task", "specialist asks", "a refund")
-    desk.explains("specialist: no worker", "no worker", "…", "Why it waits", "a question")
+    desk.explains("specialist: no worker", "no worker", TASK_LINK, "Why it waits", "a question")
     desk.explains("digest: its webhook fails", "cannot connect", "See the mailbox", f"{desk.url}/wake", "0 2 * * *")
     desk.wait_on("mailbox/triage", " && ".join(map(_text_has, ("1 at a time", "5 per second", "acme\t1\t1"))))
 
     access = _command(desk.boss, "ACCESS.GET")["document"]
     _command(desk.boss, "ACCESS.SET", {"previous": access, "document": access.replace(GRANT, "")})
-    desk.wait_on("tasks/triage/failed", _click("…"))
+    desk.wait_on("tasks/triage/failed", f"!document.querySelector('main tbody {TASK_LINK}').click()")
     desk.tab.wait_for(f"{_text_has('Why it has failed')} && {_click('Run again')}")
     desk.tab.run(_confirm())
     desk.tab.wait_for("/^Why it has failed.*may not/s.test(document.querySelector('.verdict').innerText)")
-    desk.explains("failed in triage", "desk may not send", "…", "Why it has failed", "agents.py")
+    desk.explains("failed in triage", "desk may not send", TASK_LINK, "Why it has failed", "agents.py")

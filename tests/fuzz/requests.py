@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from hypothesis import strategies as st
 
+from broker_node.base.subjects import BROKER_ONLY
 from broker_node.installed import COMMANDS
 from broker_node.registry.requests import DiscoverRequest
 from mq9.protocol import requests as bodies
@@ -103,6 +104,11 @@ NOT_OBJECTS = st.sampled_from([b"", b" ", b"null", b"[]", b"0", b'"x"', b"{", b"
 WORDS = st.sampled_from([b"MSG", b"SEND", b"x", b"", b"MAILBOX", b"AGENT", b"PUBLIC", b"LIST"])
 
 
+def _is_command(words: list[bytes]) -> bool:
+    """A subject that only the broker publishes to gets -ERR, and no reply."""
+    return b".".join([b"$mq9.AI", *words]) not in BROKER_ONLY
+
+
 @st.composite
 def requests(draw: st.DrawFn) -> Request:
     """Mostly known commands with nearly valid bodies."""
@@ -110,7 +116,7 @@ def requests(draw: st.DrawFn) -> Request:
     body = draw(json_bodies(command) | json_bodies(command) | NOT_OBJECTS | DEEP | st.binary(max_size=60))
     words = [noun, verb]
     if draw(st.integers(0, 30)) == 0:
-        words = draw(st.lists(WORDS, max_size=4))
+        words = draw(st.lists(WORDS, max_size=4).filter(_is_command))
     elif TABLE[command].scope.name.startswith("ADDRESS") or draw(st.integers(0, 9)) == 0:
         words.append(draw(NAMES.map(str.encode) | TAILS))
     return Request(b".".join(words), draw(HEADERS), body)

@@ -108,10 +108,10 @@ async def test_model_learns_why_a_task_waits_and_gets_no_cleanup(shared_server: 
         await task.cancel()
         reading = asyncio.create_task(tools.read_inbox(wait_s=60))
         cleanup = client.task(f"{tools.address}/{(await task.reader.get(details=True))['cleanup']}")
-        with pytest.raises(mq9.TaskFailed, match="cannot clean up"):
-            await cleanup.result(timeout_s=60)
         await client.send(tools.address, "hello")
         assert [each["text"] for each in (await reading)["messages"]] == ["hello"]
+        async with client.work(tools.address, book):
+            await cleanup.result(timeout_s=60)
 
 
 async def test_messages_and_replies(start_model: MakeModel) -> None:

@@ -48,6 +48,12 @@ def test_entries_are_stored_once_and_keys_replace(desk: Desk) -> None:
     assert values(desk, turn(desk)) == [1, 3]
 
 
+def test_entry_needs_the_callers_grant_for_the_session(desk: Desk) -> None:
+    run = turn(desk)
+    desk.grant("eve may send box", "eve may receive talk")
+    assert history(desk, run, append=1)["code"] == "FORBIDDEN"
+
+
 def test_long_history_has_pages(desk: Desk) -> None:
     run = turn(desk)
     for value in ("x" * STEP_PAGE_BYTES, "last"):

@@ -111,6 +111,12 @@ def test_signal_opens_its_task_once(desk, headers):
     assert (with_signal(desk, 2)["signal"], with_signal(desk, 3)["code"]) == (2, "TASK_ENDED")
 
 
+def test_signal_needs_the_send_grant(desk):
+    good(with_signal(desk, 1))
+    desk.grant("eve may send other")
+    assert with_signal(desk, 2)["code"] == "FORBIDDEN"
+
+
 def test_wrong_signal_opens_no_task(desk):
     assert with_signal(desk, 1, msg_id="")["code"] == "INVALID_HEADER"
     for text in ("paid", '{"name":""}', '{"name":"paid","valeu":1}'):
