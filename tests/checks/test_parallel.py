@@ -1,4 +1,4 @@
-"""`pytest --processes` reports what one process would report, and runs one real cluster at a time."""
+"""`pytest --processes` reports what one process would report, and runs one real cluster at a time in a lane."""
 
 from __future__ import annotations
 

@@ -9,15 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from pathlib import Path
-from typing import Final
 
 import pytest
 
 from tests.support.changes import Change, changed_files
+from tests.support.lanes import CLUSTERS_OF_THE_REST, lane_of
 from tests.support.sample import Case, sample
-
-# All real clusters in a row would take longer than the rest of CI. These folders have no chaos tests.
-CLUSTERS_OF_THE_REST: Final = ("tests/cli/", "tests/integrations/", "sdk/")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -44,14 +41,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         selected = {test for test in tests.values() if change.affects(test.path, test.language)}
     else:
         selected = set(tests.values())
-    kept = {item for item in items if tests[item] in selected and lane in (None, _lane(item))}
+    kept = {item for item in items if tests[item] in selected and lane in (None, lane_of(item))}
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
-
-
-def _lane(item: pytest.Item) -> str:
-    is_cluster = item.get_closest_marker("real_cluster") is not None
-    return "clusters" if is_cluster and not item.nodeid.startswith(CLUSTERS_OF_THE_REST) else "rest"
 
 
 def _case(item: pytest.Item) -> Case:

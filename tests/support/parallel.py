@@ -1,7 +1,7 @@
 """Runs the tests in several processes, which are copies of the process that has collected them: `pytest --processes auto`.
 
-The first process runs no test. It gives each test process its next test, and reports the results. One test process runs all
-tests with the mark `real_cluster`, because the leases of a cluster can end while other clusters use the processors.
+The first process runs no test. It gives each test process its next test, and reports the results. For each lane, one process runs
+all tests with the mark `real_cluster`, because the leases of a cluster can expire while many others compete for the CPU.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from warnings import WarningMessage
 import pytest
 
 from tests.support import ports
+from tests.support.lanes import lane_of
 
 EXTRA_PROCESSES: Final = 2  # more processes than processors, because many tests wait for servers
 
@@ -68,8 +69,10 @@ class Run:
         self._shares = [Share(number) for number in range(count)]
         self._running: dict[Connection, Share] = {}
         for index, item in enumerate(session.items):
-            first = self._shares[0]
-            (first.clusters if item.get_closest_marker("real_cluster") else first.others).append(index)
+            if item.get_closest_marker("real_cluster"):
+                self._shares[0 if lane_of(item) == "clusters" else 1].clusters.append(index)
+            else:
+                self._shares[0].others.append(index)
 
     def run(self) -> None:
         self._session.config._tmp_path_factory.getbasetemp()  # all processes use this directory, and this one deletes it
