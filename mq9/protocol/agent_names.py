@@ -21,6 +21,7 @@ from mq9.limits import ADDRESS_BYTES_MAX
 
 READABLE_CHARS_MAX: Final = 64
 HASH_CHARS: Final = 8
+LEASE_HEADER: Final = "mq9-lease"  # attaches an instance to the lease that AGENT.KEEPALIVE renews
 
 _ADDRESS: Final = re.compile(r"[a-z0-9]+(?:\.[a-z0-9]+)*")
 # Languages differ in what they call a space, so this list is complete: the spaces of Unicode, and the byte-order mark.
