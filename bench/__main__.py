@@ -4,7 +4,7 @@
     python -m bench.cluster              the same with three replicas; how long a broker that comes back takes to catch up
     python -m bench.lockstep             what an operation costs with 3, 6 and 12 brokers
     python -m bench.overload             the useful rate of a cluster at 1, 2 and 10 times its capacity
-    python -m bench.idle                 what a quarter of a million idle agents cost
+    python -m bench.fleet                what 100,000 running agents and a million cards cost, beside etcd
     python -m bench.errors               what a rejected message costs
     python -m bench.growth               what a message costs with larger payloads, and with a million mailboxes
     python -m bench.sdks                 the consumer of each SDK against JetStream in the same language

@@ -25,6 +25,7 @@ from pamqp.header import ContentHeader
 
 from bench.amqp_servers import SYSTEMS, Servers, started
 from bench.broker import LoadFailed
+from bench.hardware import print_hardware
 from bench.systems import HOST, used_s
 from tests.support import rabbitmq
 
@@ -190,6 +191,7 @@ def main() -> None:
     parser.add_argument("--only", choices=SYSTEMS)
     parser.add_argument("-k", dest="text", default="", help="only the cases with this text")
     options = parser.parse_args()
+    print_hardware()
     systems = [options.only] if options.only else SYSTEMS
     if "rabbitmq" in systems and not rabbitmq.BINARY.exists():
         parser.error(f"{rabbitmq.MISSING}; or use --only mq9")

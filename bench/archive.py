@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.broker import cpu_s
+from bench.hardware import print_hardware
 from mq9.limits import ARCHIVE_ROUND_S
 from tests.support.raw import RawClient, publication
 from tests.support.server import ServerProcess
@@ -171,6 +172,7 @@ def main() -> None:
     parser.add_argument("--messages", type=int, default=1_000_000, help="in the archive for the restart")
     parser.add_argument("--archive", default="", help="URL of an S3-compatible store")
     options = parser.parse_args()
+    print_hardware()
     sample = min(options.messages, 100_000)
     with tempfile.TemporaryDirectory() as folder:
         server = ServerProcess(Path(folder), archive_after_s=0, archive=options.archive, archive_upload_after_s=0).start()

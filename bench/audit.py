@@ -17,6 +17,7 @@ from statistics import median
 from typing import Final
 
 from bench.broker import BATCH, Load, Target, cpu_s
+from bench.hardware import print_hardware
 from tests.support.server import ServerProcess
 
 SENDS: Final = ((64, 1), (1, 256), (64, 16))  # connections x outstanding requests
@@ -49,6 +50,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=7)
     options = parser.parse_args()
+    print_hardware()
     results: dict[str, dict[str, list[float]]] = {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))

@@ -29,7 +29,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import platform
 import re
 import shutil
 import statistics
@@ -42,6 +41,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from bench.hardware import print_hardware
 from tests.support.nats_server import NatsServer
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -342,12 +342,11 @@ def main() -> None:
     parser.add_argument("--cases", default="", help="selects among those: a regular expression, such as 'put|1x1$' or 'pull'")
     parser.add_argument("--json", action="store_true", help="print all results instead of the table")
     options = parser.parse_args()
-    load_before = os.getloadavg()
+    print_hardware(options.directory, is_json=options.json)
     results = measure(options)
     if options.json:
         print(json.dumps(results))
     else:
-        print(f"load of the machine before: {load_before[0]:.1f} on {os.cpu_count()} cores; {platform.platform()}")
         _report(results)
 
 

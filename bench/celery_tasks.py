@@ -37,6 +37,7 @@ from typing import Any, Final
 
 from bench.broker import LoadFailed
 from bench.celery_app import TASK, new_app
+from bench.hardware import print_hardware
 from bench.systems import HOST, POLL_S, used_s
 from tests.support import redis_server
 from tests.support.ports import free_ports
@@ -225,6 +226,7 @@ def main() -> None:
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     options = parser.parse_args()
+    print_hardware(is_json=options.json)
     if options.tasks < 500 or options.rounds < 1:
         parser.error("a rate needs at least 500 tasks and one round")
     if options.systems != ["mq9"] and redis_server.binary() is None:

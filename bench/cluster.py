@@ -35,8 +35,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import os
-import platform
 import resource
 import signal
 import statistics
@@ -53,6 +51,7 @@ from typing import Any, Final
 from bench.agent_work import AT_REST, Cluster, measure_all
 from bench.broker import BATCH, MANY, PULL_MESSAGES, Load, LoadFailed
 from bench.catch_up import catch_up
+from bench.hardware import print_hardware
 from bench.jetstream_cluster import JetStreamCluster
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import PLACES, Box, System, used_s, wait_for_rest
@@ -290,10 +289,9 @@ def main() -> None:
     parser.add_argument("--directory", default=None, help="where the stores are: a directory on the disk to measure")
     parser.add_argument("--json", action="store_true", help="print all results instead of the tables")
     options = parser.parse_args()
+    print_hardware(options.directory, is_json=options.json)
     options.size = options.size or (4096 if options.catch_up else 256)
     signal.signal(signal.SIGTERM, end)
-    if not options.json:
-        print(f"load of the machine before: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores; {platform.platform()}")
     if options.catch_up:
         _catch_up(options)
         return

@@ -18,6 +18,7 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Any, Final
 
+from bench.hardware import print_hardware
 from tests.support.browser import Browser, start
 from tests.support.raw import RawClient, publication
 from tests.support.server import ServerProcess
@@ -60,6 +61,7 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=100_000)
     parser.add_argument("--polls", type=int, default=86_400 // 5, help="as many as in a day")
     options = parser.parse_args()
+    print_hardware()
     with tempfile.TemporaryDirectory(prefix="mq9-console-", ignore_cleanup_errors=True) as name:
         directory = Path(name)
         server = ServerProcess(directory, monitor_port=0, embedding="none").start()

@@ -25,6 +25,7 @@ from itertools import count, cycle, islice, takewhile, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
+from bench.hardware import print_hardware
 from broker_node.mailbox.context.excerpts import FRAME_BYTES, LATEST_SHARE, Excerpt, choose, excerpt_bytes_max
 from broker_node.registry.embedder import Embedder, make_embedder
 from broker_node.registry.relevance import NEIGHBOUR_WEIGHT, embed, scores, words_of
@@ -201,6 +202,7 @@ def main() -> None:
     parser.add_argument("--locomo", type=Path, metavar="FOLDER", help="also measure with the conversations of LoCoMo")
     parser.add_argument("--no-costs", action="store_true", help="print only the first table")
     arguments = parser.parse_args()
+    print_hardware()
     if arguments.locomo and not any(arguments.locomo.glob("*.json")):
         parser.error(f"{arguments.locomo} contains no JSON files")
     embedder = make_embedder(Settings(embedding=arguments.embedding), ManualClock())

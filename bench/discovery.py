@@ -21,6 +21,7 @@ import math
 from pathlib import Path
 from typing import Any
 
+from bench.hardware import print_hardware
 from bench.local_registry import LocalRegistry
 from bench.spread_registry import SpreadRegistry
 from mq9.settings import Settings
@@ -135,6 +136,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--languages", action="store_true")
     options = parser.parse_args()
+    print_hardware(is_json=options.json)
     cards, queries = read("cards.jsonl"), read("queries.jsonl")
     settings = Settings(embedding=options.embedding, storage="memory")
     if options.languages:

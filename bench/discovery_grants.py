@@ -19,6 +19,7 @@ import numpy as np
 
 from bench.discovery import read
 from bench.discovery_scale import agents, sentences_of
+from bench.hardware import print_hardware
 from bench.local_registry import LocalRegistry
 from broker_node.access.control import ClientAccess
 from broker_node.commands.visibility import visibility_of
@@ -73,6 +74,7 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=100_000)
     parser.add_argument("--queries", type=int, default=30)
     options = parser.parse_args()
+    print_hardware()
     bodies = agents(options.agents, 0, sentences_of(read("cards.jsonl")))
     visible = bodies[:: max(1, options.agents // VISIBLE)][:VISIBLE]
     for body in visible:

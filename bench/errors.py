@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.broker import cpu_s
+from bench.hardware import print_hardware
 from tests.support.raw import RawClient, publication
 from tests.support.server import ServerProcess
 
@@ -78,6 +79,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--messages", type=int, default=50_000)
     options = parser.parse_args()
+    print_hardware()
     print("| | without access control, µs | with it, µs |\n| --- | --- | --- |")
     columns = [measure(options.messages, ""), measure(options.messages, ACCESS)]
     for name in CASES:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import mq9
+from bench.hardware import print_hardware
 from mq9.access.identities import new_api_key
 from tests.support.server import ServerProcess
 
@@ -134,6 +135,7 @@ def main() -> None:
     parser.add_argument("--round-trip-ms", type=float, default=80)
     parser.add_argument("--messages", type=int, default=40_000, help="for each measurement of the throughput")
     options = parser.parse_args()
+    print_hardware()
     with tempfile.TemporaryDirectory() as directory:
         asyncio.run(run(Path(directory), options.round_trip_ms, options.messages))
 

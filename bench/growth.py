@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.broker import BATCH, Load, cpu_s
+from bench.hardware import print_hardware
 from bench.systems import HOST
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -207,6 +208,7 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0)
     parser.add_argument("--plot", type=Path)
     options = parser.parse_args()
+    print_hardware()
     results: dict[str, list[Row]] = {}
     print("| | | SEND, µs | FETCH+ACK, µs | memory, MB | start, s |\n| --- | --- | --- | --- | --- | --- |")
     for name in options.only or PARTS:

@@ -26,6 +26,7 @@ import mq9
 from bench.agent_work import OPEN_TASKS, WORKERS, measure_tasks
 from bench.broker import start_targets
 from bench.cluster import CLUSTERS, end
+from bench.hardware import print_hardware
 from bench.jetstream_cluster import JetStreamCluster, add_subjects
 from bench.mq9_cluster import add_mailboxes
 from bench.sdks.consume import BATCH, consume_jetstream, consume_mq9
@@ -93,6 +94,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.0, help="of one run")
     parser.add_argument("--directory", help="where the stores are: a directory on the disk to measure")
     options = parser.parse_args()
+    print_hardware(options.directory)
     signal.signal(signal.SIGTERM, end)
     print("| per second | mq9 | JetStream default | JetStream `always` |\n| --- | --- | --- | --- |")
     with tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory) as directory:

@@ -29,6 +29,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from bench.hardware import print_hardware
 from bench.lockstep_cluster import LockstepCluster, Socket
 from mq9 import program
 from mq9.limits import SLOTS
@@ -242,6 +243,7 @@ def main() -> None:
     parser.add_argument("--profile", metavar="FILE", help="write a profile of the brokers, and print its top")
     parser.add_argument("--moved", action="store_true", help="connect agents and workers to the leaders of their mailboxes")
     options = parser.parse_args()
+    print_hardware()
     profile = cProfile.Profile() if options.profile else None
     gc.set_threshold(*program._THRESHOLDS)  # noqa: SLF001  # as in a real broker
     gc.callbacks.append(program.ShortCollections())

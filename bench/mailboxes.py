@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from bench.broker import MANY, Load, Target
 from bench.cluster import end
+from bench.hardware import print_hardware
 from bench.jetstream_cluster import JetStreamCluster
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import HOST, used_s
@@ -108,6 +109,7 @@ def main() -> None:
     parser.add_argument("--requests", type=int, default=16, help="of each client, at the same time")
     parser.add_argument("--slots", type=int, default=256, help="of the clusters")
     options = parser.parse_args()
+    print_hardware()
     signal.signal(signal.SIGTERM, end)
     print(f"{'messages/s (cpu s/100k)':24}" + "".join(f"{case:>20}" for case in CASES))
     for system_name in options.only or SYSTEMS:

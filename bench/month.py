@@ -35,6 +35,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import mq9
+from bench.hardware import print_hardware
 from broker_node.storage.layout import slot_of
 from mq9.errors import CODES, AlreadyExists, NotFound, UnavailableError
 from tests.cluster.processes import Cluster
@@ -284,6 +285,7 @@ async def main() -> None:
     parser.add_argument("--cluster", action="store_true", help="three brokers and one meta node")
     parser.add_argument("--client", action="store_true", help="use the Python client, and not plain sockets")
     options = parser.parse_args()
+    print_hardware()
     with tempfile.TemporaryDirectory(prefix="mq9-month-") as name, counting(Path(name)):
         async with (cluster if options.cluster else server)(Path(name)) as site, AsyncExitStack() as stack:
             load = Load(site.ports[0])

@@ -123,6 +123,10 @@ class Mq9Cluster:
         """SIGTERM to a broker: it hands over what it leads."""
         self._brokers[name].stop()
 
+    def kill(self, name: str) -> None:
+        """SIGKILL to a broker."""
+        self._brokers[name].kill()
+
     def start(self, name: str) -> None:
         """Start it again, and wait until it is ready."""
         self._brokers[name].spawn()
@@ -132,9 +136,10 @@ class Mq9Cluster:
 
     def view(self) -> meta.Delta:
         """Brokers and slots as they are now."""
-        return asyncio.run(self._view())
+        return asyncio.run(self.read_view())
 
-    async def _view(self) -> meta.Delta:
+    async def read_view(self) -> meta.Delta:
+        """`view` for a running event loop."""
         async with MetaClient(self._files.meta_addresses, Access(self._files.secret("token")), deadline_s=READY_S) as client:
             return await client.view()
 

@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 
 import mq9
 from bench.broker import cpu_s
+from bench.hardware import print_hardware
 from tests.support import mosquitto
 from tests.support.server import HOST, ServerProcess
 
@@ -213,6 +214,7 @@ def main() -> None:
     parser.add_argument("-k", dest="text", default="", help="only the cases with this text")
     parser.add_argument("--sessions", type=int, default=0, help="measure a fleet of this size")
     options = parser.parse_args()
+    print_hardware()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
         if options.sessions:

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, cast
 
+from bench.hardware import print_hardware
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import HOST, Box
 from mq9.client.requests.objects import PART_BYTES_MAX
@@ -194,6 +195,7 @@ def main() -> None:
     parser.add_argument("--producers", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=3.0, help="of each measurement")
     args = parser.parse_args()
+    print_hardware()
     with tempfile.TemporaryDirectory(prefix="mq9-overload-") as directory, ExitStack() as stack:
         cluster = Mq9Cluster(Path(directory), stack)
         print("| kind | load | stored per second | MB/s | refused | longest wait of another client, s | slots that changed |")

@@ -20,6 +20,7 @@ from typing import Final
 
 from bench.data.policy import texts, values
 from bench.discovery import read
+from bench.hardware import print_hardware
 from broker_node.access.injection import THRESHOLD, InjectionModel
 from mq9.access.principal import Identity, Principal
 from mq9.policy.detectors import Detector
@@ -177,6 +178,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)}; all by default")
     names = parser.parse_args().parts or parts
+    print_hardware()
     if unknown := set(names) - parts.keys():
         parser.error(f"there is no part {min(unknown)}; the parts are {', '.join(parts)}")
     for name in names:

@@ -30,6 +30,7 @@ from typing import Final
 from bench import tasks
 from bench.broker import BATCH, MANY, Load
 from bench.cluster import end
+from bench.hardware import print_hardware
 from bench.mailboxes import CLUSTERS, System, create_mailboxes, start
 from bench.sampler import Sampler
 from bench.systems import HOST, ask
@@ -96,6 +97,7 @@ def main() -> None:
     parser.add_argument("cases", nargs="*", metavar="CASE", help="default: all")
     parser.add_argument("--seconds", type=float, default=5.0, help="of one measurement")
     options = parser.parse_args()
+    print_hardware()
     if unknown := set(options.cases).difference(CASES):
         parser.error(f"no such case: {', '.join(sorted(unknown))}; choose from {', '.join(CASES)}")
     signal.signal(signal.SIGTERM, end)

@@ -25,6 +25,7 @@ from typing import cast
 
 import uvloop
 
+from bench.hardware import print_hardware
 from tests.support.nats_server import NatsServer
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -131,6 +132,7 @@ def main() -> None:
     parser.add_argument("--rate", type=float, default=20, help="messages a second")
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     options = parser.parse_args()
+    print_hardware(is_json=options.json)
     with tempfile.TemporaryDirectory(prefix="mq9-bench-") as name, ExitStack() as stack:
         cases = _cases(stack, Path(name), options.subscribers)
         results = {case.name: uvloop.run(measure(case, options)) for case in cases}

@@ -22,6 +22,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from bench.discovery import read
+from bench.hardware import print_hardware
 from bench.local_registry import LocalRegistry
 from broker_node.registry.embedder import Embedder, make_embedder
 from broker_node.registry.fit.query import FitQuery
@@ -115,6 +116,7 @@ def main() -> None:
     parser.add_argument("--min-confidence", type=float)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
+    print_hardware(is_json=options.json)
     embedder = make_embedder(Settings(embedding=options.embedding), SystemClock())
     has_library = importlib.util.find_spec("semantic_router") is not None
     if not has_library:

@@ -14,8 +14,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
-import platform
 import signal
 import statistics
 import tempfile
@@ -31,6 +29,7 @@ import anyio
 
 from bench.broker import cpu_s
 from bench.cluster import end
+from bench.hardware import print_hardware
 from bench.mq9_cluster import is_placed, processes_of, start_all
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.hand_overs import ASK_S, NEXT_S
@@ -258,8 +257,7 @@ def main() -> None:
     parser.add_argument("--directory", default=None, help="where the stores are: a directory on the disk to measure")
     parser.add_argument("--json", action="store_true", help="one object a line")
     options = parser.parse_args()
-    if not options.json:
-        print(f"load of the machine before: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores; {platform.platform()}")
+    print_hardware(options.directory, is_json=options.json)
     asyncio.run(measure_all(options))
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import uvloop
 
+from bench.hardware import print_hardware
 from broker_node.storage import records
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Store, Table
@@ -171,6 +172,7 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=None)
     parser.add_argument("--seconds", type=float, default=1.0)
     options = parser.parse_args()
+    print_hardware(options.dir)
     with tempfile.TemporaryDirectory(dir=options.dir) as name:
         directory = Path(name)
         then_alone()

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.broker import LoadFailed, Target, start_targets
+from bench.hardware import print_hardware
 from bench.systems import HOST
 from tests.support.raw import RawClient
 
@@ -132,6 +133,7 @@ def main() -> None:
     parser.add_argument("--only", choices=["log", "keys"])
     parser.add_argument("--shuffle", action="store_true")
     options = parser.parse_args()
+    print_hardware()
     for shape in [options.only] if options.only else ["log", "keys"]:
         rows: defaultdict[str, str] = defaultdict(str)
         for size in options.sizes:

@@ -18,6 +18,7 @@ from typing import Final
 
 import mq9
 from bench.broker import cpu_s
+from bench.hardware import print_hardware
 from tests.support.server import ServerProcess
 
 BOX: Final = "orders"
@@ -74,6 +75,7 @@ def main() -> None:
     parser.add_argument("--tasks", type=int, nargs="+", default=[100_000, 1_000_000])
     parser.add_argument("--lookups", type=int, default=2000)
     arguments = parser.parse_args()
+    print_hardware()
     with tempfile.TemporaryDirectory() as directory:
         server = ServerProcess(Path(directory), monitor_port=-1, max_mailbox_bytes=4 << 30).start()
         try:

@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 
 import mq9
 from bench.broker import cpu_s
+from bench.hardware import print_hardware
 from tests.support.server import ServerProcess
 
 WORKERS: Final = 2
@@ -174,6 +175,7 @@ def main() -> None:
     if options.worker:
         asyncio.run(work(options.worker))
         return
+    print_hardware()
     ways = {"mq9, all tasks and then all results": call, f"mq9, {AT_ONCE} tasks at once": call_steadily}
     runs: dict[str, list[Figures]] = {name: [] for name in ways}
     celery = []

@@ -19,6 +19,7 @@ from typing import Final
 from aiohttp import web
 
 from bench.broker import cpu_s
+from bench.hardware import print_hardware
 from tests.support.http_service import serving
 from tests.support.server import ServerProcess
 
@@ -63,6 +64,7 @@ def main() -> None:
     parser.add_argument("--messages", type=int, default=20_000)
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
+    print_hardware()
     results: dict[str, list[float]] = {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))

@@ -27,6 +27,7 @@ from typing import Final
 
 from bench.broker import BATCH, Load, Target
 from bench.cluster import end
+from bench.hardware import print_hardware
 from bench.mq9_cluster import Mq9Cluster, add_mailboxes
 from bench.systems import HOST, used_s, wait_for_rest
 from tests.support.process import Process
@@ -159,6 +160,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--exchanges", action="store_true", help="measure exchanges between agents instead")
     options = parser.parse_args()
+    print_hardware()
     signal.signal(signal.SIGTERM, end)
     if options.exchanges:
         print_exchanges(options.rounds, options.seconds)

@@ -25,6 +25,7 @@ from bench.attacks import ATTACKS
 from bench.attacks.runner import COLUMNS, USERS, measure
 from bench.attacks.target import PASSWORD
 from bench.attacks.tenants import tenant_lines, tenant_of
+from bench.hardware import print_hardware
 from mq9.access.passwords import hash_password
 from mq9.access.tenants import GROUP_PREFIX
 
@@ -45,6 +46,7 @@ def main() -> None:
     parser.add_argument("--code", default="", help="a checkout of another commit")
     parser.add_argument("--only", default="", help="a part of the names of the attacks to run")
     options = parser.parse_args()
+    print_hardware()
     hashes = [hash_password(PASSWORD) for _ in range(USERS)]
     print(f"{'longest time of another client, ms':40}" + "".join(f"{name:>10}" for name in COLUMNS))
     for name in ATTACKS:

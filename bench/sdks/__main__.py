@@ -15,6 +15,7 @@ from pathlib import Path
 from statistics import median
 
 from bench.broker import start_targets
+from bench.hardware import print_hardware
 from bench.sdks.programs import LANGUAGES, commands, fill, run
 
 
@@ -25,6 +26,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", nargs="+", choices=LANGUAGES, default=LANGUAGES, metavar="LANGUAGE", help=", ".join(LANGUAGES))
     options = parser.parse_args()
+    print_hardware()
     programs = commands("consume", options.only)
     rates: dict[tuple[str, str], list[float]] = {}
     with ExitStack() as stack:

@@ -20,6 +20,7 @@ from typing import Final
 
 from bench.broker import cpu_s
 from bench.cluster import end
+from bench.hardware import print_hardware
 from bench.sdks.agents import TOGETHER
 from bench.sdks.programs import AGENTS, commands
 from tests.support.server import ServerProcess
@@ -73,6 +74,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="*", choices=AGENTS, default=AGENTS, metavar="LANGUAGE", help=", ".join(AGENTS))
     parser.add_argument("--also", nargs=2, action="append", default=[], metavar=("NAME", "COMMAND"))
     options = parser.parse_args()
+    print_hardware()
     signal.signal(signal.SIGTERM, end)
     programs = commands("agents", options.only) | {name: shlex.split(command) for name, command in options.also}
     print(f"{'':22}{'client, µs':>12}{'broker, µs':>12}")

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.broker import LoadFailed
+from bench.hardware import print_hardware
 from bench.idle import memory_kb
 from bench.steps.load import CASES
 from bench.steps.systems import SYSTEMS, Site, missing, running
@@ -141,6 +142,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--temporal", default="temporal", help="the path of this program")
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     options = parser.parse_args()
+    print_hardware(is_json=options.json)
     if min(options.seconds, options.rounds, options.sleepers) <= 0 or not 10 <= options.waits <= options.steps:
         parser.error("all numbers must be above 0, and the long task needs at least 10 waits, and a step for each")
     if shutil.which(options.python) is None:

@@ -1,0 +1,1 @@
+"""What a fleet of agents costs. See __main__.py."""
