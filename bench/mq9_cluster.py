@@ -59,7 +59,7 @@ class Mq9Cluster:
         for processes in (self._metas, self._brokers):
             start_all(processes)
         self.wait_in_sync()
-        self._wait_until_placed()
+        self.wait_until_placed()
 
     # --- System ---------------------------------------------------------------------------------------------------------
 
@@ -155,7 +155,7 @@ class Mq9Cluster:
             if not self.lacking():
                 return
 
-    def _wait_until_placed(self) -> None:
+    def wait_until_placed(self) -> None:
         """Without replicas, the first broker that registers can get all slots, and then some of them move for a minute."""
         for _ in attempts("all slots to be in their places", PLACED_S):
             state = self.view()
