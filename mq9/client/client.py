@@ -324,6 +324,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
         # End the last FETCH of each consumer. The broker gets no message back that this FETCH would get again.
         await asyncio.gather(*(consumer.close() for consumer in consumers))
         call_on(reading.loop, reading.keeper.close)
+        reading.heartbeats.close()
         if reading.client is not self:
             await run_on(reading.loop, reading.client.close())
         self._reading = None

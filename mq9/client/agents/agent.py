@@ -6,11 +6,11 @@ async with client.agent("translator", "Translates French contracts into English"
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import secrets
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
@@ -19,10 +19,10 @@ from mq9.client.agents.functions import ONE_AT_A_TIME
 from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
 from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
-from mq9.client.runtime.calls import Call
-from mq9.errors import Mq9Error, NotFound, error
+from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats
+from mq9.errors import Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
-from mq9.protocol.agent_names import address_of, dead_letter_address
+from mq9.protocol.agent_names import LEASE_HEADER, address_of, dead_letter_address
 
 if TYPE_CHECKING:
     from mq9.client.agents.host import AgentHost
@@ -30,9 +30,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.client")
 
-HEARTBEAT_S: Final = 10  # after three missing heartbeats, DISCOVER does not return the agent
 TTL_S: Final = 86_400  # an agent that stays away for a day is removed
-CHECK_S: Final = 1.0  # the agent registers again this long after a reconnect
 FAILED_END_TIMEOUT_S: Final = 2.0  # a program that ends with an exception or a signal does not wait long for its broker
 
 
@@ -59,6 +57,8 @@ class Agent:
             raise error("INVALID_REQUEST", reason="an agent needs a name")
         self.name = name
         self.address = AgentAddress(mailbox or address_of(name))
+        self.lease_id = ""  # this and the next one: see heartbeats.py
+        self.is_report_due = False
         self._client = client
         self._mailbox = AgentMailbox(client, name, mailbox, key)
         self._limits = limits
@@ -70,29 +70,37 @@ class Agent:
         self._report: dict[str, Any] = {}
         self._has_warned = False
         self._is_tracked = False  # an older broker knows no instances
-        self._heartbeats: Call[None] | None = None
+        self._heartbeats: Heartbeats | None = None  # while the agent runs
 
     async def __aenter__(self) -> Self:
-        await self._register()
-        reading = self._client.reading()
-        self._heartbeats = Call(reading.loop, self._stay_registered(reading.client))
+        heartbeats = self._client.reading().heartbeats
+        await self._register(heartbeats)
+        self._heartbeats = heartbeats
+        heartbeats.add(self)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None = None, *_: object) -> None:
         timeout_s = None if kind is None else FAILED_END_TIMEOUT_S
-        if self._heartbeats is not None:
-            self._heartbeats.cancel()
-            self._heartbeats = None
+        heartbeats, self._heartbeats = self._heartbeats, None
+        if heartbeats is not None:
+            heartbeats.remove(self)
+        is_unregistered = False
         try:
-            if self._is_tracked or await self._is_only_instance(timeout_s):
-                fields = {"name": self.name, "mailbox": self.address.mailbox, "instance": self._identity["instance"]}
-                await self._client.command("AGENT.UNREGISTER", fields=fields, timeout_s=timeout_s)
-        except NotFound:
-            log.debug("agent %s is unregistered: a repeated request, or it has expired", self.name)
+            await self._unregister(timeout_s)
+            is_unregistered = True
         except Mq9Error as failure:
             log.warning("agent %s is not unregistered, and expires later: %s", self.name, failure)
+        finally:
+            if heartbeats is not None and not is_unregistered:
+                heartbeats.replace_lease()
 
-    async def _register(self) -> None:
+    async def _unregister(self, timeout_s: float | None) -> None:
+        if self._is_tracked or await self._is_only_instance(timeout_s):
+            fields = {"name": self.name, "mailbox": self.address.mailbox, "instance": self._identity["instance"]}
+            with suppress(NotFound):  # the request was repeated, or the agent has expired
+                await self._client.command("AGENT.UNREGISTER", fields=fields, timeout_s=timeout_s)
+
+    async def _register(self, heartbeats: Heartbeats) -> None:
         """Create the mailbox, if it does not exist, and register the agent."""
         mailbox = await self._mailbox.open()
         if any(value is not None for value in self._limits.values()):
@@ -101,7 +109,15 @@ class Agent:
         dead_letters = dead_letter_address(mailbox)
         self._client.own_agents[self.name] = mailbox
         self._client.own_mailboxes.update({self.address: mailbox, public_address(dead_letters): dead_letters})
-        reply = await self._client.channel.register({**self._identity, **self._card, "mailbox": mailbox})
+        card, lease_id = {**self._identity, **self._card, "mailbox": mailbox}, heartbeats.lease_id
+        try:
+            reply = await self._client.channel.register(card, headers={LEASE_HEADER: lease_id})
+        except BaseException as failure:  # also a cancellation
+            if not isinstance(failure, RequestError):  # the broker may have registered the agent
+                heartbeats.replace_lease()
+            raise
+        self.lease_id = lease_id if reply.get("leased") else ""
+        self.is_report_due = bool(self._report)
         self._is_tracked = "instances" in reply
         self._warn_of(reply.get("other_programs") or [])
 
@@ -125,38 +141,35 @@ class Agent:
             text = "the program %s also runs the agent %r, and gets a part of its messages: different agents need different names"
             log.warning(text, programs[0], self.name)
 
-    async def _stay_registered(self, client: CommandClient) -> None:
-        """Send heartbeats, also at once after a reconnect.
-
-        This runs on the background thread with its `client`, so the agent stays online while a function blocks the event loop.
-        """
-        generation, waited_s = client.generation, 0.0
-        while True:
-            await asyncio.sleep(CHECK_S)
-            waited_s += CHECK_S
-            if waited_s < HEARTBEAT_S and generation == client.generation:
-                continue
-            generation, waited_s = client.generation, 0.0
-            try:
-                await self._send_report(client)
-            except Mq9Error as failure:
-                log.warning("agent %s: %s; retrying", self.name, failure)
-
     async def report(self, **fields: Any) -> None:
         """Tell the registry the state of the agent, for example `status="busy"`. The fields stay until they are replaced."""
-        self._report.update(fields)
-        await self._send_report(self._client)
+        self._report = self._report | fields
+        await self.send_report(self._client)
+
+    async def send_report(self, client: CommandClient) -> None:
+        """Send all reported fields. Register again if the broker does not know this instance."""
+        try:
+            await self._send_report(client)
+        except NotFound:
+            if (heartbeats := self._heartbeats) is None:
+                raise
+            await self._register(heartbeats)
+            if self._heartbeats is None:  # the agent has stopped meanwhile
+                heartbeats.replace_lease()
+                raise
+            await self._send_report(client)
 
     async def _send_report(self, client: CommandClient) -> None:
-        """Register again if the broker does not know this instance."""
-        report = {**self._identity, **self._report, "name": self.name, "instance": self._identity["instance"]}
+        self.is_report_due = False
+        report, heartbeats, reply = self._report, self._heartbeats, None
+        headers = {LEASE_HEADER: heartbeats.lease_id} if heartbeats is not None else {}
+        own = {"name": self.name, "instance": self._identity["instance"], "mailbox": self.address.mailbox}
         try:
-            await client.agent_report({**report, "mailbox": self.address.mailbox})
-        except NotFound:
-            if self._heartbeats is None:  # the agent does not run
-                raise
-            await self._register()
-            await client.agent_report({**report, "mailbox": self.address.mailbox})
+            reply = await client.channel.command("AGENT.REPORT", (), self._identity | report | own, headers, client.timeout_s)
+        finally:
+            if reply is None or report is not self._report:  # a newer report may have overtaken this one
+                self.is_report_due = True
+        self.lease_id = headers.get(LEASE_HEADER, "") if reply.get("leased") else ""
 
     async def receive(
         self, *, group_name: str = GROUP_DEFAULT, timeout_s: float | None = None, sealed_only: bool = False

@@ -28,7 +28,7 @@ class AgentMailbox:
         self._name = clean_name(name)
         self._chosen = chosen
         self._key = key
-        self._addresses = [chosen] if chosen else [address_of(name), hashed_address(name)]
+        self._addresses = [chosen] if chosen else list(dict.fromkeys((address_of(name), hashed_address(name))))
         self._is_taken = False  # another agent has the first address
 
     async def open(self) -> Mailbox:
@@ -63,7 +63,7 @@ class AgentMailbox:
                     return info
                 self._is_taken |= info is not None
         earlier = address_for(self._name) if self._chosen is None else None
-        info = await self._info(earlier) if earlier else None
+        info = await self._info(earlier) if earlier and earlier not in self._addresses else None
         is_own = info is not None and info.agent in ("", self._name) and info.dead_letter == f"{earlier}.dead"
         return info if is_own else None
 

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.client")
 
 GROUP_DEFAULT: Final = "default"
-WAIT_S: Final = 5.0  # an idle consumer sends one request in this time
+WAIT_S: Final = 5.0  # of a FETCH; after it, an idle consumer waits with a window
 EMPTY_WAIT_S: Final = 0.5  # the same with `until_empty`
 FETCH_AHEAD_MAX: Final = 250  # with 100, a message costs the broker and the client a fifth more time
 CLOSE_DELAY_S: Final = 0.1  # a returned message waits until the connection is closed, so that its FETCH does not get it again
@@ -168,12 +168,13 @@ class Consumer:
         self._lease_s = options.get("ack_wait_s", ACK_WAIT_MS_DEFAULT / 1000)
         self._is_reply_missing = False  # of the last FETCH: it may have leased messages to this connection
         self._fetch_options = FetchOptions(fence=True, ack_wait_s=self._lease_s)
-        for name in ("deliver", "from_time", "from_id", "force_deliver", "tags"):
+        for name in ("deliver", "from_time", "from_id", "force_deliver"):
             if name in options:
                 self._fetch_options[name] = options[name]
         self._concurrency = function.concurrency if function else 1
         self._inflight = InflightMessages(limit, self._concurrency)
         self._generation = 0
+        self._is_idle = False  # nothing has been in flight since an empty FETCH
         self._is_stopping = False
         self._failure: Mq9Error | None = None
         self._has_messages = Signal()  # also set at the end, as are the next ones
@@ -204,6 +205,7 @@ class Consumer:
         self._client = self._reading.client
         self._acks = AckSender(self._client, self.mail_address, self.group_name, self._inflight, self._on_room)
         self._window = Window(self._client, self.mail_address, self.group_name, self._lease_s, self._concurrency, self._on_pushed)
+        self._window.tags = self._fetch_options["tags"] = list(self._options.get("tags") or ())
         self._program = asyncio.get_running_loop()
         self.is_running = True
         if self._function is not None:
@@ -387,6 +389,7 @@ class Consumer:
 
     async def _fetch_until_stopped(self) -> None:
         pauses_s = backoff_s()
+        wait_s = self._options.get("max_wait_s", EMPTY_WAIT_S if self._until_empty else WAIT_S)
         is_read = False  # the last FETCH has probably found all messages
         while not self._is_stopping:
             # Other members of the group can have the buffered messages while all workers are busy.
@@ -395,26 +398,26 @@ class Consumer:
                 self._unhandled["release"] += stalled
                 await self._return_unhandled()
                 await self._wait_for_program()
-            if self._inflight.is_unbuffered:  # so no message may wait in the buffer, or arrive without a request
-                is_read = False
+            if not self._wants_window:
                 await self._window.close()
+            if self._inflight.is_unbuffered:  # so no message may wait in the buffer
                 self._unhandled["release"] += self._inflight.clear_surplus()
                 await self._return_unhandled()
             self._window.fit(self._inflight.count, self._inflight.window, self._inflight.fetched)
             if self._window.is_open:
-                await self._window.wait(STALLED_S)
+                await self._window.wait(STALLED_S if self._inflight.count else None)
                 self._inflight.on_fetch_sent()  # no reply to an earlier FETCH is on its way
                 continue
             count = self._inflight.fetch_size()
             if not count:
                 await self._wait_for_room()
                 continue
-            if is_read and self.auto_ack and "tags" not in self._options and not self._until_empty:
+            if is_read and self._wants_window:
                 is_read = False
                 self._window.open(self._inflight.window, self._inflight.fetched)
                 continue
             try:
-                is_read = await self._fetch(count)
+                is_read = await (self._fetch_first() if self._is_new_link else self._fetch(count, wait_s))
                 pauses_s = backoff_s()
             except Mq9Error as failure:
                 if isinstance(failure, Closed) or not failure.retryable:
@@ -423,15 +426,34 @@ class Consumer:
                 log.warning("consumer of %s: %s; retrying", self.mail_address, failure)
                 await asyncio.sleep(next(pauses_s))
 
-    async def _fetch(self, count: int) -> bool:
+    @property
+    def _wants_window(self) -> bool:
+        if self._until_empty:
+            return False
+        takes_unasked = self.auto_ack and not self._inflight.is_unbuffered and "tags" not in self._options
+        return takes_unasked or self._is_idle
+
+    @property
+    def _is_new_link(self) -> bool:
+        """Whether the next FETCH is the first one after the start or a reconnect, and a window will follow."""
+        is_known = 0 < self._generation == self._client.generation and self._client.channel.connection.exchange.link is not None
+        return not (is_known or self._until_empty)
+
+    async def _fetch_first(self) -> bool:
+        """All consumers of a client are here at the same time. So they take turns, and do not wait for messages."""
+        async with self._reading.first_fetches.take():
+            count = 0 if self._is_stopping else self._inflight.fetch_size()
+            return count > 0 and await self._fetch(count, 0.0)
+
+    async def _fetch(self, count: int, wait_s: float) -> bool:
         """Fetch up to `count` messages. Returns whether there are probably no more."""
         self._inflight.on_fetch_sent()
         self._fetch_options["hold"], self._is_reply_missing = not self._is_reply_missing, True
         may_end = self._until_empty and not self._inflight.count
         messages = await self._client.fetch(
-            self.mail_address, group_name=self.group_name, num_msgs=count,
-            max_wait_s=self._options.get("max_wait_s", EMPTY_WAIT_S if self._until_empty else WAIT_S), **self._fetch_options,
-        )  # fmt: skip
+            self.mail_address, group_name=self.group_name, num_msgs=count, max_wait_s=wait_s, **self._fetch_options
+        )
+        self._is_idle = not (messages or self._inflight.count)
         self._is_reply_missing = False
         self._fetch_options["force_deliver"] = False  # restarts the group, so only the first FETCH may have it
         self._drop_unfenced()
@@ -476,9 +498,10 @@ class Consumer:
 
     def _on_pushed(self, batches: list[Batch]) -> None:
         """The window has got messages."""
+        self._is_idle = False
         self._take(batches)
         self._window.on_taken(self._inflight.count, self._inflight.window)
-        if self._inflight.is_unbuffered:
+        if not self._wants_window:
             self._window.wake()
 
     def _drop_unfenced(self) -> None:

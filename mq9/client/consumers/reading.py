@@ -1,7 +1,7 @@
 """The part of a client that reads mailboxes. It runs on the background thread, with a connection of its own.
 
     on the event loop of the program        on the background thread
-    requests and their replies              FETCH, ACK, the renewal of leases
+    requests and their replies              FETCH, ACK, the renewal of leases, heartbeats
     the functions for the messages          the messages that are fetched, and not handled yet
 
 So the messages stay leased while the program blocks its event loop, and ordinary requests need no other thread, which would
@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Final
 from mq9.client.consumers.leases import LeaseKeeper
 from mq9.client.consumers.receive import Inboxes
 from mq9.client.requests.commands import CommandClient
+from mq9.client.requests.heartbeats import Heartbeats
 from mq9.client.runtime.background import BackgroundThread, call_on, process_number, release
+from mq9.client.transport.turns import Turns
 
 if TYPE_CHECKING:
     from mq9.client.consumers.consumer import Consumer
@@ -34,13 +36,18 @@ class Reading:
         self.client = client
         self.keeper = LeaseKeeper(client)
         self.inboxes = Inboxes(client, self.keeper)
+        self.heartbeats = Heartbeats(client, thread.loop)
+        self.first_fetches = Turns(client.channel.connection)
         self.consumers: dict[Consumer, None] = {}
+        self._forget_at = 0  # consumers
         self._thread = thread
 
     def add(self, consumer: Consumer) -> None:
         """A consumer starts. It stops with the client."""
-        for ended in [each for each in self.consumers if each.has_ended]:
-            del self.consumers[ended]
+        if len(self.consumers) >= self._forget_at:
+            for ended in [each for each in self.consumers if each.has_ended]:
+                del self.consumers[ended]
+            self._forget_at = 2 * len(self.consumers)
         self.consumers[consumer] = None
 
     def limit_closing(self) -> None:

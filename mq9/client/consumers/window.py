@@ -9,6 +9,8 @@ reply contains all of them. So a consumer alternates:
         and it cannot grow                   it closes, and the consumer fetches the rest in batches
     the workers have become slow             the window shrinks: other members of the group can have the messages
 
+A consumer whose messages must not arrive unasked has a window only while it is idle. An idle window needs no request or timer.
+
 A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error. Then the consumer continues
 with FETCH until the next reconnect. All of this runs on the background thread.
 """
@@ -17,10 +19,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from mq9.client.consumers.inflight import STALLED_S
 from mq9.client.runtime.background import Signal
 from mq9.limits import FETCH_MESSAGES_MAX
 
@@ -44,6 +46,7 @@ class Window:
         self.is_open = False
         self.worker: str | None = None
         self.version: str | None = None
+        self.tags: list[str] = []
         self._client = client
         self._mail_address = mail_address
         self._group_name = group_name
@@ -53,8 +56,9 @@ class Window:
         self._size_max = min(workers + BEYOND_WORKERS, FETCH_MESSAGES_MAX)
         self._size = 0
         self._token = b""  # identifies the window for the broker
-        self._closing: deque[asyncio.Future[None]] = deque()  # for each end that the broker has not confirmed
+        self._closing: list[asyncio.Future[None]] = []  # for each end that the broker has not confirmed
         self._changed = Signal()
+        self._timer: asyncio.TimerHandle | None = None  # while messages are in flight
         self._refused_by = 0  # the connection whose broker has no windows
         self._blocked_until_s = 0.0  # see `on_dropped`
 
@@ -85,18 +89,19 @@ class Window:
         """Messages have arrived."""
         if batches:
             self._take(batches)
+            self._set_timer(STALLED_S)
 
     def on_end(self) -> None:
         """The broker has confirmed the end of a window."""
         if self._closing:
-            self._closing.popleft().set_result(None)
+            self._closing.pop(0).set_result(None)
 
     def on_lost(self, *, is_refused: bool = False) -> None:
         """The connection is lost, or the broker knows no windows."""
         if is_refused:
             self._refused_by = self._client.generation
         while self._closing:
-            self._closing.popleft().set_result(None)
+            self._closing.pop(0).set_result(None)
         self.is_open = False
         self._changed.set()
 
@@ -132,12 +137,20 @@ class Window:
         """End `wait`. Any thread can call this."""
         self._changed.set()
 
-    async def wait(self, timeout_s: float) -> None:
-        """Wait until the window may need another size or has ended, or `timeout_s` has passed."""
-        timer = asyncio.get_running_loop().call_later(timeout_s, self._changed.set)
+    async def wait(self, timeout_s: float | None) -> None:
+        """Wait until the window may need another size or has ended: at most `timeout_s`, or STALLED_S after a message."""
+        if timeout_s is not None:
+            self._set_timer(timeout_s)
         await self._changed.wait()
-        timer.cancel()
         self._changed.clear()
+
+    def _set_timer(self, delay_s: float) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._changed.set()
 
     async def close(self) -> None:
         """Get no more messages. All that were on their way have arrived when this method returns."""

@@ -54,6 +54,7 @@ class WindowEvents(Protocol):
 
     worker: str | None  # the name of the program, if it runs a function
     version: str | None
+    tags: list[str]
 
     def on_messages(self, batches: list[Batch]) -> None:
         """Messages have arrived."""
@@ -119,9 +120,11 @@ class Channel:
         """The deadline of a request for which the broker may have to load its embedding model."""
         return MODEL_PATIENCE * self._client.timeout_s if timeout_s is None else timeout_s
 
-    async def register(self, card: Mapping[str, Any], timeout_s: float | None = None) -> dict[str, Any]:
+    async def register(
+        self, card: Mapping[str, Any], timeout_s: float | None = None, headers: dict[str, str] | None = None
+    ) -> dict[str, Any]:
         """Register an agent, and return the fields of the reply."""
-        reply = await self.command("AGENT.REGISTER", (), card, None, self.model_timeout_s(timeout_s))
+        reply = await self.command("AGENT.REGISTER", (), card, headers, self.model_timeout_s(timeout_s))
         if reason := reply.get("not_verified"):
             logging.getLogger("mq9.client").warning("the signed card of %r is not verified: %s", card.get("name"), reason)
         return reply
@@ -177,7 +180,7 @@ class Channel:
                   "ack_wait_ms": milliseconds(lease_s), **({"worker": events.worker} if events.worker else {})}  # fmt: skip
         config |= replay_config(events.version)
         body = {"group_name": group_name, "deliver": "earliest", "force_deliver": False, "encoding": "base64", "config": config}
-
+        body |= {"tags": events.tags} if events.tags else {}
         on_reply = partial(self._on_window_reply, token, mail_address, events)
         exchange.open_request(token, self.subject("MSG.FETCH", mail_address), json_body(body), on_reply)
         return token

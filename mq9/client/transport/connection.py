@@ -83,6 +83,7 @@ class Connection:
 
     def __init__(self, urls: list[str], options: ConnectOptions) -> None:
         self.generation = 0
+        self.on_reconnect: Callable[[], None] | None = None
         self.is_closed = True  # also before `open`, and after the last attempt to reconnect
         self._inboxes = inbox_prefix(tenant) if (tenant := options.get("tenant")) else options.get("inbox_prefix", "_INBOX")
         self.nats = PubSub(self, self._inboxes, tenant or "")
@@ -221,6 +222,8 @@ class Connection:
         self.payload_max = link.info.get("max_payload", PAYLOAD_BYTES_MAX)
         self.dialer.servers.on_link(link)
         self.exchange.on_link(link)
+        if self.on_reconnect is not None and self.generation > 1:
+            self.on_reconnect()
 
     @property
     def is_online(self) -> bool:

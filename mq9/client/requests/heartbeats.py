@@ -1,0 +1,119 @@
+"""Keeps all agents of a client online with one timer and one KEEPALIVE. docs/design/liveness.md has the protocol.
+
+The timer runs on the background thread, so the agents stay online while a function blocks the event loop of the program.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from contextvars import Context
+from typing import Final, Protocol
+
+from mq9.client.requests.commands import CommandClient
+from mq9.client.runtime.background import Signal, call_on
+from mq9.client.transport.turns import Turns
+from mq9.errors import Mq9Error
+
+log = logging.getLogger("mq9.client")
+
+HEARTBEAT_S: Final = 10  # after three missing heartbeats, DISCOVER does not return the agent
+
+
+class Instance(Protocol):
+    """A running agent."""
+
+    name: str
+    lease_id: str  # of the lease to which the broker has attached it; empty with an older broker
+    is_report_due: bool  # the broker may lack its latest report
+
+    async def send_report(self, client: CommandClient) -> None: ...
+
+
+class Heartbeats:
+    """The lease of one client. Any thread can call the methods without `async`."""
+
+    def __init__(self, client: CommandClient, loop: asyncio.AbstractEventLoop) -> None:
+        """`client` belongs to `loop`."""
+        self.lease_id = secrets.token_hex(16)
+        self._client = client
+        self._loop = loop
+        self._instances: dict[Instance, None] = {}
+        self._reports: dict[Instance, asyncio.Task[None]] = {}  # in progress
+        self._turns = Turns(client.channel.connection)
+        self._is_due = Signal()
+        self._task: asyncio.Task[None] | None = None
+
+    def add(self, instance: Instance) -> None:
+        self._instances[instance] = None
+        if self._task is None:
+            call_on(self._loop, self._start)
+
+    def remove(self, instance: Instance) -> None:
+        self._instances.pop(instance, None)
+        if (report := self._reports.get(instance)) is not None:
+            call_on(self._loop, report.cancel)
+
+    def replace_lease(self) -> None:
+        """The lease may hold an instance that does not run. It lapses, and the others move with the next heartbeat."""
+        self.lease_id = secrets.token_hex(16)
+
+    def close(self) -> None:
+        for instance in list(self._instances):
+            self.remove(instance)
+        call_on(self._loop, self._stop)
+
+    def _start(self) -> None:
+        if self._task is None:
+            self._client.channel.connection.on_reconnect = self._is_due.set
+            self._task = asyncio.create_task(self._run(), context=Context())  # not in the trace of the first agent
+
+    def _stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        timer = self._loop.call_later(HEARTBEAT_S, self._is_due.set)
+        while True:
+            await self._is_due.wait()
+            self._is_due.clear()
+            timer.cancel()
+            timer = self._loop.call_later(HEARTBEAT_S, self._is_due.set)
+            await self.beat()
+
+    async def beat(self) -> None:
+        """Renew the lease, and start a REPORT for each instance that it does not cover."""
+        await self._renew()
+        for instance in list(self._instances):
+            is_covered = instance.lease_id == self.lease_id and not instance.is_report_due
+            if not is_covered and instance not in self._reports:
+                self._start_report(instance)
+
+    async def _renew(self) -> None:
+        lease_id = self.lease_id
+        leased = [each for each in list(self._instances) if each.lease_id == lease_id]
+        if not leased:
+            return
+        try:
+            reply = await self._client.command("AGENT.KEEPALIVE", fields={"lease": lease_id}, timeout_s=HEARTBEAT_S)
+            count = reply.get("agents")  # absent if a shard has not replied
+        except Mq9Error as failure:
+            if failure.retryable:
+                log.warning("the heartbeat of %d agents has failed: %s; retrying", len(leased), failure)
+                return
+            count = 0  # for example from an older broker
+        if count is not None and count < sum(each in self._instances for each in leased):
+            for instance in leased:
+                instance.lease_id = ""
+
+    def _start_report(self, instance: Instance) -> None:
+        self._reports[instance] = asyncio.create_task(self._report(instance))
+        self._reports[instance].add_done_callback(lambda _: self._reports.pop(instance))
+
+    async def _report(self, instance: Instance) -> None:
+        try:
+            async with self._turns.take():
+                await instance.send_report(self._client)
+        except Mq9Error as failure:
+            log.warning("agent %s: %s; retrying", instance.name, failure)
