@@ -148,7 +148,7 @@ _ROWS: Final = (
     ErrorCode("INVALID_REQUEST", RequestError, 400, "invalid request: {reason}",
               "The body is not a JSON object, or a field has a wrong type or an invalid value."),
     ErrorCode("INVALID_ADDRESS", RequestError, 400, "invalid mail_address: {reason}",
-              "The mailbox name breaks the naming rule. Published clients compare the beginning of the text."),
+              "The mailbox name breaks the naming rule. Published clients compare the text prefix."),
     ErrorCode("INVALID_HEADER", RequestError, 400, "invalid header {name}: {reason}",
               "An mq9-* header has an invalid value."),
     ErrorCode("UNKNOWN_COMMAND", RequestError, 404, "unknown command: {subject}",
@@ -174,7 +174,7 @@ _ROWS: Final = (
     ErrorCode("OBJECT_NOT_FOUND", NotFound, 404, "object not found: {reason}",
               "The file or a part of it does not exist, it was removed with its message or task, or it belongs to another one."),
     ErrorCode("TASK_NOT_FOUND", NotFound, 404, "task {task} does not exist",
-              "The task does not exist, or it ended longer ago than the mailbox keeps its tasks."),
+              "The task does not exist, or its retention has expired."),
     ErrorCode("TASK_EVICTED", NotFound, 404,
               "task {task} has finished, and the broker has evicted its {what} to make room; set task_keep to prevent this",
               "The mailbox, its quota or the disk needed the space. The task has run, so a new one would repeat its work."),
@@ -186,16 +186,14 @@ _ROWS: Final = (
     ErrorCode("NO_AGENT", NotFound, 404, "no available agent fits: {reason}",
               "No agent fits the capability, or those that fit are offline or forbidden. `candidates` has the nearest ones."),
     ErrorCode("DELIVERY_LOST", DeliveryLost, 409, "message {msg_id} is not leased to this worker any more",
-              "The lease has expired, or the mailbox moved to another broker that does not know the delivery. The group delivers "
-              "the message again, or has already done so. Drop the work."),
+              "The lease has expired, or was lost in a failover. The message is redelivered, or already was. Drop the work."),
     ErrorCode("MAILBOX_EXISTS", AlreadyExists, 409, "mailbox {name} already exists",
               "CREATE without exist_ok for a mailbox that exists, or for an address that another client or agent owns. "
               "Published clients compare the text."),
     ErrorCode("FORBIDDEN", Forbidden, 403, "not allowed: {reason}",
               "The account has no permission, the subject is reserved, or the agent belongs to another owner token."),
     ErrorCode("POLICY_VIOLATION", Forbidden, 403, "content policy: {reason}",
-              "A `check` line of the access document rejects the content. The reply has `findings` and `line`, and never the "
-              "text that was found."),
+              "A `check` line in the ACL rejects the content. The reply has `findings` and `line`, but never the matched text."),
     ErrorCode("NO_KEY", RequestError, 400, "no key: {reason}",
               "Only clients raise this error: the client has no key, or `seal_for` is not in its list of agents. Nothing "
               "is sent."),
@@ -203,10 +201,9 @@ _ROWS: Final = (
               "Only clients raise this error: a sealed message or a value of a sealed task is altered, plain, in the wrong "
               "place, from an unknown sender, or for a key that the client does not have."),
     ErrorCode("MAILBOX_FULL", CapacityError, 409, "mailbox {name} is full: {reason}",
-              "The mailbox reached its limit of messages or bytes, and nothing in it can give way. The text says what uses the "
-              "space, and what to do."),
+              "The mailbox is at its message or byte limit, and nothing can be evicted. The text gives the cause and remedy."),
     ErrorCode("LIMIT_EXCEEDED", CapacityError, 409, "limit exceeded: {reason}",
-              "A limit of the broker (mailboxes, groups, waiting requests) or a quota of the user is reached."),
+              "A broker limit (mailboxes, groups, waiting requests) or a user quota is reached."),
     ErrorCode("STORAGE_FULL", CapacityError, 409, "storage full",
               "The disk or the LMDB map is full. FETCH, ACK and DELETE still work. SEND works again when there is free space."),
     ErrorCode("UNAVAILABLE", UnavailableError, 409, "unavailable: {reason}",
@@ -216,7 +213,7 @@ _ROWS: Final = (
     ErrorCode("STORAGE_FAILED", StorageError, 410, "storage failed: {reason}",
               "A write or an fsync failed. The broker accepts no more writes; its log contains the cause."),
     ErrorCode("DATA_DAMAGED", StorageError, 410, "damaged data: {reason}",
-              "The checksum of a stored record is wrong. The broker never returns the record; run `mq9 verify`."),
+              "A stored record is corrupt (checksum mismatch). The broker never returns it; run `mq9 verify`."),
     ErrorCode("INTERNAL", InternalError, 410, "internal error",
               "A bug in the broker. Its log contains the traceback."),
 )

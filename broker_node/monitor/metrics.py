@@ -38,13 +38,13 @@ TRAFFIC: Final = {
     ),
     "in_msgs": ("mq9_messages_in", "Messages published by clients, commands included."),
     "out_msgs": ("mq9_messages_out", "Messages sent to clients, replies included."),
-    "in_bytes": ("mq9_bytes_in", "Bytes of headers and payloads of messages from clients."),
-    "out_bytes": ("mq9_bytes_out", "Bytes of headers and payloads of messages to clients."),
+    "in_bytes": ("mq9_bytes_in", "Header and payload bytes received from clients."),
+    "out_bytes": ("mq9_bytes_out", "Header and payload bytes sent to clients."),
     "auth_failures": ("mq9_auth_failures", "Connections with wrong credentials."),
     "protocol_errors": ("mq9_protocol_errors", "Connections closed because they sent an invalid frame."),
     "permission_violations": (
         "mq9_permission_violations",
-        "Publications and subscriptions rejected because of missing permissions.",
+        "Publishes and subscriptions denied for lack of permission.",
     ),
     "no_responders": ("mq9_no_responders", "Requests without a subscriber."),
     "slow_consumers": ("mq9_slow_consumers", "Connections closed because too many bytes waited for the client."),
@@ -59,7 +59,7 @@ CLUSTER: Final = {
     "cut_off": ("mq9_cluster_cut_off", "1 while the broker is isolated, and sends its clients to brokers that can serve slots."),
     "clock_error_s": (
         "mq9_cluster_clock_error_seconds",
-        "How much the clock of this machine is ahead of those of most machines of the cluster.",
+        "Clock skew: how far this machine is ahead of the cluster's majority.",
     ),
     "brokers_alive": ("mq9_cluster_brokers_alive", "Brokers with a valid session in the latest cluster view."),
     "peers_up": ("mq9_cluster_peers_up", "Brokers with a link to this one."),
@@ -74,23 +74,23 @@ CLUSTER: Final = {
 
 # field of `Counters` -> description
 COUNTERS: Final = {
-    "acks": "Acknowledgements that were processed.",
-    "agents_registered": "Successful registrations of agents.",
+    "acks": "Acknowledgements processed.",
+    "agents_registered": "Successful agent registrations.",
     "archive_uploads": "Uploads of archived messages to the S3-compatible store.",
     "archived": "Messages that were compressed into blocks of the archive.",
-    "attempts_timed_out": "Attempts that took longer than their time limit.",
+    "attempts_timed_out": "Attempts that timed out.",
     "audit_events": "Events that were written to the audit log.",
-    "cleanup_tasks": "Tasks that the broker has opened to clean up after a task without a result.",
+    "cleanup_tasks": "Compensation tasks opened.",
     "commands": "Requests that the broker has received as commands.",
-    "damaged_records": "Times that a stored record could not be read.",
+    "damaged_records": "Reads that hit a corrupt record.",
     "dead_letters": "Messages that became dead letters.",
     "delayed_promoted": "Delayed messages that became due and entered their mailbox.",
     "deletes": "Messages that clients have deleted.",
     "discovers": "Searches for agents.",
-    "duplicates": "Messages that were not stored again, because their idempotency id was known.",
+    "duplicates": "Messages deduplicated by their idempotency key.",
     "errors": "Requests that failed because of a bug in the broker; see its log.",
-    "fetched_messages": "Messages that were delivered to readers of mailboxes.",
-    "fetches": "FETCH requests, also those that got no message.",
+    "fetched_messages": "Messages delivered to mailbox readers.",
+    "fetches": "FETCH requests, including empty ones.",
     "key_limit_waits": "Times that key_limit held messages back from a reader.",
     "leases_expired": "Leases that expired without an acknowledgement.",
     "nacks": "Requests that returned messages for another attempt.",
@@ -100,24 +100,24 @@ COUNTERS: Final = {
     "queries": "QUERY requests.",
     "rate_limit_waits": "Times that a rate limit held messages back from a reader.",
     "reclaimed": "Expired, removed or acknowledged items that were cleaned up in the background.",
-    "redeliveries": "Deliveries of a message to a consumer group after the first one.",
+    "redeliveries": "Redeliveries to consumer groups.",
     "refused": "Requests that were rejected, or left to another broker.",
     "replaced_by_key": "Messages that a newer one with the same message key has replaced.",
     "sends": "Messages that were accepted for mailboxes and JetStream streams.",
     "signals": "Signals that were stored for tasks.",
     "steps_stored": "Steps that workers have stored for tasks.",
-    "task_waits": "Times that a task began to wait without a worker, for a time, a signal or subtasks.",
-    "tasks_canceled": "Tasks that have ended because they were canceled.",
-    "tasks_completed": "Tasks that have ended with success.",
+    "task_waits": "Task suspensions for a timer, a signal or subtasks.",
+    "tasks_canceled": "Canceled tasks.",
+    "tasks_completed": "Completed tasks.",
     "tasks_evicted": "Finished tasks that were removed early, to free space.",
-    "tasks_failed": "Tasks that have ended with a failure.",
-    "tasks_rejected": "Tasks that have ended because they were rejected.",
+    "tasks_failed": "Failed tasks.",
+    "tasks_rejected": "Rejected tasks.",
     "tasks_trimmed": "Completed tasks whose steps, signals and live output were removed, to free space.",
     "transfers_dropped": "Messages lost on their way to another mailbox, for example because it was removed.",
     "unread_tasks_evicted": "Evicted tasks that had failed, or whose result nobody had read.",
     "waits": "FETCH requests that had to wait for messages.",
-    "send_seconds": "Time from a SEND to its reply, when the message is durable.",
-    "fetch_seconds": "Time from a FETCH to its reply, with the time that it waited for messages.",
+    "send_seconds": "SEND latency, until the durable reply.",
+    "fetch_seconds": "FETCH latency, including the wait for messages.",
     "ack_seconds": "Time from the delivery of a message to a consumer group until its acknowledgement.",
 }
 
@@ -137,7 +137,7 @@ class BrokerCollector(Collector):
         yield from self._backlog()
         yield from self._commands()
         yield self._findings()
-        yield GaugeMetricFamily("mq9_stopped", "Streams, schedules and others that lack a right.", count_stops(self._server))
+        yield GaugeMetricFamily("mq9_stopped", "Background activities that lack a permission.", count_stops(self._server))
         yield from self._commits()
         yield from self._store()
         yield from self._archive()
@@ -156,10 +156,8 @@ class BrokerCollector(Collector):
         totals = self._server.totals()
         for name, (metric, doc) in TRAFFIC.items():
             yield CounterMetricFamily(metric, doc, totals[name])
-        yield CounterMetricFamily("mq9_route_cache_hits", "Publications whose subscriptions were in the cache.", sublist.hits)
-        yield CounterMetricFamily(
-            "mq9_route_cache_misses", "Publications whose subscriptions were searched in the tree.", sublist.misses
-        )
+        yield CounterMetricFamily("mq9_route_cache_hits", "Publishes that hit the subscription cache.", sublist.hits)
+        yield CounterMetricFamily("mq9_route_cache_misses", "Publishes that missed the subscription cache.", sublist.misses)
 
     def _commands(self) -> Iterator[Metric]:
         counters = self._server.broker.counters
@@ -186,10 +184,8 @@ class BrokerCollector(Collector):
         broker = self._server.broker
         backlog = broker.lag_reporter.backlog
         age_ms = max(0, broker.clock.wall_ms() - backlog.oldest_ms) if backlog.oldest_ms else 0
-        yield GaugeMetricFamily(
-            "mq9_messages_ready", "Messages that wait for a group; at most 10,000 of each group count.", backlog.ready
-        )
-        yield GaugeMetricFamily("mq9_messages_leased", "Messages that clients of groups process now.", backlog.leased)
+        yield GaugeMetricFamily("mq9_messages_ready", "Messages awaiting delivery, capped at 10,000 per group.", backlog.ready)
+        yield GaugeMetricFamily("mq9_messages_leased", "Messages in flight in consumer groups.", backlog.leased)
         yield GaugeMetricFamily("mq9_tasks_paused", "Tasks whose replay does not match their journal.", backlog.paused)
         yield GaugeMetricFamily(
             "mq9_oldest_message_age_seconds", "Age of the oldest message that a group has not acknowledged.", age_ms / 1000
@@ -209,11 +205,11 @@ class BrokerCollector(Collector):
         )
         yield GaugeMetricFamily(
             "mq9_quotas_almost_full",
-            "Quotas of bytes that are almost full of data that the brokers cannot reclaim; of the whole cluster.",
+            "Byte quotas, cluster-wide, that are almost full of unreclaimable data.",
             len(cluster_backlog(self._server).almost_full_quotas),
         )
         yield GaugeMetricFamily("mq9_tasks", "Tasks that have not ended.", backlog.tasks)
-        yield GaugeMetricFamily("mq9_tasks_asking", "Tasks that wait for an answer of their caller.", backlog.questions)
+        yield GaugeMetricFamily("mq9_tasks_asking", "Tasks awaiting their caller's answer.", backlog.questions)
 
     def _commits(self) -> Iterator[Metric]:
         commit = self._server.broker.commit
@@ -223,13 +219,13 @@ class BrokerCollector(Collector):
         yield CounterMetricFamily("mq9_commit_bytes", "Bytes of durable rows.", stats.bytes)
         yield CounterMetricFamily("mq9_commit_seconds", "Total time of all commits.", stats.commit_sum_s)
         yield _histogram(
-            "mq9_commit_sync_seconds", "Time of the fsync in one commit.", SYNC_BUCKETS_S, stats.sync_counts, stats.sync_sum_s
+            "mq9_commit_sync_seconds", "fsync latency per commit.", SYNC_BUCKETS_S, stats.sync_counts, stats.sync_sum_s
         )
         yield _histogram("mq9_commit_rows", "Rows in one commit.", CHANGES_BUCKETS, stats.changes_counts, stats.changes)
         yield GaugeMetricFamily("mq9_staged_bytes", "Bytes that wait for a commit.", commit.staged_bytes)
         intake = self._server.broker.intake
-        yield GaugeMetricFamily("mq9_slowed_connections", "Connections that wait because of overload.", len(intake.waiting))
-        yield CounterMetricFamily("mq9_slowed_inputs", "How often a connection waited because of overload.", intake.delayed)
+        yield GaugeMetricFamily("mq9_slowed_connections", "Connections under backpressure.", len(intake.waiting))
+        yield CounterMetricFamily("mq9_slowed_inputs", "Times that a connection got backpressure.", intake.delayed)
 
     def _store(self) -> Iterator[Metric]:
         stat = self._server.broker.store.stat()

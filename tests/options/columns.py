@@ -288,7 +288,7 @@ EVENTS: Final = {
     "question": Event(question, "TASK.UPDATE TASK.ANSWER input-required auth-required if-generation if_generation", (TASK,)),
     "sleep": Event(sleep, kinds=(TASK,)),
     "signal": Event(signal, "TASK.SIGNAL", (TASK,)),
-    "clean-up": Event(cleanup, kinds=(TASK,)),
+    "compensation": Event(cleanup, kinds=(TASK,)),
     "retry": Event(retry, "retry release"),
     "cancellation": Event(cancellation, "TASK.CANCEL TASKGROUP.CANCEL MSG.CANCEL MSG.DELETE MAILBOX.DELETE canceled"),
     "time limit": Event(time_limit, "MAILBOX.UPDATE"),

@@ -1,4 +1,4 @@
-"""ACCESS.GET: the access document. Not in the published protocol."""
+"""ACCESS.GET: the ACL. Not in the published protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""ACCESS.SET: replace the access document. Not in the published protocol."""
+"""ACCESS.SET: replace the ACL. Not in the published protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""MSG.DONE.{address}.{delivery}: what became of a message of a window. The subject is the reply subject of the message.
+"""MSG.DONE.{address}.{delivery}: the outcome of a window delivery, sent to its reply subject.
 
 The payload is empty, or one of the words that the clients of JetStream send: `msg.ack()`, `msg.nak()`, `msg.term()` and
 `msg.in_progress()` have their usual meaning. For a task, any other payload is its result.

@@ -1,4 +1,4 @@
-"""TASKGROUP.CREATE.{address}: create a group for a number of tasks, or find it again by its idempotency id."""
+"""TASKGROUP.CREATE.{address}: create a group for a number of tasks, or find it again by its idempotency key."""
 
 from __future__ import annotations
 

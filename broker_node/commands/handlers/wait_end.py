@@ -1,4 +1,4 @@
-"""WAIT.END.{address}: a waiting request of this connection gets its reply at once. The payload is its reply subject."""
+"""WAIT.END.{address}: end one of this connection's long polls early. The payload is its reply subject."""
 
 from __future__ import annotations
 

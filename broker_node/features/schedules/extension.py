@@ -22,8 +22,8 @@ class ScheduleExtension(Extension):
         (b"SCHEDULE", b"RUN"): Command(schedule_run.handle, Scope.ADDRESS, Permission.MANAGE),
     }
     counters: ClassVar = {
-        "schedule_failures": "Runs of schedules that could not send their message.",
-        "schedule_runs": "Runs of schedules that have sent their message.",
+        "schedule_failures": "Scheduled runs that could not send their message.",
+        "schedule_runs": "Scheduled runs that sent their message.",
         "schedule_skips": "Times that a schedule left out one or more runs.",
     }
 

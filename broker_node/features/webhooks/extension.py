@@ -21,8 +21,8 @@ class WebhookExtension(Extension):
         (b"WEBHOOK", b"REMOVE"): Command(webhook_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
     }
     counters: ClassVar = {
-        "webhook_calls": "HTTP calls of webhooks, failed ones included.",
-        "webhook_failures": "HTTP calls of webhooks that failed.",
+        "webhook_calls": "Webhook calls, including failed ones.",
+        "webhook_failures": "Failed webhook calls.",
     }
 
     def __init__(self, broker: Broker) -> None:

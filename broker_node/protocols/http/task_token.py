@@ -1,4 +1,4 @@
-"""TASK.TOKEN.{address}.{task}: a token with which a web page reads the task, or also answers it.
+"""TASK.TOKEN.{address}.{task}: a task token, with which a web page reads or also answers the task.
 
 The broker of a page gets the content of a token with `$HTTP.TOKEN.{address}`, which no client can send. Decision 0127 has the
 reasons.
