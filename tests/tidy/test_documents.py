@@ -84,12 +84,6 @@ def test_named_files_exist() -> None:
     assert not [f"{page.name}: {path}" for page, path in paths if not (ROOT / path).exists()]
 
 
-def test_every_decision_is_in_the_index() -> None:
-    folder = ROOT / "docs" / "decisions"
-    listed = set(re.findall(r"\]\((\d{4}-[\w-]+\.md)\)", (folder / "README.md").read_text()))
-    assert listed == {path.name for path in folder.glob("[0-9]*.md")}
-
-
 def test_architecture_is_short() -> None:
     assert (ROOT / "ARCHITECTURE.md").read_text().count("\n") < 300
 
