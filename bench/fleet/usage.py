@@ -22,7 +22,7 @@ class Usage(NamedTuple):
     @classmethod
     def of(cls, pids: Iterable[int]) -> Usage:
         """What they have used so far."""
-        family = [each for pid in pids for each in _with_children(pid)]
+        family = {each for pid in pids for each in _with_children(pid)}
         return cls(
             time_s=time.monotonic(),
             cpu_s=sum(map(cpu_s, family)),
