@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Final
 
 from bench.broker import LoadFailed
+from bench.fleet.usage import Usage
 from bench.hardware import print_hardware
-from bench.idle import memory_kb
 from bench.steps.load import CASES
 from bench.steps.systems import SYSTEMS, Site, missing, running
 from bench.systems import used_s, wait_for_rest
@@ -106,9 +106,10 @@ def long(options: argparse.Namespace) -> Table:
 
 def _at_rest(pid: int, seconds: float) -> Figures:
     wait_for_rest([pid], IDLE)
-    before_s = used_s([pid])
+    before = Usage.of([pid])
     time.sleep(seconds)  # the length of the measurement
-    return {"processor %": (used_s([pid]) - before_s) * 100 / seconds, "memory MB": memory_kb(pid) / 1000}
+    used = Usage.of([pid]).since(before)
+    return {"processor %": used.cores * 100, "memory MB": used.memory_mb}
 
 
 def sleepers(options: argparse.Namespace) -> Table:
