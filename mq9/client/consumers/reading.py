@@ -17,8 +17,8 @@ from mq9.client.consumers.leases import LeaseKeeper
 from mq9.client.consumers.receive import Inboxes
 from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.heartbeats import Heartbeats
+from mq9.client.requests.turns import Turns
 from mq9.client.runtime.background import BackgroundThread, call_on, process_number, release
-from mq9.client.transport.turns import Turns
 
 if TYPE_CHECKING:
     from mq9.client.consumers.consumer import Consumer

@@ -12,8 +12,8 @@ from contextvars import Context
 from typing import Final, Protocol
 
 from mq9.client.requests.commands import CommandClient
+from mq9.client.requests.turns import Turns
 from mq9.client.runtime.background import Signal, call_on
-from mq9.client.transport.turns import Turns
 from mq9.errors import Mq9Error
 
 log = logging.getLogger("mq9.client")
