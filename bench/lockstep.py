@@ -10,7 +10,8 @@ fetch-N         exchanges of N pairs among 1,000 agents: two SENDs, two FETCH re
 window-N        the same with windows, as the SDKs do it
 tasks           48 open tasks for 30 workers, with the requests of the Python client
 
-With --moved, the connections of agents and workers are at the leaders of their mailboxes, as after a move (decision 0132).
+With --moved, the connections of agents and workers are at the leaders of their mailboxes, as after a move
+(docs/design/cluster.md#connection-moves).
 """
 
 from __future__ import annotations

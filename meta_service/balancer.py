@@ -1,7 +1,7 @@
 """What the leaders should do with their shards: hand them over, split them, or merge them. Pure logic; callers pass the time.
 
 The leading meta node has this work in memory. Each broker asks for its part of it, and does it without harm for its clients
-(docs/decisions/0031). A split or a merge has no deadline: every reply contains it while it is wanted.
+(docs/design/cluster.md#hand-over). A split or a merge has no deadline: every reply contains it while it is wanted.
 
 Only brokers that have been in sync for some time get slots, so that a broker that restarts again and again attracts none. An
 operator can request the distribution at once.

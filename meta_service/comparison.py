@@ -2,7 +2,7 @@
 
 A node cannot know whether its disk is an old copy, or has ignored fsync. It may have forgotten entries that
 it acknowledged, and votes. The nodes that relied on them still know, so the node compares its log with theirs
-first. docs/decisions/0066-storage-faults-of-meta-nodes.md lists the rules, and what they cannot prevent.
+first. docs/design/meta-service.md#disk-faults lists the rules, and what they cannot prevent.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Pairs of running brokers that cannot reach each other, and the leaders that more brokers would reach (decision 0108).
+"""Pairs of running brokers that cannot reach each other, and the leaders that more brokers would reach.
 
 A *cut* needs the reports of both brokers. A broker that has crashed or hangs reports nothing, so it causes no cut.
+See docs/design/replication.md#cuts.
 """
 
 from __future__ import annotations

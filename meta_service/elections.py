@@ -2,7 +2,7 @@
 
 A holder has stored every committed entry, but its disk may have lost some since. The newest log contains them all if one of the
 reports is from a holder that is intact. A holder is not intact if its log ends before the mark, the last committed position that
-a leader has reported. Decision 0064 gives the reasons.
+a leader has reported. docs/design/replication.md#elections gives the reasons.
 
 As in rules.py, the functions use no clock: each replica says how long it has waited.
 """
@@ -85,7 +85,7 @@ def _is_decided(change: Change, slot: meta.Slot) -> bool:
     have_all_reported = len(reports) == len(slot.replicas) + len(slot.adding)
     if not have_all_reported:
         return _is_part_enough(change, slot, reports, intact)
-    # A holder without a position may only withhold it for some seconds (decision 0101).
+    # A holder without a position may only withhold it for some seconds (docs/design/replication.md#full-disks).
     may_lose = not intact and change.has_feature(WITHHELD_POSITIONS)
     return not may_lose or all(each.waited_ms >= COMPARE_ALONE_WAIT_MS for each in silent)
 

@@ -1,5 +1,5 @@
 """What shows that the data file of a meta node is whole: checksums of rows, a digest of all rows, and the
-number of commits (docs/decisions/0066-storage-faults-of-meta-nodes.md).
+number of commits (docs/design/meta-service.md#disk-faults).
 
 This module reads the file without LMDB, because a damaged file ends a process that uses LMDB with a signal.
 disk.py writes the file, and repair.py decides what happens after damage.
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 # The first byte of every row. To change the format of rows, add a version, read old rows in `unseal` for at least
 # one release, and keep a fixture with old rows in tests/meta.
 ROW_VERSION: Final = 1
-MARK_VERSION: Final = 2  # the same format; for the rows that make releases before 0.6 reject the data (decision 0115)
+MARK_VERSION: Final = 2  # the same format; makes releases before 0.6 reject the data (docs/design/deployment.md#data-formats)
 LEVEL_KEY: Final = b"level"  # node: the feature level of the cluster in one byte, from MARKED_DATA on
 _SEAL = struct.Struct(">BI")
 

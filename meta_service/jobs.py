@@ -1,4 +1,4 @@
-"""Lists the work that the shards still need, and why it waits (decision 0104). Pure logic; callers pass the time.
+"""Lists the work that the shards still need, and why it waits (docs/design/cluster.md#jobs). Pure logic; callers pass the time.
 
 The list follows from the difference between the view and the plan, so it also has the jobs that have not begun. The reports of
 the brokers add the progress of copies, and the reasons that only they know.

@@ -1,4 +1,4 @@
-"""The rules by which the meta service learns a newer view from a broker, after a restore or a rebuild (decision 0100).
+"""The rules by which the meta service learns a newer view from a broker, after a restore or a rebuild.
 
 The view of the broker and that of the service have a common past, and each has changes that the other lacks. Most changes of a
 restored service say nothing about data: it fences brokers that do not register, and elects others that are just as absent. Only
@@ -10,6 +10,7 @@ restored service say nothing about data: it fences brokers that do not register,
     yes, perhaps with older data       it refuses the view, and the broker keeps its data until an operator decides
 
 As in rules.py, the functions are pure.
+See docs/design/meta-service.md#restores.
 """
 
 from __future__ import annotations

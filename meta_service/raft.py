@@ -2,7 +2,7 @@
 or asyncio.
 
 PySyncObj keeps the term, the votes, the leader, the commit index, and the order in which entries are applied.
-This module replaces what the original does wrong (docs/decisions/0008-pysyncobj.md lists each defect with the
+This module replaces what the original does wrong (docs/design/meta-service.md#pysyncobj lists each defect with the
 test for it):
 
 - The log is an LmdbJournal. A node sends no message that promises an entry before the entry is on disk

@@ -1,4 +1,4 @@
-"""The rule that splits a shard, or merges neighbours (decision 0082).
+"""The rule that splits a shard, or merges neighbours (docs/design/cluster.md#shards).
 
 The leader has stopped writing, and continues if the command is refused. So a refusal depends only on the command and on the
 versions in it: a late copy of a refused command cannot succeed.

@@ -366,7 +366,7 @@ def assign(change: Change, op: pb.Assign) -> pb.CommandResult:
     for each in op.assignments:
         slot = change.slot_at(each.slot, each.epoch, each.ver)
         if slot.replicas and sorted(slot.replicas) == sorted(each.replicas) and change.has_feature(SHARDS):
-            slot.replicas[:] = each.replicas  # only their order changes: the first one should lead (decision 0083)
+            slot.replicas[:] = each.replicas  # only the order changes: the first should lead (docs/design/cluster.md#placement)
             continue
         if slot.replicas or not each.replicas or len(set(each.replicas)) != len(each.replicas):
             raise Refused(meta.REFUSED, f"slot {each.slot} has replicas, or the command names no replica, or one twice")

@@ -1,4 +1,4 @@
-"""Ends an upgrade in which brokers had the new release before the last meta node (decision 0113).
+"""Ends an upgrade in which brokers had the new release before the last meta node (docs/design/deployment.md#upgrades).
 
 Such a broker is recorded with the feature level of the meta nodes at its registration. Its heartbeats name its real level.
 """

@@ -1,4 +1,4 @@
-"""Recognizes a backup, so that no program uses it as a data directory (decision 0116).
+"""Recognizes a backup, so that no program uses it as a data directory (docs/design/storage.md#backups).
 
 A program calls `check_no_backup` before it writes to a data directory. broker_node/storage/backup.py writes and restores backups.
 """

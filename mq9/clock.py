@@ -9,7 +9,7 @@ Every component that needs the time receives a Clock as a parameter, so that tes
 - **Real time** for everything that other programs and people judge: access tokens, grants with `until`, log files.
 
 Stored times are broker times. `shown_ms` converts them for clients, and `stored_ms` converts times that clients send.
-docs/decisions/0029-broker-time.md has the reasons.
+docs/design/core.md#time has the reasons.
 """
 
 from __future__ import annotations

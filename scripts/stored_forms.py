@@ -1,4 +1,4 @@
-"""Lists the forms of stored data, each below the first release that stores it (decision 0115).
+"""Lists the forms of stored data, each below the first release that stores it (docs/design/deployment.md#data-formats).
 
     python -m scripts.stored_forms      add the new forms to tests/tidy/stored_forms.txt (`make docs` does this too)
 

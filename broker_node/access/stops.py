@@ -5,7 +5,7 @@
     if stops.permits(WEBHOOK, mailbox.address, "", author, [Need("manage", mailbox.address)], resume): ...
 
 A stop is in the log, in the description of its mailbox, and in the monitoring. It is only in memory: after a restart, the next
-attempt finds it again. tests/access/test_later.py needs a situation for each `Activity` (decision 0081).
+attempt finds it again. tests/access/test_later.py needs a situation for each `Activity` (docs/design/access.md#revocation).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which input the broker takes next while its clients send more than it can store (decision 0112).
+"""Which input the broker takes next while its clients send more than it can store (docs/design/core.md#overload).
 
 The broker keeps its queues short, and lets the rest wait at the clients: then commits, replicas and other clients are as quick
 as without the load. Every protocol asks here before it processes input.

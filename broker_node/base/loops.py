@@ -296,7 +296,7 @@ def write_frames(prefix: bytes, sid: bytes, parts: Parts) -> tuple[bytes, int] |
     return b"".join(frames), sum(map(len, parts[2] + parts[3]))
 
 
-# --- The rows of streams: see decision 0050 ---------------------------------------------------------------------------
+# --- The rows of streams: see docs/design/jetstream.md#streams --------------------------------------------------------
 
 
 def stream_messages(burst: list[Publish], create_ms: int) -> list[StoredMessage]:
@@ -398,7 +398,7 @@ def settle_messages(states: dict[bytes, State], staged: Messages, messages: Mess
     return subjects
 
 
-# --- Consumers: see decision 0051 -------------------------------------------------------------------------------------
+# --- Consumers: see docs/design/jetstream.md#consumers ----------------------------------------------------------------
 
 
 def delivery_parts(

@@ -1,8 +1,9 @@
-"""The time in which a broker waits for something that its start needs, such as the meta service (decision 0075).
+"""The time in which a broker waits for something that its start needs, such as the meta service.
 
     view = await wait.until(client.view)    # repeats the call for as long as it raises UNAVAILABLE or Postponed
 
 A restart would not help such a broker. So it logs the reason, shows it on its monitoring port, and ends only when it is stopped.
+See docs/design/deployment.md#readiness.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""How a connection has reached the broker, and the reading of its first bytes before a transport has them (decision 0145)."""
+"""How a connection has reached the broker, and the reading of its first bytes before a transport has them.
+
+See docs/design/deployment.md#load-balancers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the moment at which one connection can end without a lost request (decision 0076).
+"""Finds the moment at which one connection can end without a lost request (docs/design/deployment.md#shutdown).
 
     observed --`begin`--> the output is held back --all requests have replies, and the client is quiet--> due
     due --`release`--> the client reads its last replies, and its input is ignored --> due again

@@ -1,4 +1,7 @@
-"""Passes the socket of a NATS client to another worker on this machine, with the state of its session (decision 0133)."""
+"""Passes the socket of a NATS client to another worker on this machine, with the state of its session.
+
+See docs/design/cluster.md#socket-passing.
+"""
 
 from __future__ import annotations
 

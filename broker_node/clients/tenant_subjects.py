@@ -1,4 +1,4 @@
-"""Gives a tenant its own copy of the subjects that libraries prescribe. Decision 0123 has the reasons."""
+"""Gives a tenant its own copy of the subjects that libraries prescribe. docs/design/access.md#tenants has the reasons."""
 
 from __future__ import annotations
 

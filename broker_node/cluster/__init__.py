@@ -1,1 +1,1 @@
-"""A broker that is a member of a cluster: docs/decisions/0009."""
+"""A broker that is a member of a cluster: docs/design/replication.md."""

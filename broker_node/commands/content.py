@@ -5,7 +5,8 @@
     screen_reason  the reason of a failure or a cancellation
     count_clean    bursts: a message with a finding ends the burst, and comes to `admit`
 
-They run on the leader of the mailbox, and only if the access document has `check` lines. Decision 0038 has the reasons.
+They run on the leader of the mailbox, and only if the access document has `check` lines.
+See docs/design/access.md#content-policy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds the mailbox to which the name of an agent leads. Decision 0085 has the rules and their reasons."""
+"""Finds the mailbox to which the name of an agent leads. docs/design/routing.md#names has the rules and their reasons."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads from the grants of a client which agents it may find. Decision 0087 has the reasons."""
+"""Reads from the grants of a client which agents it may find. docs/design/access.md#visibility has the reasons."""
 
 from __future__ import annotations
 

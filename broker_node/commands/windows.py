@@ -5,7 +5,7 @@
     the same FETCH again                  replaces the window, perhaps by one of another size; with 0, it ends
     status 204, or an error               the last reply
 
-docs/decisions/0037-windows.md explains the protocol.
+docs/design/mailboxes.md#windows explains the protocol.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How a protocol or an optional feature attaches to a broker (decision 0012). installed.py lists them.
+"""How a protocol or an optional feature attaches to a broker (docs/design/core.md#extensions). installed.py lists them.
 
     Extension          one for each broker: commands, subjects, clients
     PartitionPart      one for each open partition: the rows of the extension (partition_part.py)

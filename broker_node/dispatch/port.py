@@ -1,4 +1,4 @@
-"""`Port`: what the connection code of a protocol calls for one client (decision 0012).
+"""`Port`: what the connection code of a protocol calls for one client (docs/design/core.md#layers).
 
     port = Port(broker, "amqp", number)
     port.log_in(identity, ip_address)

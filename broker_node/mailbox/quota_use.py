@@ -1,6 +1,7 @@
 """How much of its quota each account uses: on all brokers, and together with the other accounts of its tenant.
 
-accounts.py adds what this broker has, and cluster/routing/quota_reports.py what the others have. Decision 0120 has the reasons.
+accounts.py adds what this broker has, and cluster/routing/quota_reports.py what the others have.
+See docs/design/access.md#quotas.
 """
 
 from __future__ import annotations

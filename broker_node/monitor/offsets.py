@@ -1,4 +1,4 @@
-"""The pages with the offsets that the meta service has, also for shards without a leader (decision 0131).
+"""The pages with the offsets that the meta service has, also for shards without a leader (docs/design/meta-service.md#offsets).
 
 Each replica knows the names of its mailboxes and groups, also if it is out of sync. So all brokers are asked for them.
 """

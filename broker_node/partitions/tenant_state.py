@@ -1,4 +1,4 @@
-"""How the core and the extensions name what a tenant has in one partition. Decision 0122 has the reasons."""
+"""How the core and the extensions name what a tenant has in one partition. docs/design/access.md#tenants has the reasons."""
 
 from __future__ import annotations
 

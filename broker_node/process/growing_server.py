@@ -1,4 +1,7 @@
-"""The server of a process, with the steps that let its data move from a single server to a cluster (decision 0078)."""
+"""The server of a process, with the steps that let its data move from a single server to a cluster.
+
+See docs/design/deployment.md#growth.
+"""
 
 from __future__ import annotations
 

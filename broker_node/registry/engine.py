@@ -26,7 +26,7 @@ from broker_node.registry.vector_index import Docs, VectorIndex
 log = logging.getLogger("mq9.registry")
 
 KEYWORD_HITS: Final = 1000  # agents whose keyword score counts in a hybrid ranking; the scores of the others are much lower
-MIN_SCORE: Final = 0.1  # default; higher values remove relevant agents from the labelled results (docs/decisions/0007)
+MIN_SCORE: Final = 0.1  # default; higher values remove relevant agents from the labelled results (docs/design/registry.md)
 EXPLAINED_QUERIES_MAX: Final = 256  # recent queries whose results can be explained by meaning; up to 5 MB
 EXPLAINED_CHARS_MAX: Final = 4096  # of an agent; limits the time on the event loop
 SCORE_DIGITS: Final = 6  # scores with the same rounded value are equal, and equal scores keep the order of registration

@@ -1,4 +1,4 @@
-"""The names of stopped agents, which only their owners can register again. Decision 0124 has the rules and their reasons."""
+"""The names of stopped agents, which only their owners can register again. See docs/design/routing.md#held-names."""
 
 from __future__ import annotations
 

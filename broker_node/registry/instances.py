@@ -1,4 +1,4 @@
-"""Changes the rosters of agents, and their rows. Decision 0143 has the rules.
+"""Changes the rosters of agents, and their rows. docs/design/liveness.md#instances has the rules.
 
 An agent with one instance has no roster. After each change, the registry calls `settle`, and registers the card that it returns.
 """

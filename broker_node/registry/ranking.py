@@ -5,8 +5,8 @@
     score(q, a)   = 0.7 * meaning(q, a) + 0.3 * strength(BM25(q, a))                    (strength: text_index.py)
 
 A score depends only on the query and the agent, not on the other results. Therefore a cluster can merge the
-results of several brokers by score. Small changes of the weights do not change the quality; docs/decisions
-contains the measurements.
+results of several brokers by score. Small changes of the weights do not change the quality.
+See docs/design/registry.md.
 """
 
 from __future__ import annotations

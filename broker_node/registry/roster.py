@@ -1,4 +1,7 @@
-"""The instances of one agent, and which of them is its primary. No store and no clock; decision 0143 has the rules."""
+"""The instances of one agent, and which of them is its primary. No store and no clock.
+
+See docs/design/liveness.md#instances.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Marks a data file that returns from a backup, so that the broker can recognize clients from before the restore (decision 0065).
+"""Marks a data file that returns from a backup, so that the broker can recognize clients from before the restore.
 
 The broker uses the marks in `Mailbox`, consumers/resumption.py, commands/handlers/task_get.py and membership/peer_status.py.
+See docs/design/storage.md#backups.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ class Manifest(msgspec.Struct):
     files: dict[str, File]
     # The same in all parts of a cluster that fit together. Empty: a running server was copied alone. None: an earlier release.
     moment: str | None = None
-    level: int = 0  # the feature level that marks the data (decision 0115)
+    level: int = 0  # the feature level that marks the data (docs/design/deployment.md#data-formats)
 
 
 class Target(Protocol):

@@ -18,8 +18,9 @@ from mq9.limits import SLOTS
 from mq9.lmdb_format.lmdb_file import MetaPages, check_file
 from mq9.lmdb_format.pages import PageReader
 
-# Every release opens the directories of all older releases, and rejects those of newer releases (decision 0115). A store
+# Every release opens the directories of all older releases, and rejects those of newer releases. A store
 # writes FEATURE_LEVEL to this row before anything else, so this level marks all that the release stores.
+# See docs/design/deployment.md#data-formats.
 #
 # After a change of what is on disk, run `make docs`. It lists the new forms in tests/tidy/stored_forms.txt, and says when
 # FEATURE_LEVEL must rise. Also:

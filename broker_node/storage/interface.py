@@ -57,7 +57,7 @@ class Table(IntEnum):
     TASK_GROUP = 27  # mailbox u64, group id, kind u8, number -> head of a task group, one of its tasks, or the end of one
     DELAY_ID = 28  # mailbox u64, id of a delayed message -> its DELAYED key
     WEBHOOK = 29  # mailbox u64 -> webhook of the mailbox
-    SUBJECT = 30  # mailbox u64, kind u8, subject, 0 byte, msg_id u64 -> the index of a stream: see decision 0050
+    SUBJECT = 30  # mailbox u64, kind u8, subject, 0 byte, msg_id u64 -> stream index (docs/design/jetstream.md#streams)
     CONSUMER = 31  # mailbox u64, kind u8, name, 0 byte, msg_id u64 -> a consumer of a stream, or one of its deliveries
     OBJECT = 32  # mailbox u64 or slot u16 and 0, kind u8, ... -> files of messages and results: see object_rows.py
     MQTT_SESSION = 33  # slot u16, kind u8, digest of user and client id, ... -> see protocols/mqtt/sessions/session_rows.py

@@ -12,7 +12,7 @@ crash, `LmdbStore` writes them back, and repeats the later commits.
 The file contains two headers, which the checkpoints write alternately, and a ring of records. Positions in the ring always
 increase: the record at position P is at byte P modulo the size of the ring. The checksum of a record includes the number of its
 commit and a random number of the journal, so an older record never looks like the next one. Its content begins with both numbers,
-so that a search finds it behind damage (decision 0063). The newest header has a copy.
+so that a search finds it behind damage (docs/design/storage.md#corruption). The newest header has a copy.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Decides whether the files of a data directory contain all commits that the store has acknowledged (decision 0063).
+"""Decides whether the files of a data directory contain all commits that the store has acknowledged.
 
 This module changes nothing, and does not use LMDB, so damaged files cannot end the process. A start, `mq9 verify` and
 `mq9 backup` all ask it. `repair.py` accepts a loss.
+See docs/design/storage.md#corruption.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rows of the table OBJECT: the files of messages, results and snapshots. Decision 0053 has the reasons.
+"""The rows of the table OBJECT: the files of messages, results and snapshots. docs/design/mailboxes.md#files has the reasons.
 
     slot u16 and 0, HEAD, digest                 ObjectHead
     slot u16 and 0, HOLD, digest, hold u64       1: a link with this hold exists; -1: its end has arrived before its begin

@@ -1,6 +1,7 @@
-"""Finds lost and misplaced writes of pages in a large data file, which the checksums of rows do not show (decision 0063).
+"""Finds lost and misplaced writes of pages in a large data file, which the checksums of rows do not show.
 
 It compares each page with its parent page, and the number of rows with that of the table. It reads no values.
+See docs/design/storage.md#corruption.
 """
 
 from __future__ import annotations

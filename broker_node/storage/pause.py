@@ -1,4 +1,4 @@
-"""A backup asks a broker to pause its commits, so that it can read all disks of a cluster at one moment (decision 0065).
+"""A backup asks a broker to pause its commits, so that it can read all disks of a cluster at one moment.
 
 The two processes use the file `pause` in the data directory. The backup creates and locks it. Its only byte is the state:
 
@@ -8,6 +8,7 @@ The two processes use the file `pause` in the data directory. The backup creates
 
 The broker continues as soon as the file is not locked, which is also the case when the backup dies, and at the latest after
 BACKUP_PAUSE_S_MAX.
+See docs/design/storage.md#backups.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Purged messages of a stream whose rows are not deleted yet (decision 0050)."""
+"""Purged messages of a stream whose rows are not deleted yet (docs/design/jetstream.md#streams)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Accepts a loss, so that a damaged data directory can be used again (decision 0063).
+"""Accepts a loss, so that a damaged data directory can be used again (docs/design/storage.md#corruption).
 
 The damaged files stay in a new folder below `damaged`. The lock file changes last, so an interrupted repair leaves a directory
 that is still reported as damaged, and can be repeated.

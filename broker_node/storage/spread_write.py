@@ -1,4 +1,4 @@
-"""Spreads one transaction of LMDB over several commits, so that no commit waits for all of it (decision 0024).
+"""Spreads one transaction of LMDB over several commits, so that no commit waits for all of it (docs/design/storage.md#journal).
 
 A transaction belongs to the thread that has begun it, so it gets its own. That thread needs the interpreter for each row, and
 would compete with the event loop. So it puts rows only while a commit waits for the journal. Its last step, which writes the

@@ -2,7 +2,7 @@
 
 The row `time` in the table META connects the broker time with the time since the machine has booted. So the next process knows
 how long the broker was stopped, even if the clock of the machine was changed meanwhile. mq9/clock.py describes the times, and
-docs/decisions/0029-broker-time.md has the reasons.
+docs/design/core.md#time has the reasons.
 """
 
 from __future__ import annotations

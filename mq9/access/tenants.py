@@ -1,8 +1,9 @@
-"""Tenants in the access document: a name, which is a prefix, and ordinary lines for a user group. Decisions 0089 and 0121.
+"""Tenants in the access document: a name, which is a prefix, and ordinary lines for a user group.
 
 tenant acme prefix=always
 user acme groups=tenant:acme key=...
 group:tenant:acme may send, receive, manage, publish, subscribe acme.>
+See docs/design/access.md#tenants.
 """
 
 from __future__ import annotations

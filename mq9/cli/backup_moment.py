@@ -1,4 +1,4 @@
-"""Finds one moment for the backup of a whole cluster (decision 0065).
+"""Finds one moment for the backup of a whole cluster (docs/design/storage.md#backups).
 
 A part is the data directory of one broker or meta node. The disks of all parts at one moment are what a power failure leaves, so
 every promise that survives a crash also survives a restore. The steps, each for all parts at the same time:

@@ -1,10 +1,11 @@
-"""Changes the directory of one kind of local deployment into another: single server, workers, `mq9 cluster up` (decision 0078).
+"""Changes the directory of one kind of local deployment into another: single server, workers, `mq9 cluster up`.
 
 Each change has one step that decides it. Before this step the old deployment can start, and after it, each start continues.
 
     change                   deciding step                           meanwhile
     workers -> one store     cluster.json moves to merging/          merging/ has the new store
     one store -> cluster     the transaction of the conversion       the file `converting` says that cluster.json has no data yet
+See docs/design/deployment.md#growth.
 """
 
 from __future__ import annotations

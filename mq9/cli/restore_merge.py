@@ -1,4 +1,4 @@
-"""`mq9 restore --merge`: any backup becomes the directory of a single server (decision 0079).
+"""`mq9 restore --merge`: any backup becomes the directory of a single server (docs/design/storage.md#merged-restore).
 
 All work happens in the folder DIRECTORY/data.mdb.partial. No server starts while it exists, and a new attempt deletes it.
 """

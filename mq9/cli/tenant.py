@@ -1,7 +1,7 @@
 """`mq9 tenant`: adds the lines of a tenant to the access document, and removes them with its data.
 
 A removal first deletes the users and turns the grants into `never` lines, and deletes these lines last. So the same command
-continues after an interruption. The brokers know which data a tenant has: see decision 0122.
+continues after an interruption. The brokers know which data a tenant has: see docs/design/access.md#tenants.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""What the adapters of frameworks emit: text, reasoning, tool calls and their results, each with its source (decision 0047)."""
+"""What the adapters of frameworks emit: text, reasoning, tool calls and their results, each with its source.
+
+See docs/design/tasks.md#live-output.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The work on shards that has not ended, for people: pure functions of `Job` messages (decision 0104)."""
+"""The work on shards that has not ended, for people: pure functions of `Job` messages (docs/design/cluster.md#jobs)."""
 
 from __future__ import annotations
 

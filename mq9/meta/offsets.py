@@ -1,4 +1,4 @@
-"""The offsets of consumer groups as operators see them (decision 0131).
+"""The offsets of consumer groups as operators see them (docs/design/meta-service.md#offsets).
 
 The meta service has only the numbers of mailboxes and groups. Their names come from the replicas of a shard.
 """

@@ -1,4 +1,4 @@
-"""Which shards the cluster should have, and on which brokers: a pure function of the view (decision 0083).
+"""Which shards the cluster should have, and on which brokers: a pure function of the view (docs/design/cluster.md#placement).
 
 The plan begins with the present shards, and changes as little as it can. The first replica of a shard counts as its leader, and
 stopped brokers count as present, so a failover does not change the plan. A plan that is reached stays the same.

@@ -1,4 +1,4 @@
-"""Shards: ranges of slots with one leader, epoch, log and partition (decision 0082).
+"""Shards: ranges of slots with one leader, epoch, log and partition (docs/design/cluster.md#shards).
 
 The meta service has a record for each slot. Those of one shard are equal, except for their place in it.
 """

@@ -1,4 +1,4 @@
-"""Tells whether one state of the meta service contains another one (decision 0100).
+"""Tells whether one state of the meta service contains another one (docs/design/meta-service.md#restores).
 
 Revisions cannot tell that: a service that was restored from a backup counts the same revisions again, for other changes. But a
 restored meta node is a new process. So each process has a random id, and the changes that it proposes in a row are a *run*.

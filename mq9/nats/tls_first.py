@@ -1,4 +1,7 @@
-"""How a client finds out whether TLS comes before INFO, as with a load balancer that terminates TLS (decision 0144)."""
+"""How a client finds out whether TLS comes before INFO, as with a load balancer that terminates TLS.
+
+See docs/design/clients.md#tls-first.
+"""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ _TECHNICAL_LINES: Final = lines(
     "mq9-msg-id", "mq9-task", "mq9-session", "mq9-alternatives", "mq9-sealed", "nats-msg-id", "traceparent", "tracestate"
 )
 _is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
-_SEALED_START: Final = b"\4"  # a point of the curve, see docs/decisions/0040-sealed-messages.md
+_SEALED_START: Final = b"\4"  # a point of the curve, see docs/design/encryption.md#envelope
 
 
 class Action(IntEnum):

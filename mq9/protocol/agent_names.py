@@ -5,7 +5,7 @@
     Payment Agent         payment.agent.6ukutjwg        any other name: what can be read of it, and 40 bits of its hash
     翻译                    agent.uuvaqm2r
 
-docs/decisions/0034-names-and-keys-of-agents.md has the reasons. `sdk/conformance/vectors/agents.json` has more examples.
+docs/design/routing.md#addresses has the reasons. `sdk/conformance/vectors/agents.json` has more examples.
 """
 
 from __future__ import annotations

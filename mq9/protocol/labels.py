@@ -1,4 +1,7 @@
-"""The labels of live output: the types of parts, and the form in which a step stores a labelled part (decision 0047)."""
+"""The labels of live output: the types of parts, and the form in which a step stores a labelled part.
+
+See docs/design/tasks.md#live-output.
+"""
 
 from __future__ import annotations
 

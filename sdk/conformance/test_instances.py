@@ -1,4 +1,4 @@
-"""Several programs run one agent. docs/decisions/0143-agent-instances.md lists the duties of a client."""
+"""Several programs run one agent. docs/design/liveness.md lists the duties of a client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client stays on the path that it was given (decision 0144). The servers are scripted."""
+"""A client stays on the path that it was given (docs/design/clients.md#paths). The servers are scripted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replay observes what the first run has observed, or the task pauses. docs/decisions/0094 has the rules."""
+"""A replay observes what the first run has observed, or the task pauses. docs/design/replay.md has the rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A capability works in place of an address. docs/decisions/0141-routing.md has the contract."""
+"""A capability works in place of an address. docs/design/routing.md#clients has the contract."""
 
 from __future__ import annotations
 

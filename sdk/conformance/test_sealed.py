@@ -1,4 +1,4 @@
-"""Sealed messages and their keys: docs/decisions/0040."""
+"""Sealed messages and their keys: docs/design/encryption.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sealed tasks, also with a broker that alters them, and what a broker stores of them: docs/decisions/0040."""
+"""Sealed tasks, also with a broker that alters them, and what a broker stores of them: docs/design/encryption.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks are found, repaired and deleted by the ids of their callers. docs/decisions/0146 has the protocol."""
+"""Tasks are found, repaired and deleted by the ids of their callers. docs/design/tasks.md#search has the protocol."""
 
 from __future__ import annotations
 

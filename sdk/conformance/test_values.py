@@ -1,4 +1,4 @@
-"""A value arrives as it was sent: docs/decisions/0033."""
+"""A value arrives as it was sent: docs/design/clients.md#values."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 package mq9
 
-// The cryptography of sealed messages, all from the standard library. docs/decisions/0040 has the format.
+// The cryptography of sealed messages, all from the standard library. docs/design/encryption.md#envelope has the format.
 //
 //	envelope = enc (65) ‖ HPKE ciphertext of: signature (64) ‖ signed
 //	signed   = public key of the sender (128) ‖ length of head (2) ‖ head ‖ body

@@ -2,7 +2,7 @@ package mq9
 
 // The journal of a task: the events in the field `order` of its rows, and the calls that they describe. No IO.
 //
-// journal.go, matching.go and machine.go are the state machine that all clients share. docs/decisions/0094 has its rules.
+// journal.go, matching.go and machine.go are the state machine that all clients share. docs/design/replay.md has its rules.
 
 import (
 	"slices"

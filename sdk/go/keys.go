@@ -1,7 +1,7 @@
 package mq9
 
-// The keys for encryption between agents: the lines of a key file and of the list of agents. docs/decisions/0040 has the format.
-// No error text contains a key.
+// The keys for encryption between agents: the lines of a key file and of the list of agents.
+// docs/design/encryption.md#keys has the format. No error text contains a key.
 
 import (
 	"crypto/sha256"

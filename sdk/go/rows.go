@@ -1,6 +1,6 @@
 package mq9
 
-// The rows of a task, and the digests in them. docs/decisions/0094 has their kinds.
+// The rows of a task, and the digests in them. docs/design/replay.md#journal has their kinds.
 
 import (
 	"crypto/sha256"

@@ -3,7 +3,7 @@ package mq9
 // One run of a function: what its calls share, and how it ends.
 //
 // A run is durable if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows, and
-// ends when it only waits. docs/decisions/0094 has the reasons.
+// ends when it only waits. docs/design/replay.md#runs has the reasons.
 
 import (
 	"context"

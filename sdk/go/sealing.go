@@ -1,6 +1,6 @@
 package mq9
 
-// Seals and opens messages and the values of tasks. docs/decisions/0040 has the rules and their reasons.
+// Seals and opens messages and the values of tasks. docs/design/encryption.md has the rules and their reasons.
 //
 // The broker is not trusted here. The signed head says what an envelope is and where it belongs, and each reader compares this with
 // the place where it has found the envelope. envelope.go has the cryptography.

@@ -1,6 +1,6 @@
 package mq9
 
-// Reaches a task by the MsgID of its caller. docs/decisions/0146 has the protocol.
+// Reaches a task by the MsgID of its caller. docs/design/tasks.md#search has the protocol.
 
 import (
 	"context"

@@ -14,7 +14,7 @@ import (
 	"unicode/utf8"
 )
 
-// A value arrives as it was sent. docs/decisions/0033 gives the reasons for the rules.
+// A value arrives as it was sent. docs/design/clients.md#values gives the reasons for the rules.
 //
 //	the program sends             payload    header mq9-type
 //	[]byte                        the same   -

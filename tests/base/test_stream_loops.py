@@ -1,4 +1,7 @@
-"""The C functions for streams return the same results as the Python functions, and write the rows of decision 0050."""
+"""The C functions for streams return the same results as the Python functions.
+
+They write the rows of docs/design/jetstream.md#streams.
+"""
 
 from __future__ import annotations
 

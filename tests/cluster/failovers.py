@@ -1,4 +1,4 @@
-"""The simulation with short leases, early elections, and times without the meta service (decisions 0106 and 0107).
+"""The simulation with short leases, early elections, and times without the meta service (docs/design/replication.md#leases).
 
 The real `Sessions` demote brokers. Every closed link is reported, also if its broker runs on, as behind a firewall.
 

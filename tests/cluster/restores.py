@@ -72,7 +72,7 @@ class RestoredWorld(World):
         down = [name for name in self.brokers if self.random.random() < share]
         stale = [name for name in NODES if name not in self.brokers]
         if len(stale) > 1:
-            return  # two brokers with old views could continue a shard that has left them (decision 0100)
+            return  # two brokers with old views could continue a shard that has left them (docs/design/meta-service.md#restores)
         for name in down:
             self.kill(name)
         if self.random.random() < 0.2:

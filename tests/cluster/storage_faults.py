@@ -160,7 +160,7 @@ class FaultyWorld(World):
     def _is_unnoticed(self, victim: str, slot: int, before: tuple[int, int]) -> bool:
         """Whether only one other broker has the entries that the victim has lost, and only this broker can show the loss.
 
-        Then it must return while the meta service waits (decision 0064).
+        Then it must return while the meta service waits (docs/design/replication.md#elections).
         """
         mark = self.view.marks.get(slot)
         names = holders(self.view.slots[slot])

@@ -4,7 +4,7 @@ If it stops, no message is lost or delivered twice. If it dies, no message is lo
 again are marked.
 
 The number of repeated messages after a kill is reported, but not limited: the next leader only knows which
-messages were claimed and acknowledged (docs/decisions/0006).
+messages were claimed and acknowledged (docs/design/protocols.md#push).
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The replies to a burst of SENDs wait for its other shards, but not for long, and delay nothing else (decision 0134)."""
+"""The replies to a burst of SENDs wait for its other shards, but not for long, and delay nothing else.
+
+See docs/design/core.md#bursts.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 harm.
 
 When PySyncObj is to be raised: read its changes, then raft.py against the methods below, run the long tests,
-and only then write the new digests down (docs/decisions/0008-pysyncobj.md).
+and only then write the new digests down (docs/design/meta-service.md#pysyncobj).
 """
 
 from __future__ import annotations

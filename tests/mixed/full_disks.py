@@ -1,4 +1,7 @@
-"""Disks of different sizes fill while all workloads run (decision 0101). Each fault ends with large disks."""
+"""Disks of different sizes fill while all workloads run. Each fault ends with large disks.
+
+See docs/design/replication.md#full-disks.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Queue groups when the server ends. A stopped server loses and repeats nothing; a killed one loses nothing.
 
 The server stores a claim before it writes a message to a socket, notes a receipt when the socket has accepted
-it, and stores the acknowledgement with the next commit (docs/decisions/0006). If the server is killed between
+it, and stores the acknowledgement with the next commit (docs/design/protocols.md#push). If the server is killed between
 a write and its receipt, it repeats the messages of that write, and marks them. The tests report the numbers.
 """
 

@@ -1,7 +1,8 @@
-"""Before a broker joins its cluster: decides whether it brings the data of a server, and converts it (decision 0078).
+"""Before a broker joins its cluster: decides whether it brings the data of a server, and converts it.
 
 The data changes only after the meta service has given all slots to this broker, and then in one transaction. Until then,
 `mq9 server` can use it. A broker whose data the cluster cannot take does not start.
+See docs/design/deployment.md#growth.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Combines the stores of all brokers of a stopped cluster into one, for the first broker of a new cluster (decision 0078).
+"""Combines the stores of all brokers of a stopped cluster into one, for the first broker of a new cluster.
 
 A slot can be in several stores, because it has replicas or was being moved. The copy with the newest log has every change
 that was acknowledged, as in an election (meta_service/elections.py).
+See docs/design/deployment.md#growth.
 """
 
 from __future__ import annotations

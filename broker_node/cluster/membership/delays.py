@@ -1,4 +1,7 @@
-"""Why this broker has not split, merged or handed over a shard yet, and when it stops waiting for clients (decision 0104)."""
+"""Why this broker has not split, merged or handed over a shard yet, and when it stops waiting for clients.
+
+See docs/design/cluster.md#hand-over.
+"""
 
 from __future__ import annotations
 

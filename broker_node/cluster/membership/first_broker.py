@@ -1,4 +1,4 @@
-"""Gives all slots of a new cluster to the broker that has the data of a server (decision 0078).
+"""Gives all slots of a new cluster to the broker that has the data of a server (docs/design/deployment.md#growth).
 
     await claim_slots(client, node, directory, growth, users)  # the cluster has no data, and waits for this broker
     convert(store, growth.disk_id, growth.cluster_id)

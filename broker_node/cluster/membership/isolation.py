@@ -1,4 +1,4 @@
-"""Whether this broker is isolated while others serve: then its clients should move (docs/decisions/0010).
+"""Whether this broker is isolated while others serve: then its clients should move (docs/design/cluster.md#isolation).
 
 A broker that is connected to less than half of the living brokers cannot commit changes, and cannot forward requests to most
 mailboxes, even if its lease is valid. It is isolated at once if the meta service says that the others run.

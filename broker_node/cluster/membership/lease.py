@@ -15,8 +15,9 @@ Three rules make sure that no other broker serves a slot at the same time:
 - A renewal is valid for its session only. After the end of a session, late replies have no effect.
 
 While its heartbeats get their replies in time, a broker asks for short renewals, so that its successor need not wait long after a
-crash (decision 0106). When a short renewal has run out, the lease does not *hold*, but it still *lasts*: requests wait, and the
-partitions stay open. The other brokers can renew the lease in place of the meta service (replication/promises.py).
+crash (docs/design/replication.md#leases). When a short renewal has run out, the lease does not *hold*, but it still *lasts*:
+requests wait, and the partitions stay open. The other brokers can renew the lease in place of the meta service
+(replication/promises.py).
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""Reports the acknowledged offsets of consumer groups to the meta service, where operators read them (decision 0131).
+"""Reports the acknowledged offsets of consumer groups to the meta service, where operators read them.
 
 The authoritative floors are rows of the slots, and are replicated with the acknowledgement that changes them.
 A failed report is repeated. Floors only grow, so a repeated or late report does no harm.
 
 Only committed floors arrive here, which stay true after a hand-over, a split or a merge. So a report names the present epochs.
+See docs/design/meta-service.md#offsets.
 """
 
 from __future__ import annotations

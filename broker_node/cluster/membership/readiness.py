@@ -1,8 +1,9 @@
-"""Whether this broker has its data, so that another one may stop; and whether the others have theirs (decision 0075).
+"""Whether this broker has its data, so that another one may stop; and whether the others have theirs.
 
 Kubernetes uses one answer for two purposes: it stops no further pod while one is not ready, and it sends no clients to this pod.
 So the answer must not be "ready" too early, and it must not be "not ready" on all brokers while the cluster serves. Therefore it
 depends on the slots of this broker, and not on those of the others.
+See docs/design/deployment.md#readiness.
 """
 
 from __future__ import annotations

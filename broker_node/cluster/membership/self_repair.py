@@ -1,4 +1,4 @@
-"""Starts a member of a cluster whose files may be damaged (decision 0063).
+"""Starts a member of a cluster whose files may be damaged (docs/design/storage.md#corruption).
 
 If other brokers have replicas of all its slots, the broker accepts the loss: it continues with an older state or an empty disk,
 and replication gives it the rest. Otherwise it does not start, like a single server.

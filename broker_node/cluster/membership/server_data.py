@@ -1,4 +1,4 @@
-"""The files of a data directory on its way from `mq9 server` to a cluster (decision 0078).
+"""The files of a data directory on its way from `mq9 server` to a cluster (docs/design/deployment.md#growth).
 
 DIR/access.path      where the server has its access document, so that a cluster cannot lose the users
 DIR/access.carried   the access document of workers whose stores are merged; empty if they had none

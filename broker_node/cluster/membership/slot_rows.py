@@ -1,4 +1,4 @@
-"""Reads slots from the data of a stopped broker, in a form that does not depend on its shards (decision 0082)."""
+"""Reads slots from the data of a stopped broker, in a form that does not depend on its shards (docs/design/cluster.md#shards)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Measures the share of the time in which this process stands still: it is stopped, swapped out, or its machine is paused.
 
 A thread that only sleeps notices that, because it wakes late. It is on time if the event loop is busy, and on a loaded machine,
-which prefers threads that have slept. replication/slow_brokers.py compares the shares of all brokers (decision 0109).
+which prefers threads that have slept. replication/slow_brokers.py compares the shares of all brokers.
+See docs/design/replication.md#slow-brokers.
 """
 
 from __future__ import annotations

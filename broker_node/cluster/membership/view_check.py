@@ -1,4 +1,4 @@
-"""Makes sure that this broker never works with a view that is older than its data (decision 0100).
+"""Makes sure that this broker never works with a view that is older than its data (docs/design/meta-service.md#restores).
 
 If the meta service lacks changes that the broker knows, the broker offers its own view. Until the service has learned it, the
 broker does not register, and changes nothing.

@@ -1,4 +1,4 @@
-"""What a broker with weight 0 checks before it joins a cluster (decision 0080)."""
+"""What a broker with weight 0 checks before it joins a cluster (docs/design/cluster.md#stateless-brokers)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""Renews the lease of this broker by promises of the other brokers, while the meta service does not reply (decision 0107).
+"""Renews the lease of this broker by promises of the other brokers, while the meta service does not reply.
 
 A broker whose heartbeats are late asks all others. One that has exactly the same view promises: "for this time, I will not serve
 a shard that I take over from you". Only a replica can take a shard over, so the broker may serve until the first promise ends.
 
 As with heartbeats, the broker that asks counts from its question, and the other one from the arrival.
+See docs/design/replication.md#promises.
 """
 
 from __future__ import annotations

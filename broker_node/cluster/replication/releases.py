@@ -1,6 +1,7 @@
-"""Deletes the data of shards that have moved away, when their leader has confirmed that the replicas hold it (decision 0100).
+"""Deletes the data of shards that have moved away, when their leader has confirmed that the replicas hold it.
 
 A view alone is no proof: it can be older than the disk. Without a reply, the data stays, and the broker asks again.
+See docs/design/replication.md#deleting-data.
 """
 
 from __future__ import annotations

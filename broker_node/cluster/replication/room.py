@@ -1,4 +1,4 @@
-"""How much room a broker has on its disk, and what that means for a shard (decision 0101).
+"""How much room a broker has on its disk, and what that means for a shard (docs/design/replication.md#full-disks).
 
 ENOUGH_ROOM   the broker stores everything
 IN_RESERVE    it accepts no new messages as a leader, but stays in sync as a follower. So equal disks become full together

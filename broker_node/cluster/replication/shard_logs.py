@@ -1,4 +1,4 @@
-"""The logs of all shards on one broker, and how they follow when shards split or merge (decision 0082).
+"""The logs of all shards on one broker, and how they follow when shards split or merge (docs/design/cluster.md#shards).
 
 The rows of the slots stay as they are. A new log has no entries: its position only says which rows the broker has. Its offset is
 above those of the old logs, so their entries can be deleted later, in small steps.

@@ -6,7 +6,7 @@ that the shard ever had. At the end, the leader sends the present values of all 
 gets only these parts.
 
 The replica keeps its rows. While it has some that are not compared yet, each part begins as a digest, and its rows follow only if
-they differ. So any leader can continue a copy, and a damaged row costs one part (decision 0102).
+they differ. So any leader can continue a copy, and a damaged row costs one part (docs/design/replication.md#snapshots).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the leader does to split or merge its shards (decision 0082).
+"""What the leader does to split or merge its shards (docs/design/cluster.md#shards).
 
     close the partitions -> wait until all is committed -> send the ends of the logs -> wait for the view
 

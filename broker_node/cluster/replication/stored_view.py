@@ -1,4 +1,4 @@
-"""The newest view of this broker on its disk (decision 0100). It protects the data against a meta service with an older state.
+"""This broker's newest view, on disk. It protects the data against a stale meta service (docs/design/meta-service.md#restores).
 
 A view is staged before everything that the broker does because of it. So the rows on the disk are never newer than this view.
 """

@@ -1,4 +1,4 @@
-"""Moves a NATS connection to the broker that serves most of its requests (decisions 0132 and 0133).
+"""Moves a NATS connection to the broker that serves most of its requests (docs/design/cluster.md#connection-moves).
 
     count (tally.py) --> ask that broker for ROOM --it has another address--> suggest it --LEAVE--> depart, close
                                                   --it is a worker on this machine----------------> depart, pass the socket

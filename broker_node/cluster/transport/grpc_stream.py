@@ -1,7 +1,7 @@
 """One gRPC stream on a TCP connection of its own, read and written by the event loop.
 
 grpc.aio waits for data in a thread of its own, and wakes the event loop for each message. Here, a message and its reply take a
-quarter of that time (docs/decisions/0025). On the wire nothing differs: the other end can be any implementation of gRPC.
+quarter of that time (docs/design/cluster.md#links). On the wire nothing differs: the other end can be any implementation of gRPC.
 
 The library h2 processes the connection: settings, headers, pings, resets. This module processes only the frames that exist for
 each message, DATA and WINDOW_UPDATE, because h2 needs several times as long for them.

@@ -104,7 +104,7 @@ def _open_existing(request: Request, body: CreateRequest, mailbox: Mailbox, on_d
 
 
 def _check_agent_name(request: Request, body: CreateRequest, address: bytes) -> None:
-    """The name of an agent counts as an existing mailbox, unless a separate one is possible (decision 0085)."""
+    """The name of an agent counts as an existing mailbox, unless a separate one is possible (docs/design/routing.md#names)."""
     exists = error("MAILBOX_EXISTS", name=f"{address.decode()} (the name of an agent)")
     if not (body.exist_ok or request.is_v1) or request.partition.feature_level < AGENT_NAME_AS_ADDRESS:
         raise exists

@@ -129,7 +129,7 @@ def _complete(
 
 
 def _result(request: Request) -> bytes:
-    """The payload as JSON, by the rules for the values of messages: docs/decisions/0033-values-keep-their-type.md."""
+    """The payload as JSON, by the rules for the values of messages: docs/design/clients.md#values."""
     payload = request.payload
     if len(payload) > JSON_BODY_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=JSON_BODY_BYTES_MAX)

@@ -152,7 +152,7 @@ class MixedSendBurst(RequestBurst):
 
     In a cluster, each shard stores its *part* at another moment. A busy client answers each reply with a new request, so
     separate writes of the replies would make its bursts shorter and shorter. Therefore the replies to the earlier parts wait
-    a limited time for the last one (decision 0134).
+    a limited time for the last one (docs/design/core.md#bursts).
     """
 
     _open: int = field(default=0, init=False)  # messages for whose result earlier replies wait

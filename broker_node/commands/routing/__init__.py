@@ -1,1 +1,1 @@
-"""Chooses the agent for a request that describes it. Decision 0141 has the rules and their reasons."""
+"""Chooses the agent for a request that describes it. docs/design/routing.md#selection has the rules and their reasons."""

@@ -1,1 +1,4 @@
-"""Federation: mailboxes and agents of other clusters. `federation.py` lists the parts; decision 0042 has the reasons."""
+"""Federation: mailboxes and agents of other clusters. `federation.py` lists the parts.
+
+See docs/design/federation.md.
+"""

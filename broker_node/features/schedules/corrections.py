@@ -1,4 +1,7 @@
-"""What happens to a schedule when the real time goes back (decision 0117). Pure logic; all times are real times."""
+"""What happens to a schedule when the real time goes back. Pure logic; all times are real times.
+
+See docs/design/mailboxes.md#schedules.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The webhooks of a partition: stores them, and decides when a mailbox calls. Decision 0049 has the reasons.
+"""The webhooks of a partition: stores them, and decides when a mailbox calls. docs/design/mailboxes.md#webhooks has the reasons.
 
 Each webhook is in one of four states:
 

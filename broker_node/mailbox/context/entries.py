@@ -1,4 +1,7 @@
-"""The entries of a conversation: messages in a session that the workers of one mailbox append and read. See decision 0147."""
+"""The entries of a conversation: messages in a session that the workers of one mailbox append and read.
+
+See docs/design/frameworks.md.
+"""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ A request may have to read many rows before it finds a message, for example if i
 search takes turns with others (scans.py), and a long poll examines each message only once.
 
 Waiting requests take turns. If a worker misses the end of a lease or a time limit, its requests get nothing until its client
-shows a sign of life (`Presence.probe`): see decision 0069.
+shows a sign of life (`Presence.probe`): see docs/design/mailboxes.md#attempts.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Many busy slots never have such a moment together. So after PATIENCE_S, their or
 leases continue too, and queue groups of v1 clients pause. If a worker then stops, its messages return when its lease expires.
 If there is still no such moment, the cluster stores the deliveries as they are (cluster/membership/hand_overs.py).
 
-The rows of many leases are stored ahead, in steps, while clients are still served (decision 0110).
+The rows of many leases are stored ahead, in steps, while clients are still served (docs/design/cluster.md#hand-over).
 """
 
 from __future__ import annotations

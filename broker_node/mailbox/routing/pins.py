@@ -1,4 +1,4 @@
-"""Pins: the agents that brokers have chosen for an idempotency id, and for a conversation. Decision 0141 has the reasons.
+"""Pins: the agents that brokers have chosen for an idempotency id, and for a conversation. See docs/design/routing.md#selection.
 
     STEP    slot and 0, PIN, name   Pin
     EXPIRY  its end

@@ -1,4 +1,4 @@
-"""The index of tasks by their *labels*: the msg_id that their caller has chosen, and their tags. Decision 0146 has the reasons.
+"""The index of tasks by their *labels*: the msg_id that their caller has chosen, and their tags. See docs/design/tasks.md#search.
 
     STEP    mailbox, IDENTITY, msg_id, user          Identity of the latest task with this id
             mailbox, IDENTITY, msg_id, user, task    the same for an earlier one

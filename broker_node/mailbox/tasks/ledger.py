@@ -1,4 +1,4 @@
-"""The finished tasks of a mailbox, in the order in which eviction.py removes them. Decision 0135 has the reasons.
+"""The finished tasks of a mailbox, in the order in which eviction.py removes them. docs/design/tasks.md#eviction has the reasons.
 
     STEP    mailbox, LEDGER                      Ledger
             mailbox, RANKED, rank, time, task    empty; a task of the rank NEEDED has none

@@ -1,4 +1,4 @@
-"""Room for the work of a task that the broker has accepted, also beyond the limits. Decision 0135 has the reasons."""
+"""Room for the work of a task that the broker has accepted, also beyond the limits. See docs/design/tasks.md#overdraft."""
 
 from __future__ import annotations
 

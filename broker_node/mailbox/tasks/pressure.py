@@ -1,4 +1,4 @@
-"""Decides when finished tasks give way, and how many bytes of them. eviction.py removes them. Decision 0135 has the reasons.
+"""Decides when finished tasks give way, and how many bytes of them. eviction.py removes them. See docs/design/tasks.md#eviction.
 
     use of the mailbox or the quota    what gives way, after acknowledged messages
     above TRIM_FRACTION                steps, signals and live output of completed tasks

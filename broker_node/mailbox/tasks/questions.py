@@ -97,7 +97,7 @@ def parse_ask(body: AskRequest, now_ms: int) -> Ask:
 
 
 def as_json(kind: str, payload: bytes) -> bytes:
-    """A payload with this mq9-type, by the rules of decision 0033. Empty: it is not UTF-8."""
+    """A payload with this mq9-type, by the rules of docs/design/clients.md#values. Empty: it is not UTF-8."""
     if kind == "json" or (kind != "text" and payload[:1] in (b"{", b"[")):
         try:
             return msgspec.json.encode(msgspec.json.decode(shallow(payload)))

@@ -1,4 +1,4 @@
-"""New tasks that a window leases in the commit that stores them: see decision 0061.
+"""New tasks that a window leases in the commit that stores them: see docs/design/tasks.md#records.
 
 The window gets them after this commit, as it gets every task. Until then, their group is ahead of `Mailbox.visible_id`.
 """

@@ -26,7 +26,7 @@ from broker_node.storage.object_rows import step_link_key
 from mq9.limits import RECLAIM_PER_TICK, STEP_PAGE_BYTES
 from mq9.protocol.usage import Usage
 
-JOURNAL_FORMAT: Final = 2  # the newest one; see decision 0094
+JOURNAL_FORMAT: Final = 2  # the newest one; see docs/design/replay.md#journal
 NUMBER_MAX: Final = (1 << 63) - 1  # of a row
 _DELETED_TOGETHER: Final = 500  # rows; this takes about 2 ms
 _BYTES_PER_ROW: Final = 16 * 1024  # reading so much takes as long as deleting a row

@@ -1,4 +1,4 @@
-"""The steps of a task: a list of rows that its workers append and read. Decision 0093 has the reasons.
+"""The steps of a task: a list of rows that its workers append and read. docs/design/replay.md#steps has the reasons.
 
 A row contains the JSON that a worker gets, so that each later attempt only copies it.
 """

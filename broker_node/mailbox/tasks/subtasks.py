@@ -1,4 +1,4 @@
-"""Subtasks: how a task and its descendants in other mailboxes follow each other. Decision 0084 has the reasons.
+"""Subtasks: how a task and its descendants in other mailboxes follow each other. docs/design/tasks.md#subtasks has the reasons.
 
     cause                                     note, in the same commit
     a subtask has a new state or question     Report to each ancestor, which stores it as a node (tree.py)

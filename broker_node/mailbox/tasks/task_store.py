@@ -206,7 +206,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     read_ms: int = 0  # when a caller first got its result; 0: not yet
     entry: Entry | None = None  # in the ledger of its mailbox
     has_lost_output: bool = False  # it was trimmed
-    has_new_keys: bool = False  # its first attempt or its round has begun after release 0.6; see decision 0136
+    has_new_keys: bool = False  # its first attempt or its round has begun after release 0.6; see docs/design/replay.md#recovery
     failed_attempts: int = 0  # those that were retried. `attempt` also counts the runs after a wait or a hand-over
     pause: Pause | None = None
     keyed_question: KeyedQuestion | None = None

@@ -1,4 +1,4 @@
-"""The order of the open turns of each conversation. Decision 0147 has the reasons.
+"""The order of the open turns of each conversation. docs/design/frameworks.md has the reasons.
 
 STEP    mailbox, OPEN_TURNS, digest of the session      OpenTurns
 """

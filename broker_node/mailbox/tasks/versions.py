@@ -1,6 +1,7 @@
 """Decides which workers may run a task: its journal format, its pause, and the worker that has its run in memory.
 
-A paused task keeps its message, which the group reserves for other versions (reading/reserved.py). Decision 0093 has the reasons.
+A paused task keeps its message, which the group reserves for other versions (reading/reserved.py).
+docs/design/replay.md#worker-versions has the reasons.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A task that waits has no message and no worker: only its head, and its EXPIRY row. Decision 0093 has the reasons.
+"""A task that waits has no message and no worker: only its head, and its EXPIRY row. docs/design/replay.md#waits has the reasons.
 
     cause                                        what changes in the same commit
     TASK.UPDATE with `wait`                      the head gets the wait; if that is over already, the task continues

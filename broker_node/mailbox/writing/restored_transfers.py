@@ -1,6 +1,7 @@
-"""A single server stores the messages that were between two slots in the backup of a cluster (decision 0079).
+"""A single server stores the messages that were between two slots in the backup of a cluster.
 
 Only `mq9 restore --merge` gives a single server TRANSFER rows. Each row is deleted in the commit that stores its message.
+See docs/design/storage.md#merged-restore.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The step of `admit` that searches messages with the `check` lines of the access document. Decision 0038 has the reasons.
+"""The step of `admit` that searches messages with the `check` lines of the access document.
 
 request     a client waits: the lines for the mailbox and for the session apply, with the model and with a quarantine
 again       the message has passed them earlier, but the document may have changed. The model does not read it again
 passed on   it comes from another mailbox: the line of the new one applies, if that is another line
+See docs/design/access.md#content-policy.
 """
 
 from __future__ import annotations

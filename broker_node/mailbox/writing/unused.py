@@ -1,6 +1,7 @@
-"""Counts for each user what fills a mailbox without a message or a task: unused uploads, and empty task groups (decision 0053).
+"""Counts for each user what fills a mailbox without a message or a task: unused uploads, and empty task groups.
 
 Each user has a row in TASK_GROUP, under the empty id of a group. It changes in the commit of what it counts.
+See docs/design/mailboxes.md#files.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Messages and tasks over HTTP, for programs that cannot keep a connection (decision 0092)."""
+"""Messages and tasks over HTTP, for programs that cannot keep a connection (docs/design/protocols.md#http)."""

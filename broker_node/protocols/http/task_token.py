@@ -1,7 +1,7 @@
 """TASK.TOKEN.{address}.{task}: a task token, with which a web page reads or also answers the task.
 
-The broker of a page gets the content of a token with `$HTTP.TOKEN.{address}`, which no client can send. Decision 0127 has the
-reasons.
+The broker of a page gets the content of a token with `$HTTP.TOKEN.{address}`, which no client can send.
+docs/design/access.md#task-tokens has the reasons.
 
 A token is the address of the mailbox, a dot, and the encrypted `Permit`. Each mailbox has its own key, in one row.
 """

@@ -1,4 +1,4 @@
-"""Idempotent producers: their ids, and the order of their batches (decision 0091).
+"""Idempotent producers: their ids, and the order of their batches (docs/design/protocols.md#kafka).
 
 Each record has an idempotency id, so that a repeated one is not stored. One more idempotency id of the mailbox contains, in place
 of a msg_id, the sequence that the producer must send next.

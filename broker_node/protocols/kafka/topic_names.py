@@ -1,4 +1,4 @@
-"""Which mailbox a topic names in a tenant. Decision 0121 has the reasons.
+"""Which mailbox a topic names in a tenant. docs/design/access.md#tenants has the reasons.
 
 In the tenant `shop`, the topic `shop.orders` is the mailbox with this short name if there is one. Otherwise it is the full name
 of the mailbox `orders`. Both are in the tenant, and the grants decide afterwards.

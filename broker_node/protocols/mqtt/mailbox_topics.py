@@ -100,7 +100,7 @@ def _read_topic(topic: str) -> tuple[bytes, bytes]:
 def second_address(broker: Broker, address: bytes, tenant: str) -> bytes:
     """What a client of this tenant means if no mailbox has this full address; empty if nothing.
 
-    A program that writes `shop.orders` in all protocols has created `shop.shop.orders`: see decision 0121.
+    A program that writes `shop.orders` in all protocols has created `shop.shop.orders`: see docs/design/access.md#tenants.
     """
     names = broker.access.names_of(tenant)
     prefix = names.prefix.encode()

@@ -1,1 +1,1 @@
-"""Which agents fit a description. Decision 0142 has the reasons."""
+"""Which agents fit a description. docs/design/routing.md#fitness has the reasons."""

@@ -1,4 +1,4 @@
-"""Finds or creates the mailbox of an agent. docs/decisions/0034-names-and-keys-of-agents.md has the rules and their reasons."""
+"""Finds or creates the mailbox of an agent. docs/design/routing.md#addresses has the rules and their reasons."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A `Capability` in requests, and in the history of a task. docs/decisions/0141-routing.md has the contract."""
+"""A `Capability` in requests, and in the history of a task. docs/design/routing.md#clients has the contract."""
 
 from __future__ import annotations
 

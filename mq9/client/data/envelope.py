@@ -1,4 +1,4 @@
-"""Signs and encrypts bytes for one recipient, and opens them: no IO. docs/decisions/0040 has the format.
+"""Signs and encrypts bytes for one recipient, and opens them: no IO. docs/design/encryption.md#envelope has the format.
 
 enc (65) | HPKE ciphertext of: signature (64) | public key of the sender (128) | length of the head (2) | head | body
 """

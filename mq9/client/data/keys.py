@@ -1,4 +1,4 @@
-"""The keys for encryption between agents: the lines of a key file and of the list of agents. docs/decisions/0040 has the format.
+"""The keys for encryption between agents: the lines of a key file and of the list of agents. See docs/design/encryption.md#keys.
 
 This module needs the package cryptography, so only a client with keys imports it. No error text contains a key.
 """

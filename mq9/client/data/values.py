@@ -1,4 +1,4 @@
-"""Values and their bytes: a value arrives as it was sent. docs/decisions/0033 gives the reasons for the rules.
+"""Values and their bytes: a value arrives as it was sent. docs/design/clients.md#values gives the reasons for the rules.
 
     the program sends                      payload    header mq9-type
     bytes                                  the same   -

@@ -1,4 +1,4 @@
-"""Converts the answer to a question without a type for the code that gets it. No IO. docs/decisions/0137 has the reasons."""
+"""Converts the answer to a question without a type for the code that gets it. No IO. See docs/design/frameworks.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads in the source of a function what it does with an answer. docs/decisions/0137 has the reasons.
+"""Reads in the source of a function what it does with an answer. docs/design/frameworks.md has the reasons.
 
 The analysis follows local variables, and never leaves the function. Any use that it does not know leaves the answer as it is.
 """

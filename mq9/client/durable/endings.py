@@ -72,7 +72,7 @@ def _last_before_snapshot(run: Run) -> int:
 
 
 def replaced_rows(run: Run, floor: int) -> list[Row]:
-    """The rows that no run needs after a snapshot with this floor. docs/decisions/0094 has the rules."""
+    """The rows that no run needs after a snapshot with this floor. docs/design/replay.md#snapshots has the rules."""
     if run.store.is_unordered or _has_undelivered_outcome(run) or not run.replay.matcher.has_read_snapshot:
         return []
     kept = _last_before_snapshot(run)

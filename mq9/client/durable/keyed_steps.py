@@ -1,4 +1,4 @@
-"""The rows of a running task for the adapters of agent frameworks. docs/decisions/0126 has the reasons.
+"""The rows of a running task for the adapters of agent frameworks. docs/design/frameworks.md has the reasons.
 
 A framework repeats calls that have failed, and can skip finished work. So its steps have explicit keys, and no replay waits
 for them.

@@ -1,6 +1,6 @@
 """The agent key: programs with the same key run the same agents, and no other program reads their mail.
 
-docs/decisions/0034-names-and-keys-of-agents.md describes which key counts.
+docs/design/routing.md#addresses describes which key counts.
 """
 
 from __future__ import annotations

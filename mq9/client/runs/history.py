@@ -1,4 +1,4 @@
-"""The digests by which the history of a task knows the input of a call. No IO. docs/decisions/0094 has the rules."""
+"""The digests by which the history of a task knows the input of a call. No IO. docs/design/replay.md#journal has the rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The idempotency keys of steps inside a step. docs/decisions/0136 has the reasons."""
+"""The idempotency keys of steps inside a step. docs/design/replay.md#recovery has the reasons."""
 
 from __future__ import annotations
 

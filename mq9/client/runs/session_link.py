@@ -1,4 +1,4 @@
-"""The requests of a running task about its conversation and its budget. docs/decisions/0147 has the protocol."""
+"""The requests of a running task about its conversation and its budget. docs/design/frameworks.md has the protocol."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.labels import TEXT
 from mq9.protocol.usage import Usage
 
-# See decision 0094.
+# See docs/design/replay.md#journal.
 _VALUE_FIELDS: Final = frozenset({"result", "bytes", "parts", "default", "id", "reason", "state", "candidates", "$sealed"})
 
 

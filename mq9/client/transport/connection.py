@@ -14,7 +14,7 @@ When the link to the server breaks, every waiting request fails at once with `Re
 it changes, everything that the broker tied to the old one (leases) has ended.
 
 A broker of a cluster can suggest another one, which has the mailboxes of this connection. The client then opens the next link
-before it leaves the present one (decision 0132).
+before it leaves the present one (docs/design/cluster.md#connection-moves).
 """
 
 from __future__ import annotations

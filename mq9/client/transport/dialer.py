@@ -1,4 +1,4 @@
-"""Opens the next link of a connection: selects the server and the kind of TLS, and logs in (decision 0144)."""
+"""Opens the next link of a connection: selects the server and the kind of TLS, and logs in (docs/design/clients.md#paths)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Which servers a client may dial: those of the program, and announced ones unless this bypasses its path (decision 0144)."""
+"""Which servers a client may dial: those of the program, and announced ones unless this bypasses its path.
+
+See docs/design/clients.md#paths.
+"""
 
 from __future__ import annotations
 

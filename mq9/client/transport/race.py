@@ -1,4 +1,4 @@
-"""Dials several servers with staggered starts, so that a dead address delays no other one (decision 0144)."""
+"""Dials several servers with staggered starts, so that a dead address delays no other one (docs/design/clients.md#reconnects)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the adapters of all agent frameworks share. It imports no framework. docs/decisions/0126 has the reasons.
+"""What the adapters of all agent frameworks share. It imports no framework. docs/design/frameworks.md has the reasons.
 
 agent_run.py       model calls and tool calls as steps, approvals as questions, other agents as subtasks
 budget.py          the limits for model calls, and their headers

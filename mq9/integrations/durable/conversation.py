@@ -1,7 +1,7 @@
 """The conversation of one run of an agent: it reads the earlier turns from the session, and appends its own.
 
 A task belongs to a conversation if it has the options `session` and `context`, or `session` and a seal. The items are JSON in the
-format of the framework. docs/decisions/0147 has the reasons.
+format of the framework. docs/design/frameworks.md has the reasons.
 """
 
 from __future__ import annotations

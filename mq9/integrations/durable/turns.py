@@ -1,4 +1,7 @@
-"""The turns of a conversation as its entries describe them, and the entries for a change. No IO: see docs/decisions/0147."""
+"""The turns of a conversation as its entries describe them, and the entries for a change. No IO.
+
+See docs/design/frameworks.md.
+"""
 
 from __future__ import annotations
 

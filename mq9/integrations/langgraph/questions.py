@@ -1,4 +1,7 @@
-"""Asks the caller at the interrupts and breakpoints of a graph, and again after an unusable answer. See docs/decisions/0137."""
+"""Asks the caller at the interrupts and breakpoints of a graph, and again after an unusable answer.
+
+See docs/design/frameworks.md.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
 /**
- * The cryptography of sealed messages: HPKE from @hpke/core, and ECDSA from WebCrypto. docs/decisions/0040 has the format.
+ * The cryptography of sealed messages: HPKE from @hpke/core, and ECDSA from WebCrypto.
+ * docs/design/encryption.md#envelope has the format.
  *
  *     envelope = enc (65) ‖ HPKE ciphertext of: signature (64) ‖ signed
  *     signed   = public key of the sender (128) ‖ length of head (2) ‖ head ‖ body

@@ -1,5 +1,5 @@
 /**
- * The rows of a running task for the adapters of agent frameworks. docs/decisions/0126 has the reasons.
+ * The rows of a running task for the adapters of agent frameworks. docs/design/frameworks.md has the reasons.
  *
  * A framework skips and repeats calls, so its steps use the option `key` of `RunningTask.step`.
  */

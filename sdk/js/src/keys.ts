@@ -1,5 +1,6 @@
 /**
- * The keys for encryption between agents: the lines of a key file and of the list of agents. docs/decisions/0040 has the format.
+ * The keys for encryption between agents: the lines of a key file and of the list of agents.
+ * docs/design/encryption.md#keys has the format.
  *
  * Only a client with keys loads this module. No error text contains a key.
  */

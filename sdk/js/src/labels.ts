@@ -1,4 +1,4 @@
-/** The labels of live output: the types of parts, and the form in which a step stores a labelled part (decision 0047). */
+/** The labels of live output: part types, and how a step stores a labelled part (docs/design/tasks.md#live-output). */
 
 import { invalidRequest } from "./errors.js";
 import { encodeJson, Json, parseJson } from "./values.js";

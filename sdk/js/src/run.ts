@@ -2,7 +2,7 @@
  * What the steps, sleeps, signals, questions and subtasks of one run share: its rows and its waits.
  *
  * A run is *durable* if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
- * and ends when it only waits. docs/decisions/0094 has the reasons.
+ * and ends when it only waits. docs/design/replay.md#runs has the reasons.
  */
 
 import type { Branches } from "./branches.js";

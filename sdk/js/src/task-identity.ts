@@ -1,4 +1,4 @@
-/** Finds and signals a task by the `msgId` of its caller. docs/decisions/0146 has the rules. */
+/** Finds and signals a task by the `msgId` of its caller. docs/design/tasks.md#search has the rules. */
 
 import type { CommandClient } from "./commands.js";
 import { invalidRequest } from "./errors.js";

@@ -1,5 +1,5 @@
-//! The keys for encryption between agents: the lines of a key file and of the list of agents. docs/decisions/0040 has the
-//! format. No error text contains a key, and no type implements `Debug`.
+//! The keys for encryption between agents: the lines of a key file and of the list of agents.
+//! docs/design/encryption.md#keys has the format. No error text contains a key, and no type implements `Debug`.
 
 use std::fs;
 

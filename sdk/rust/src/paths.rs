@@ -1,6 +1,6 @@
 //! Which servers a client may dial: those of the program, and announced ones unless this bypasses its path.
 //!
-//! docs/decisions/0144-client-paths.md has the rules.
+//! docs/design/clients.md#paths has the rules.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;

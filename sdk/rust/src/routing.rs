@@ -1,4 +1,4 @@
-//! A capability in place of an address, and the broker's decision. docs/decisions/0141-routing.md has the contract.
+//! A capability in place of an address, and the broker's decision. docs/design/routing.md#clients has the contract.
 //!
 //! A capability is a text: a prefix, the description, and optionally a second line with the filter as JSON.
 

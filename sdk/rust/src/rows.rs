@@ -1,4 +1,4 @@
-//! The rows of a task, and the digests in them. docs/decisions/0094 has their kinds.
+//! The rows of a task, and the digests in them. docs/design/replay.md#journal has their kinds.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! One run of a function: what its calls share, and how it begins and ends.
 //!
 //! A run is *durable* if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
-//! and ends when it only waits. docs/decisions/0094 has the reasons.
+//! and ends when it only waits. docs/design/replay.md#runs has the reasons.
 
 use std::collections::HashSet;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! Reaches a task by the `msg_id` of its caller. docs/decisions/0146 has the protocol.
+//! Reaches a task by the `msg_id` of its caller. docs/design/tasks.md#search has the protocol.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;

@@ -16,7 +16,7 @@ use crate::task::Task;
 use crate::times::optional_time_ms;
 use crate::wire::{integer, list, text, time_ms};
 
-// See decision 0094.
+// See docs/design/replay.md#journal.
 const VALUE_FIELDS: [&str; 14] = [
     "exception",
     "nested_keys",

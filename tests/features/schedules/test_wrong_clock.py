@@ -1,4 +1,4 @@
-"""Schedules after a clock that was wrong for a while (decision 0117)."""
+"""Schedules after a clock that was wrong for a while (docs/design/mailboxes.md#schedules)."""
 
 from __future__ import annotations
 

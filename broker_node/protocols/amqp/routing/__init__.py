@@ -1,1 +1,4 @@
-"""Queues, exchanges and bindings (decision 0090). client.py asks the leaders of their slots, where the other files burst."""
+"""Queues, exchanges and bindings. client.py asks the leaders of their slots, where the other files run.
+
+See docs/design/protocols.md#amqp.
+"""

@@ -1,4 +1,4 @@
-"""The rows of the consumers of one stream. Decision 0051 describes them."""
+"""The rows of the consumers of one stream. docs/design/jetstream.md#consumers describes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The status that ends a pull request when its consumer moves to another broker (decision 0076).
+"""The status that ends a pull request when its consumer moves to another broker (docs/design/jetstream.md#leader-changes).
 
 Some clients, such as nats-py, ignore `409 Leadership Change`, and wait until their own time is over. So the status contains the
 rest of the request, and the broker of the client sends it to the next leader. An older broker passes the status on.

@@ -1,4 +1,4 @@
-"""Clients that return to a restored stream with sequences that the restore has undone (decision 0065).
+"""Clients that return to a restored stream with sequences that the restore has undone (docs/design/storage.md#backups).
 
 An ordered consumer, such as a watch, continues after its last sequence, and would skip new messages without an error.
 """

@@ -1,4 +1,7 @@
-"""The rights with which a consumer delivers: those of the author of a push consumer, or of a pull request (decision 0051)."""
+"""The rights with which a consumer delivers: those of the author of a push consumer, or of a pull request.
+
+See docs/design/jetstream.md#consumers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A stream with `mirror` or `sources`: requests the messages of each origin, and stores its position (decision 0054)."""
+"""A stream with `mirror` or `sources`: requests the messages of each origin, and stores its position.
+
+See docs/design/jetstream.md#mirrors.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The origin of a mirror or a source: replies with the messages after a position, and waits if there are none (decision 0054)."""
+"""The origin of a mirror or a source: replies with the messages after a position, and waits if there are none.
+
+See docs/design/jetstream.md#mirrors.
+"""
 
 from __future__ import annotations
 

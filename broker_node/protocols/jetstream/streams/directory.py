@@ -2,7 +2,7 @@
 
 The leader of a slot is the only source for its streams. Other brokers keep a copy (../cluster/directory_copies.py), so that
 they find the stream of a publication without a request, also while its slot has no leader. Nothing here is on disk.
-Decision 0052 explains why two streams never get the same subject.
+docs/design/jetstream.md#subjects explains why two streams never get the same subject.
 """
 
 from __future__ import annotations

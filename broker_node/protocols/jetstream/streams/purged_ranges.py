@@ -1,7 +1,8 @@
-"""Removes the first messages of a stream without a change of their rows, and deletes these later (decision 0050).
+"""Removes the first messages of a stream without a change of their rows, and deletes these later.
 
 A *cut* raises the sequence up to which all rows are hidden. It needs new counters, so it counts the messages that stay if
 they are few, and otherwise the next ones that go.
+See docs/design/jetstream.md#streams.
 """
 
 from __future__ import annotations

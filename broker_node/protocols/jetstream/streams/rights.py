@@ -1,4 +1,7 @@
-"""What a stream needs of its author, the last user that has configured it, and whether this user has it now (decision 0054)."""
+"""What a stream needs of its author, the last user that has configured it, and whether this user has it now.
+
+See docs/design/jetstream.md#mirrors.
+"""
 
 from __future__ import annotations
 

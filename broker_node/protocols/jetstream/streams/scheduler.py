@@ -1,6 +1,6 @@
 """The schedules of a stream: messages with `Nats-Schedule`, which cause messages on another subject of the stream.
 
-A schedule ends with its message, or when its subject gets a later one. Decision 0055 describes its row.
+A schedule ends with its message, or when its subject gets a later one. docs/design/jetstream.md#schedules describes its row.
 """
 
 from __future__ import annotations
@@ -270,7 +270,7 @@ class Scheduler:
         return runs * _RUN_WORK
 
     def _has_suspects(self, now_ms: int) -> bool:
-        """After the start, and after the clock was set back, all times in the far future are checked (decision 0117)."""
+        """Checks times in the far future, at the start and after the clock was set back (docs/design/mailboxes.md#schedules)."""
         if self._checked_ms is None or now_ms < self._checked_ms - 1000 * SCHEDULE_LATE_S:
             self._suspects = [seq for _, seq in self._queue.irange((now_ms + 1000 * SCHEDULE_SET_BACK_S_MAX, 0))]
             self._checked_ms, self._has_warned = now_ms, False

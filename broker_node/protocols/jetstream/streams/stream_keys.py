@@ -1,4 +1,7 @@
-"""The keys in `Table.SUBJECT` (decision 0050). The core reads one more, `purged_key`, which follows `stream_state_key`."""
+"""The keys in `Table.SUBJECT`. The core reads one more, `purged_key`, after `stream_state_key`.
+
+See docs/design/jetstream.md#streams.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stages the rows of a stream: its messages and their index (decision 0050).
+"""Stages the rows of a stream: its messages and their index (docs/design/jetstream.md#streams).
 
 A stream has two states. The *staged* state includes all changes, and conditions and limits refer to it. The *durable* state is
 what readers see. The store is anywhere between them, because it has a change before the commit returns. So this module keeps

@@ -4,7 +4,8 @@
     session_copies.py   publications here -> queues          session_queue.py   their queues
     session_filters.py  the filters of all sessions          session_wills.py   their wills
 
-Decision 0057 explains the design. In a cluster, protocols/mqtt/sessions/directory.py replaces `_OneBroker`.
+docs/design/protocols.md#mqtt-sessions explains the design.
+In a cluster, protocols/mqtt/sessions/directory.py replaces `_OneBroker`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Topics and topic filters of MQTT as subjects of NATS, and back. See decision 0056.
+"""Topics and topic filters of MQTT as subjects of NATS, and back. See docs/design/protocols.md#mqtt.
 
 A level is a token. No level contains `/`, so this character marks what a token cannot contain:
 

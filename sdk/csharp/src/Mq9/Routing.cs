@@ -88,7 +88,7 @@ public sealed record Routing(
 /// <param name="Backlog">Its unfinished messages, if the broker has counted them.</param>
 public sealed record RoutingCandidate(string Agent, string MailAddress, double Confidence, string Verdict, long? Backlog);
 
-// Asks the broker for its choice. docs/decisions/0141 has the contract.
+// Asks the broker for its choice. docs/design/routing.md#clients has the contract.
 public sealed partial class Mq9Client
 {
     /// <summary>A dry run: the agent that would get a request for this capability now, and why.</summary>

@@ -26,7 +26,7 @@ namespace Mq9;
 internal sealed partial class PlainJson : JsonSerializerContext;
 
 /// <summary>
-/// Values and their bytes: a value arrives as it was sent. docs/decisions/0033 gives the reasons for the rules.
+/// Values and their bytes: a value arrives as it was sent. docs/design/clients.md#values gives the reasons for the rules.
 /// </summary>
 /// <remarks>
 /// Bytes are sent unchanged, text as UTF-8, and all other values as JSON. The header <c>mq9-type</c> is necessary if the receiver

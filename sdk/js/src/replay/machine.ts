@@ -1,7 +1,7 @@
 /**
  * The state machine of one run: calls and outcomes in, "execute" and "deliver" out. No IO, and no clock.
  *
- * Each method can throw Mismatch, which pauses the task. docs/decisions/0094 has the rules, and
+ * Each method can throw Mismatch, which pauses the task. docs/design/replay.md has the rules, and
  * sdk/conformance/vectors/replay.json the scenarios of all clients.
  */
 

@@ -2,7 +2,7 @@ using Mq9.Runs;
 
 namespace Mq9.Replays;
 
-/// <summary>An element of the field <c>order</c> of a row. Each kind has some of these fields: see docs/decisions/0094.</summary>
+/// <summary>An element of a row's <c>order</c>. Each kind has some of these fields: see docs/design/replay.md#journal.</summary>
 /// <remarks>One counter gives calls their ids, and outcomes their positions.</remarks>
 internal sealed record JournalEvent(
     string Is, long Id = 0, string? Kind = null, string? Name = null, string? Key = null, long Place = 0, long After = 0,

@@ -17,7 +17,7 @@ namespace Mq9.Runs;
 [JsonSerializable(typeof(TaskRecord))]
 internal sealed partial class RunJson : JsonSerializerContext;
 
-/// <summary>The kinds of rows. docs/decisions/0094 describes them.</summary>
+/// <summary>The kinds of rows. docs/design/replay.md#journal describes them.</summary>
 internal static class Kind
 {
     public const string Step = "step";

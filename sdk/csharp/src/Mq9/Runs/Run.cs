@@ -86,7 +86,7 @@ internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = n
 /// <summary>What the steps, sleeps, signals, questions and subtasks of one run share: its replay, rows and waits.</summary>
 /// <remarks>
 /// A run is durable if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
-/// and ends when it only waits. docs/decisions/0094 has the reasons.
+/// and ends when it only waits. docs/design/replay.md#runs has the reasons.
 /// </remarks>
 internal sealed class Run
 {

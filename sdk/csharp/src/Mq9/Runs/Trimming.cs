@@ -3,7 +3,7 @@ using Mq9.Replays;
 
 namespace Mq9.Runs;
 
-/// <summary>Which rows a snapshot replaces, and which of them the broker may delete. See docs/decisions/0094.</summary>
+/// <summary>Which rows a snapshot replaces, and which the broker may delete. See docs/design/replay.md#snapshots.</summary>
 internal sealed class Trimming(Run run)
 {
     private const int KeptRowsMax = 100; // a longer journal with snapshots belongs to a loop, also if its names differ

@@ -64,7 +64,7 @@ internal sealed record Head(
 /// <summary>The content of an envelope, and the agent that has signed it.</summary>
 internal sealed record Opened(string Sender, Head Head, ReadOnlyMemory<byte> Body);
 
-/// <summary>Signs and encrypts bytes for one recipient, and opens them. docs/decisions/0040 has the format.</summary>
+/// <summary>Signs and encrypts bytes for one recipient, and opens them. See docs/design/encryption.md#envelope.</summary>
 /// <remarks>The encrypted content: signature (64), public key of the sender (128), length of the head (2), head, body.</remarks>
 internal static class Envelope
 {

@@ -11,7 +11,7 @@ namespace Mq9.Sealing;
 internal sealed record TaskSeal(string Address, string? Id, string Agent);
 
 /// <summary>
-/// Seals and opens messages and values of tasks with the keys of one client. docs/decisions/0040 has the rules.
+/// Seals and opens messages and values of tasks with the keys of one client. docs/design/encryption.md has the rules.
 /// </summary>
 /// <remarks>
 /// The broker is not trusted here. The signed head says what an envelope is and where it belongs, and each reader compares this

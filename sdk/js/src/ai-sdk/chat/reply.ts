@@ -154,7 +154,7 @@ function metadataOf({ source }: Emitted) {
   return source ? { providerMetadata: { mq9: { source } } } : {};
 }
 
-/** The standard questions of the adapters name their tool (decision 0137). All others are the tool `question`. */
+/** The standard questions of the adapters name their tool (docs/design/frameworks.md). All others are the tool `question`. */
 function asCall({ value, choices, type }: Question): { toolName: string; input: unknown; isApproval: boolean } {
   const fields = Object(value);
   const isYesOrNo = type === "boolean" || (!type && !choices.length);

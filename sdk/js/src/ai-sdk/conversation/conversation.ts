@@ -1,8 +1,8 @@
 /**
  * The conversation of one run of an agent: it reads the earlier turns from the session, and appends its own.
  *
- * A task belongs to a conversation if it has the options `session` and `context`, or `session` and a seal. docs/decisions/0147 has
- * the reasons.
+ * A task belongs to a conversation if it has the options `session` and `context`, or `session` and a seal.
+ * docs/design/frameworks.md has the reasons.
  */
 
 import type { ModelMessage } from "ai";

@@ -1,4 +1,4 @@
-/** The turns of a conversation as its entries describe them, and the entries for a change. No IO: see docs/decisions/0147. */
+/** The turns of a conversation as its entries describe them, and the entries for a change. No IO (docs/design/frameworks.md). */
 
 import { isEqual } from "../../values.js";
 

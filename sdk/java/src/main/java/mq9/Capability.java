@@ -7,7 +7,7 @@ import java.util.Map;
 import java.util.TreeMap;
 
 /**
- * The parts of a text from {@link Mq9#capability}. docs/decisions/0141 has the contract.
+ * The parts of a text from {@link Mq9#capability}. docs/design/routing.md#clients has the contract.
  *
  * @param filter JSON, or empty
  */

@@ -3,7 +3,7 @@ package mq9;
 import java.util.HashMap;
 import java.util.Map;
 
-/** An element of the field {@code order} of a row. Each kind has some of these fields; docs/decisions/0094 lists them. */
+/** An element of a row's {@code order}. Each kind has some of these fields; docs/design/replay.md#journal lists them. */
 final class JournalEvent {
     static final String CALL = "call";
     static final String ROW = "row";

@@ -16,7 +16,7 @@ import java.util.Set;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** Reads a key file and the list of agents. docs/decisions/0040 has the format. No error text contains a key. */
+/** Reads a key file and the list of agents. docs/design/encryption.md#keys has the format. No error text contains a key. */
 final class KeyFiles {
     private static final String PUBLIC = "mq9pub_";
     private static final String PRIVATE = "mq9key_";

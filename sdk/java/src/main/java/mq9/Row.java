@@ -5,7 +5,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 
-/** One row of a task. docs/decisions/0094 has the kinds. */
+/** One row of a task. docs/design/replay.md#journal has the kinds. */
 final class Row {
     static final String STEP = "step";
     static final String FAILURE = "failure";

@@ -12,7 +12,7 @@ import java.util.function.Function;
  * What the steps, sleeps, signals, questions and subtasks of one run share: its replay, its rows and its waits.
  *
  * <p>A run is durable if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
- * and ends when it only waits. docs/decisions/0094 has the reasons.
+ * and ends when it only waits. docs/design/replay.md#runs has the reasons.
  */
 final class Run {
     private static final int SCOPE_DIGITS = 12; // hexadecimal; JSON keeps such a number exactly in every language

@@ -7,8 +7,8 @@ import java.util.Objects;
 import java.util.function.Predicate;
 
 /**
- * Seals and opens messages and the values of tasks with the keys of one client. docs/decisions/0040 has the rules and their
- * reasons.
+ * Seals and opens messages and the values of tasks with the keys of one client.
+ * docs/design/encryption.md has the rules and their reasons.
  *
  * <p>The broker is not trusted here. The signed head says what an envelope is and where it belongs, and each reader compares
  * this with the place where it has found the envelope. {@link Envelope} has the cryptography.

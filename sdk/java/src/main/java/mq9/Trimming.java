@@ -7,7 +7,7 @@ import java.util.Map;
 import java.util.Set;
 import mq9.RowWriter.Write;
 
-/** Which rows a snapshot replaces, and which of them the broker may delete. docs/decisions/0094 has the rules. */
+/** Which rows a snapshot replaces, and which of them the broker may delete. docs/design/replay.md#snapshots has the rules. */
 final class Trimming {
     private static final int KEPT_ROWS_MAX =
             100; // a longer journal with snapshots belongs to a loop, also if its names differ
