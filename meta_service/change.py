@@ -216,8 +216,10 @@ def holders(slot: meta.Slot) -> list[str]:
 
 
 def check(change: Change) -> None:
-    """Check the invariants of the slots that a command changed. Raises RuleBroken; docs/contributing/meta-service.md has the
-    numbers."""
+    """Check the invariants of the slots that a command changed. Raises RuleBroken.
+
+    docs/design/meta-service.md#guarantees has their numbers.
+    """
     for number, after in sorted(change.slots.items()):
         before = change.learned.get(number) or change.before.slots.get(number) or meta.Slot()
         is_clean = not change.may_lose_data and number - after.slots_before not in change.compared

@@ -102,7 +102,7 @@ class MixedCluster(Cluster):
 
 @pytest.mark.slow
 async def test_upgrade_under_load_loses_nothing(tmp_path: Path, previous: Path) -> None:
-    """The meta nodes first, then the brokers, as docs/contributing/meta-service.md says."""
+    """The meta nodes first, then the brokers, as docs/run/upgrading.md says."""
     async with MixedCluster(tmp_path, previous) as cluster:
         load = Load(cluster)
         await load.begin()

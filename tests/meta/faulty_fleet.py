@@ -2,8 +2,9 @@
 return.
 
 A node counts as faulty from its fault until it has caught up. A node with an old copy of its directory never
-ends its wait for the others: the loss after that wait cannot be prevented (docs/contributing/meta-service.md). All other nodes
-end it at any time. Besides the checks of every fleet, an intact majority must serve, a leader must not count
+ends its wait for the others: the loss after that wait cannot be prevented (docs/design/meta-service.md#disk-faults).
+All other nodes end it at any time.
+Besides the checks of every fleet, an intact majority must serve, a leader must not count
 entries that a peer has lost, and in the end every node must be a member again.
 """
 

@@ -56,7 +56,7 @@ def test_pages_in_messages_help_and_comments_exist() -> None:
 
 
 def test_every_page_is_in_the_navigation() -> None:
-    pages = {page for part in (".", *GUIDES, "reference", "contributing") for page in (DOCS / part).glob("*.md")}
+    pages = {page for part in (".", *GUIDES, "reference", "design", "contributing") for page in (DOCS / part).glob("*.md")}
     assert pages - {entry.file for entries in navigation().values() for entry in entries} == {DOCS / "README.md"}
 
 
