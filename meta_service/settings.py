@@ -37,33 +37,33 @@ class MetaSettings:
     monitor_allowed_hosts: str = setting(
         "", "Host names in URLs of the monitoring pages, comma-separated. IP addresses, localhost and --monitor-host always work."
     )
-    data_dir: str = setting("./mq9-meta", "Directory of the journal and the state; created if it does not exist.")
+    data_dir: str = setting("./mq9-meta", "Directory of the Raft log and the state; created if missing.")
     secret: str = setting("", "Secret that all nodes share to authenticate each other. Use MQ9_META_SECRET instead.", secret=True)
     token: str = setting("", "Token that brokers and tools must send to the API. Use MQ9_META_TOKEN instead.", secret=True)
     tls_cert: str = setting("", "Certificate (PEM) of this node, for API and Raft; must name its host. Turns TLS on.")
     tls_key: str = setting("", "Private key (PEM) of --tls-cert.")
-    tls_ca: str = setting("", "Certificates (PEM) of the authorities that sign nodes and API clients. Needed with --tls-cert.")
-    slots: int = setting(limits.SLOTS, "Number of slots of a new cluster; it can never change.")
-    replication_factor: int = setting(3, "Replicas of each slot in a new cluster.")
+    tls_ca: str = setting("", "CA certificates (PEM) for verifying nodes and API clients. Needed with --tls-cert.")
+    slots: int = setting(limits.SLOTS, "Number of slots in a new cluster; it can never change.")
+    replication_factor: int = setting(3, "Replicas per slot in a new cluster.")
     min_in_sync: int = setting(2, "In-sync replicas that a write needs in a new cluster.")
     raise_replication: bool = setting(
         False, "Raise these two numbers in an existing cluster too, as soon as it has enough brokers. They never fall."
     )
     replication_factor_max: int = setting(
-        0, "With --raise-replication: add a replica for each new broker, up to so many; 0: off."
+        0, "With --raise-replication: add a replica for each new broker, up to this limit; 0: off."
     )
     min_in_sync_max: int = setting(0, "With --raise-replication: --min-in-sync at --replication-factor-max replicas.")
-    heartbeat_s: float = setting(0.5, "Interval of the heartbeats of brokers.")
-    lease_s: float = setting(2.5, "How long a broker may serve after it sent the last heartbeat that was answered.")
+    heartbeat_s: float = setting(0.5, "Broker heartbeat interval.")
+    lease_s: float = setting(2.5, "How long a broker may serve after sending its last acknowledged heartbeat.")
     session_s: float = setting(4.0, "Time after the last heartbeat when a broker is fenced. At least 1.5 x --lease-s.")
-    raft_heartbeat_s: float = setting(0.05, "Interval at which the leader sends to the other nodes.")
-    election_min_s: float = setting(0.3, "Shortest silence of the leader before an election; over 3 x --raft-heartbeat-s.")
-    election_max_s: float = setting(0.6, "Longest silence of the leader before an election.")
-    peer_wait_s: float = setting(10.0, "How long a majority that has restarted waits for the other nodes, to compare the logs.")
+    raft_heartbeat_s: float = setting(0.05, "Raft heartbeat interval.")
+    election_min_s: float = setting(0.3, "Minimum Raft election timeout; over 3 x --raft-heartbeat-s.")
+    election_max_s: float = setting(0.6, "Maximum Raft election timeout.")
+    peer_wait_s: float = setting(10.0, "How long a restarted majority waits for the other nodes to compare logs.")
     barrier_s: float = setting(0.2, "Interval at which the leader proves that it still leads.")
-    log_entries_max: int = setting(limits.META_LOG_ENTRIES_MAX, "Number of journal entries above which old ones are deleted.")
-    log_entries_kept: int = setting(limits.META_LOG_ENTRIES_KEPT, "Applied entries that are kept for nodes that are behind.")
-    disk_reserve: int = setting(64 * 1024 * 1024, "Free bytes on the disk below which changes are rejected.")
+    log_entries_max: int = setting(limits.META_LOG_ENTRIES_MAX, "Raft log entries above which the log is compacted.")
+    log_entries_kept: int = setting(limits.META_LOG_ENTRIES_KEPT, "Applied entries kept for lagging nodes.")
+    disk_reserve: int = setting(64 * 1024 * 1024, "Free disk space below which changes are rejected.")
     log_level: str = setting("info", "debug, info, warning or error.", choices=("debug", "info", "warning", "error"))
     log_format: str = setting("text", "text or json, one line per event.", choices=("text", "json"))
 

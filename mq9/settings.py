@@ -175,9 +175,9 @@ class Settings:
     """The settings of `mq9 server`. Times are in seconds and sizes in bytes, unless the name says
     otherwise."""
 
-    host: str = setting("127.0.0.1", "Address for NATS clients. By default, only programs on this machine can connect.")
+    host: str = setting("127.0.0.1", "Address for NATS clients. By default, only local clients can connect.")
     port: int = setting(4222, "Port for NATS clients; 0: any free port, which the ready line names.")
-    workers: int = setting(1, "Processes of `mq9 server` that share the mailboxes and --port, to use more processors.")
+    workers: int = setting(1, "Worker processes that share the mailboxes and --port, to use more CPU cores.")
     reuse_port: bool = setting(False, "Let other brokers on this machine listen on the same --port and --ws-port.")
     keep_connections: bool = setting(False, "Never move a connection to the broker or worker that has its mailboxes.")
     monitor_host: str = setting("127.0.0.1", "Address of the monitoring HTTP server.")
@@ -186,15 +186,15 @@ class Settings:
     monitor_allowed_hosts: str = setting(
         "", "Host names in URLs of the monitoring pages, comma-separated. IP addresses, localhost and --monitor-host always work."
     )
-    data_dir: str = setting("./mq9-data", "Directory of the store; created if it does not exist.")
+    data_dir: str = setting("./mq9-data", "Data directory; created if missing.")
     storage: str = setting("lmdb", "Store: lmdb (durable) or memory (lost at exit).", choices=("lmdb", "memory"))
     archive: str = setting(
         "", "Where mailboxes with `storage: archive` keep their old messages: s3://BUCKET/PREFIX. Empty: in --data-dir."
     )
-    archive_after_s: int = setting(3600, "Age at which messages of these mailboxes are compressed.")
-    archive_upload_after_s: int = setting(86_400, "Age at which they move to --archive.")
+    archive_after_s: int = setting(3600, "Age at which archive mailboxes compress their messages.")
+    archive_upload_after_s: int = setting(86_400, "Age at which compressed messages move to --archive.")
     archive_block: int = setting(
-        limits.ARCHIVE_BLOCK_MESSAGES, "How many of them are compressed together. Readers load as many, also for one message."
+        limits.ARCHIVE_BLOCK_MESSAGES, "Messages per compressed block. Reading one message loads its whole block."
     )
     server_name: str = setting("", "Name in INFO and in monitoring; default: the server id.")
     user: str = setting("", "User name that clients must send.")
@@ -202,30 +202,30 @@ class Settings:
         "", "Password that clients must send. Use MQ9_PASSWORD instead: the process list shows flags.", secret=True
     )
     token: str = setting("", "Token that clients must send. Use MQ9_TOKEN instead: the process list shows flags.", secret=True)
-    access_file: str = setting("", "File with the users and their grants, see docs/run/access.md. A cluster stores them itself.")
+    access_file: str = setting("", "ACL file with users and grants, see docs/run/access.md. A cluster stores its own ACL.")
     oauth_issuer: str = setting("", "Issuer of OAuth access tokens that clients may send as their token, as in the claim `iss`.")
     oauth_audience: str = setting("", "Value that the claim `aud` of access tokens must contain.")
     oauth_keys: str = setting("", "Public keys of --oauth-issuer: a file or an https:// URL with a JWKS.")
-    oauth_name_claim: str = setting("sub", "Claim with the name of the client. Its users must not be able to choose the value.")
-    oauth_groups_claim: str = setting("", "Claim with the groups of the client; empty: no groups.")
-    open: bool = setting(False, "Start although everybody can connect: not only on localhost, and without credentials.")
+    oauth_name_claim: str = setting("sub", "Claim with the user name. Users must not be able to choose its value.")
+    oauth_groups_claim: str = setting("", "Claim with the user's groups; empty: no groups.")
+    open: bool = setting(False, "Allow unauthenticated clients on addresses other than localhost.")
     tls_cert: str = setting("", "Certificate file (PEM); turns TLS on, with --tls-key.")
     tls_key: str = setting("", "Private key file (PEM) of --tls-cert.")
-    tls_ca: str = setting("", "Certificates (PEM) of the authorities that sign client certificates.")
+    tls_ca: str = setting("", "CA certificates (PEM) for verifying clients.")
     tls_verify: bool = setting(False, "Require a client certificate signed by --tls-ca.")
     tls_first: bool = setting(False, "NATS clients begin with the TLS handshake, and get INFO after it. Needs --tls-cert.")
     tls_first_fallback_s: float = setting(0.0, "With --tls-first: a client that is silent this long gets INFO first; 0: never.")
     tls_terminated: bool = setting(False, "A load balancer terminates TLS: INFO has `tls_available`, which nats.go requires.")
     proxy_networks: str = setting(
-        "", "Load balancers that send the PROXY protocol to the ports for clients, and must do so: 10.0.0.5,10.1.0.0/24."
+        "", "Load balancers that must use the PROXY protocol on the client ports: 10.0.0.5,10.1.0.0/24."
     )
     ws_host: str = setting("127.0.0.1", "Address for WebSocket clients.")
     ws_port: int = setting(-1, "Port for WebSocket clients (wss with --tls-cert, else ws); -1: off, 0: any free port.")
     ws_advertise: str = setting(
-        "", "host:port that brokers name to WebSocket clients; default: the host of --client-advertise, and --ws-port."
+        "", "host:port advertised to WebSocket clients; default: the host of --client-advertise, and --ws-port."
     )
     ws_allowed_origins: str = setting(
-        "", "Origins of web pages that may connect, comma-separated; *: all. Pages from the IP address of the broker always may."
+        "", "Origins of web pages that may connect, comma-separated; *: all. Pages from the broker's IP address always may."
     )
     kafka_host: str = setting("127.0.0.1", "Address for Kafka clients.")
     kafka_port: int = setting(-1, "Port for Kafka clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
@@ -233,13 +233,13 @@ class Settings:
     mqtt_host: str = setting("127.0.0.1", "Address for MQTT clients.")
     mqtt_port: int = setting(-1, "Port for MQTT clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     mqtt_ws_port: int = setting(-1, "Port for MQTT clients that use WebSocket; -1: off, 0: any free port.")
-    mqtt_max_keep_alive_s: int = setting(0, "Longest keep alive of MQTT 5.0 clients; 0: as each client asks.")
+    mqtt_max_keep_alive_s: int = setting(0, "Maximum keep-alive for MQTT 5.0 clients; 0: the client's choice.")
     amqp_host: str = setting("127.0.0.1", "Address for AMQP clients.")
     amqp_port: int = setting(-1, "Port for AMQP 0-9-1 clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     http_host: str = setting("127.0.0.1", "Address for HTTP clients.")
     http_port: int = setting(-1, "Port for HTTP clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     http_allowed_hosts: str = setting("", "Host names in the URLs of HTTP clients without credentials and TLS, comma-separated.")
-    http_allowed_origins: str = setting("", "Origins of web pages that may use the token of a task, comma-separated; *: all.")
+    http_allowed_origins: str = setting("", "Origins of web pages that may use task tokens, comma-separated; *: all.")
     naming: str = setting(
         "strict",
         "Mailbox names: strict is [a-z0-9.] up to 128; extended adds - and _, up to 256.",
@@ -249,23 +249,21 @@ class Settings:
         "auto", "Payload encoding of FETCH and QUERY replies if the request names none.", choices=("auto", "text", "base64")
     )
     default_ttl_s: int = setting(0, "TTL of mailboxes that are created without one; 0: they never expire.")
-    ack_wait_ms: int = setting(limits.ACK_WAIT_MS_DEFAULT, "Lease of a fetched message if neither mailbox nor FETCH sets one.")
-    dedup_window_s: int = setting(limits.DEDUP_WINDOW_S_DEFAULT, "How long the broker remembers an mq9-msg-id.")
+    ack_wait_ms: int = setting(limits.ACK_WAIT_MS_DEFAULT, "Default lease time, if neither the mailbox nor the FETCH sets one.")
+    dedup_window_s: int = setting(limits.DEDUP_WINDOW_S_DEFAULT, "How long the broker remembers an idempotency key (mq9-msg-id).")
     max_payload: int = setting(limits.PAYLOAD_BYTES_MAX, "Largest message, headers included.")
-    max_connections: int = setting(limits.CONNECTIONS_MAX, "Maximum number of clients; less if there are fewer file descriptors.")
-    max_subscriptions: int = setting(limits.SUBSCRIPTIONS_PER_CONNECTION_MAX, "Maximum number of subscriptions of a connection.")
-    max_pending: int = setting(
-        limits.PENDING_BYTES_MAX, "Unsent bytes of a connection above which it is closed as a slow consumer."
-    )
+    max_connections: int = setting(limits.CONNECTIONS_MAX, "Maximum number of clients; also limited by file descriptors.")
+    max_subscriptions: int = setting(limits.SUBSCRIPTIONS_PER_CONNECTION_MAX, "Maximum subscriptions per connection.")
+    max_pending: int = setting(limits.PENDING_BYTES_MAX, "Unsent bytes above which a connection is closed as a slow consumer.")
     max_memory: int = setting(
         0, "Memory from which the broker derives limits, see docs/reference/operations.md; 0: that of the machine or container."
     )
     write_deadline_s: float = setting(limits.WRITE_DEADLINE_S, "A connection that reads nothing for this long is closed.")
     ping_interval_s: float = setting(limits.PING_INTERVAL_S, "Idle time after which the server pings a client.")
     max_pings_out: int = setting(limits.PINGS_OUT_MAX, "Unanswered pings after which a client is closed as stale.")
-    lame_duck_grace_s: float = setting(limits.LAME_DUCK_GRACE_S, "After SIGTERM: time for clients to reconnect elsewhere.")
-    lame_duck_close_s: float = setting(limits.LAME_DUCK_CLOSE_S, "After that: time in which the other clients are closed.")
-    catch_up_wait_s: float = setting(0.0, "After SIGTERM, first: longest wait for replicas that catch up, if slots need them.")
+    lame_duck_grace_s: float = setting(limits.LAME_DUCK_GRACE_S, "Graceful shutdown: time for clients to reconnect elsewhere.")
+    lame_duck_close_s: float = setting(limits.LAME_DUCK_CLOSE_S, "After that: period over which remaining clients are closed.")
+    catch_up_wait_s: float = setting(0.0, "Longest delay of a shutdown while replicas that its slots need catch up.")
     max_mailboxes: int = setting(limits.MAILBOXES_MAX, "Maximum number of mailboxes.")
     max_mailbox_messages: int = setting(limits.MAILBOX_MESSAGES_MAX, "Maximum number of messages in a mailbox.")
     max_mailbox_bytes: int = setting(limits.MAILBOX_BYTES_MAX, "Maximum number of bytes in a mailbox.")
@@ -275,10 +273,8 @@ class Settings:
         choices=("auto", "inline", "thread"),
     )
     sync: bool = setting(True, "fsync before every acknowledgement. Without it, a power cut loses acknowledged messages.")
-    disk_reserve: int = setting(
-        -1, "Free bytes on the disk below which SEND is rejected; -1: the larger of 5 % of the disk and 1 GiB."
-    )
-    audit_retention_s: int = setting(0, "How long the audit log keeps events; 0: there is no audit log. See docs/run/access.md.")
+    disk_reserve: int = setting(-1, "Free disk space below which SEND is rejected; -1: the larger of 5 % of the disk and 1 GiB.")
+    audit_retention_s: int = setting(0, "How long the audit log keeps events; 0: no audit log. See docs/run/access.md.")
     audit_max_bytes: int = setting(limits.AUDIT_BYTES_MAX, "Size of the audit log above which the oldest events are deleted.")
     agent_protocols: bool = setting(True, "Connect the registry with the NATS agent protocol and with A2A over MQTT.")
     webhook_networks: str = setting(
@@ -286,13 +282,13 @@ class Settings:
     )
     embedding: str = setting(
         "minilm",
-        "Model that compares agents by meaning: minilm, wordllama (smaller), blend (both), http, none.",
+        "Embedding model for semantic search: minilm, wordllama (smaller), blend (both), http, none.",
         choices=("minilm", "wordllama", "blend", "http", "none"),
     )
     embedding_url: str = setting("", "OpenAI-compatible service for --embedding http, up to /v1. If it fails, minilm is used.")
     embedding_model: str = setting("text-embedding-3-small", "Model of the service at --embedding-url.")
     embedding_key: str = setting("", "Bearer token for --embedding-url. Use MQ9_EMBEDDING_KEY instead.", secret=True)
-    embedding_timeout_s: float = setting(5.0, "Timeout of a request to --embedding-url.")
+    embedding_timeout_s: float = setting(5.0, "Request timeout for --embedding-url.")
     max_agents: int = setting(limits.AGENTS_MAX, "Maximum number of registered agents.")
     agent_heartbeat_s: int = setting(
         0, "DISCOVER omits agents that are silent for 3 x this; 0: only agents that registered with a `heartbeat`."
@@ -308,9 +304,9 @@ class Settings:
     peer_host: str = setting("127.0.0.1", "Address for other brokers. Except on localhost, it needs --cluster-token or TLS.")
     peer_port: int = setting(9324, "Port for other brokers; 0: any free port, which the ready line names.")
     peer_advertise: str = setting("", "host:port that other brokers connect to; default: --peer-host and --peer-port.")
-    client_advertise: str = setting("", "host:port that other brokers name to clients, or none; default: --host and --port.")
-    zone: str = setting("", "Machines that can fail together, such as a rack. Replicas are placed in different zones.")
-    weight: int = setting(100, "Share of the slots on this broker, relative to other brokers. 0: it only serves clients.")
+    client_advertise: str = setting("", "host:port advertised to clients, or none; default: --host and --port.")
+    zone: str = setting("", "Failure domain, such as a rack. Replicas are placed in different zones.")
+    weight: int = setting(100, "This broker's relative share of the slots. 0: stateless, only serves clients.")
     cluster_token: str = setting(
         "", "Token of the meta service and between brokers. Use MQ9_CLUSTER_TOKEN instead: the process list shows flags.",
         secret=True,
@@ -320,18 +316,18 @@ class Settings:
         "", "With --weight 0: name that --cluster-tls-cert contains instead of the address of this broker. It needs no DNS entry."
     )
     cluster_tls_key: str = setting("", "Private key (PEM) of --cluster-tls-cert.")
-    cluster_tls_ca: str = setting("", "Certificates (PEM) of the authorities that sign meta nodes and brokers.")
+    cluster_tls_ca: str = setting("", "CA certificates (PEM) for verifying meta nodes and brokers.")
     cluster_name: str = setting("", "Name of this cluster or single broker for other clusters, see docs/run/federation.md.")
-    peers: str = setting("", "Other clusters, comma-separated: NAME=tls://HOST:PORT, or only NAME if that one dials.")
+    peers: str = setting("", "Peer clusters, comma-separated: NAME=tls://HOST:PORT, or only NAME if that one dials.")
     peer_key: str = setting(
         "",
         "API key or nkey seed for --peers; for several: NAME=KEY,NAME=KEY. Use MQ9_PEER_KEY instead.",
         secret=True,
     )
-    peer_ca: str = setting("", "Certificates (PEM) of the authorities that sign the clusters in --peers; default: the system's.")
+    peer_ca: str = setting("", "CA certificates (PEM) for verifying --peers; default: the system's.")
     peer_cert: str = setting("", "Certificate and private key (one PEM file) for clusters in --peers that have --tls-verify.")
-    peer_max_bytes: int = setting(limits.PEER_OUTBOX_BYTES, "Messages that may wait on this broker for each cluster in --peers.")
-    peer_keep_s: int = setting(limits.PEER_KEEP_S, "How long they may wait; then they move to the mailbox refused.NAME.")
+    peer_max_bytes: int = setting(limits.PEER_OUTBOX_BYTES, "Size limit of this broker's outbox for each cluster in --peers.")
+    peer_keep_s: int = setting(limits.PEER_KEEP_S, "How long messages wait in an outbox before they move to refused.NAME.")
     log_level: str = setting("info", "debug, info, warning or error.", choices=("debug", "info", "warning", "error"))
     log_format: str = setting("text", "text or json, one line per event.", choices=("text", "json"))
 

@@ -21,26 +21,24 @@ if TYPE_CHECKING:
     from mq9.client.transport.connection import ConnectOptions
     from mq9.integrations.a2a.push_configs import PushConfigs
 
-app = Verbs(help="Give A2A clients an HTTP address for agents.")
+app = Verbs(help="Run an HTTP gateway that serves agents to A2A clients.")
 
 
 @command(app, "a2a")
 async def a2a(
     session: Session,
     names: Annotated[tuple[str, ...], argument("Names of registered agents. The gateway serves no others.")],
-    host: Annotated[str, option(help="Address on which the gateway listens.")] = "127.0.0.1",
-    port: Annotated[int, option(help="Port on which the gateway listens; 0: any free port.")] = 8010,
+    host: Annotated[str, option(help="Listen address.")] = "127.0.0.1",
+    port: Annotated[int, option(help="Listen port; 0: any free port.")] = 8010,
     url: Annotated[str, option(help="Public URL, if clients reach the gateway through a proxy.", show_default=False)] = "",
     https_cert: Annotated[str, option(help="Certificate (PEM) for HTTPS.", show_default=False)] = "",
     https_key: Annotated[str, option(help="Private key (PEM) of --https-cert.", show_default=False)] = "",
-    is_open: Annotated[
-        bool, option("--open", help="Let everybody use the agents: also other machines, without credentials.")
-    ] = False,
+    is_open: Annotated[bool, option("--open", help="Allow unauthenticated access from other machines.")] = False,
     push_networks: Annotated[
         str, option(help="Private networks that push notifications may reach: 10.0.0.0/8,localhost.", show_default=False)
     ] = "",
 ) -> None:
-    """Give A2A clients an HTTP address for agents.
+    """Run an HTTP gateway that serves agents to A2A clients.
 
     The agents need no address, and can be offline: their mailboxes keep the requests. If the broker needs credentials, the
     clients of the gateway need them too.

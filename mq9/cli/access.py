@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 app = click.Group()
 user = Verbs("user", help="Add, remove and list the users that may connect.")
-grant = Verbs("grant", help="Add, remove, list and explain grants: the lines that decide who may do what.")
+grant = Verbs("grant", help="Add, remove, list and explain grants, the rules of the ACL.")
 app.add_command(user)
 app.add_command(grant)
 
@@ -36,10 +36,10 @@ NO_PEERS = "`@` counts as a part of the name. For a mailbox of another cluster, 
 
 Lines = list[str]
 Users = dict["Principal", list[str]]
-UserName = Annotated[str, argument("Name of the user.")]
+UserName = Annotated[str, argument("User name.")]
 GrantLine = Annotated[tuple[str, ...], argument("WHO may WHAT WHERE, or WHO never WHAT WHERE, in single quotes.")]
-Callers = Annotated[tuple[str, ...], option(metavar="WHO", help="User or group:NAME that gives the agent work; can be repeated.")]
-Calls = Annotated[tuple[str, ...], option(metavar="AGENT", help="Another agent, to which it gives subtasks; can be repeated.")]
+Callers = Annotated[tuple[str, ...], option(metavar="WHO", help="User or group:NAME that may call the agent; can be repeated.")]
+Calls = Annotated[tuple[str, ...], option(metavar="AGENT", help="Agent to which it may delegate subtasks; can be repeated.")]
 
 
 def _ip_address(text: str) -> str:
@@ -102,16 +102,16 @@ async def change_document(session: Session, edit: Callable[[Lines], Lines]) -> L
 async def add_user(
     session: Session,
     name: UserName,
-    group: Annotated[tuple[str, ...], option("--group", "-g", help="Group of the user; can be repeated.")] = (),
+    group: Annotated[tuple[str, ...], option("--group", "-g", help="User group; can be repeated.")] = (),
     new_password: Annotated[bool, option(help="Ask for a password, or read it from standard input.")] = False,
     key: Annotated[bool, option(help="Create an API key and print it.")] = False,
-    nkey: Annotated[str | None, option(metavar="U...", help="Public nkey of the user, or the .creds file with it.")] = None,
+    nkey: Annotated[str | None, option(metavar="U...", help="The user's public nkey, or a .creds file.")] = None,
     certificate: Annotated[str | None, option(metavar="NAME", help="A name in the client certificate.")] = None,
     agent: Annotated[str | None, option(metavar="NAME", help="Also add the grants of `mq9 grant agent`.")] = None,
     caller: Callers = (),
     calls: Calls = (),
 ) -> None:
-    """Add a user, or another credential of a user. A new password replaces the previous one."""
+    """Add a user, or add a credential to one. A new password replaces the previous one."""
     if sum((new_password, key, nkey is not None, certificate is not None)) != 1:
         raise click.UsageError("select one credential: --new-password, --key, --nkey or --certificate")
     if agent is None and (caller or calls):
@@ -228,7 +228,7 @@ def users_in(lines: Lines) -> Users:
 
 @command(grant, "add")
 async def add_grant(session: Session, line: GrantLine) -> None:
-    """Add a grant, or several ones, each in quotes or on a line of its own."""
+    """Add one or more grants, each quoted or on its own line."""
     from mq9.access.lines import read_line  # noqa: PLC0415  # --help does not need it
 
     texts = line if all(" " in word for word in line) else (" ".join(line),)  # several grants, or the words of one
@@ -246,11 +246,11 @@ async def add_grant(session: Session, line: GrantLine) -> None:
 async def grant_agent(
     session: Session,
     who: Annotated[str, argument("The user that runs the agent, or group:NAME.")],
-    agent: Annotated[str | None, argument("Name of the agent; default: that of the user.")] = None,
+    agent: Annotated[str | None, argument("Agent name; default: that of the user.")] = None,
     caller: Callers = (),
     calls: Calls = (),
 ) -> None:
-    """Add all grants that a user needs to run an agent, and print them."""
+    """Add and print the least-privilege grants for running an agent."""
     from mq9.access.agent_grants import agent_grants  # noqa: PLC0415  # --help does not need it
 
     added = agent_grants(who, who.removeprefix("group:") if agent is None else agent, caller, calls)
@@ -312,11 +312,9 @@ async def explain(
     name: UserName,
     operation: Annotated[str, argument("send, receive, manage, publish or subscribe.")],
     where: Annotated[str, argument("Address of a mailbox, or a subject.")],
-    ip: Annotated[
-        str, option(type=_ip_address, help="IP address of the user, for grants with the condition from=.")
-    ] = "127.0.0.1",
+    ip: Annotated[str, option(type=_ip_address, help="Client IP address, for grants with a from= condition.")] = "127.0.0.1",
 ) -> None:
-    """Show the line that permits or forbids an operation of a user."""
+    """Show the ACL line that allows or denies a user's operation."""
     from mq9.access.policy import Policy  # noqa: PLC0415  # --help needs none of these
     from mq9.clock import SystemClock  # noqa: PLC0415
     from mq9.protocol.address import split_token  # noqa: PLC0415
@@ -338,10 +336,10 @@ async def explain(
 
 @command(grant, "convert")
 def convert_grants(
-    file: Annotated[str, argument("Configuration file of nats-server.")],
+    file: Annotated[str, argument("nats-server configuration file.")],
     account: Annotated[str, option(help="Convert only the users of this account.")] = "",
 ) -> None:
-    """Print the users and permissions of a nats-server as an access document, and what it cannot express to standard error."""
+    """Convert nats-server users and permissions to an mq9 ACL. Unsupported rules go to standard error."""
     from mq9.access import nats_config, nats_users  # noqa: PLC0415  # need a package of the server
 
     converted = nats_users.convert(nats_config.read(Path(file)), account)

@@ -13,7 +13,7 @@ from mq9.cli.parameters import argument, option
 
 app = click.Group()
 
-Address = Annotated[str, argument("Address of the mailbox.")]
+Address = Annotated[str, argument("Mailbox address.")]
 Ids = Annotated[tuple[int, ...], argument("Message ids.")]
 
 
@@ -23,19 +23,19 @@ async def ack(
     address: Address,
     group: Annotated[str, argument("Consumer group.")],
     msg_id: Ids,
-    up_to: Annotated[bool, option(help="Also acknowledge the messages before each one in its FETCH.")] = False,
-    nack: Annotated[bool, option(help="Return the messages to the group, which gets them again.")] = False,
-    delay: Annotated[float, option(type=duration, help="With --nack: delay of the next delivery.")] = 0,
+    up_to: Annotated[bool, option(help="Also acknowledge earlier messages of the same FETCH.")] = False,
+    nack: Annotated[bool, option(help="Return the messages to the group for redelivery.")] = False,
+    delay: Annotated[float, option(type=duration, help="With --nack: the redelivery delay.")] = 0,
     at: Annotated[
         float | None,
         option(
             type=future_time,
             metavar="TIME",
-            help="Return the messages until this time: 2027-01-31T12:00, or 15m from now. The attempt counts only with --nack.",
+            help="Redeliver at this time: 2027-01-31T12:00, or 15m from now. The attempt counts only with --nack.",
         ),
     ] = None,
 ) -> None:
-    """Acknowledge messages of a group."""
+    """Acknowledge messages for a consumer group."""
     if nack and up_to:
         raise click.UsageError("--nack and --up-to exclude each other")
     if at is not None and (delay or up_to):

@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 
 app = Verbs(help="Register, update, find and list agents.")
 
-Name = Annotated[str, argument("Name of the agent.")]
+Name = Annotated[str, argument("Agent name.")]
 MailboxOption = Annotated[
-    str | None, option("--mailbox", metavar="ADDRESS", help="Mailbox of the agent; default: made from its name.")
+    str | None, option("--mailbox", metavar="ADDRESS", help="The agent's mailbox; default: derived from its name.")
 ]
 OwnerOption = Annotated[
-    str | None, option("--mailbox", metavar="ADDRESS", help="Complete address that the agent registered, if it is private.")
+    str | None, option("--mailbox", metavar="ADDRESS", help="The agent's full address, if its mailbox is private.")
 ]
-Ttl = Annotated[float, option(type=duration, help="Remove the agent if it does not report for this time; 0: never.")]
+Ttl = Annotated[float, option(type=duration, help="Remove the agent after this long without a report; 0: never.")]
 Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")]
 Status = Annotated[str | None, option(help="Only agents with this status.")]
 Limit = Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of agents.")]
-AllowPrivate = Annotated[bool, option(help="Also allow addresses of private networks.")]
-Page = Annotated[int, option(type=click.IntRange(1), help="Number of the page; --limit is the page size.")]
+AllowPrivate = Annotated[bool, option(help="Also allow URLs in private networks.")]
+Page = Annotated[int, option(type=click.IntRange(1), help="Page number; --limit is the page size.")]
 
 
 @command(app, "register")
@@ -43,7 +43,7 @@ async def register(
     name: Name,
     mailbox: MailboxOption = None,
     description: Annotated[
-        str | None, option("--description", "-d", metavar="TEXT", help="The abilities of the agent, for searches.")
+        str | None, option("--description", "-d", metavar="TEXT", help="What the agent can do, for discovery.")
     ] = None,
     card: Annotated[Path | None, option(metavar="FILE", help="AgentCard or other definition; '-' is standard input.")] = None,
     tag: Tags = (),
@@ -64,12 +64,12 @@ async def register(
 def sign(
     card: Annotated[str, argument("File with the card, as JSON; '-' is standard input.")],
     key: Annotated[Path, option(metavar="FILE", required=True, help="Private key, as PEM or JWK.")],
-    new_key: Annotated[bool, option(help="Create the file of --key.")] = False,
-    kid: Annotated[str, option(metavar="ID", help="Id of the key in your key set; default: its did:key.")] = "",
+    new_key: Annotated[bool, option(help="Generate the --key file.")] = False,
+    kid: Annotated[str, option(metavar="ID", help="Key id in your key set; default: its did:key.")] = "",
     name: Annotated[str, option(help="Sign for the agent with this name; default: the name on the card.")] = "",
     mailbox: Annotated[str, option(metavar="ADDRESS", help="Sign for this mailbox; default: that of the card or the name.")] = "",
 ) -> None:
-    """Print a card with a signature. This needs no broker."""
+    """Sign a card and print it. Needs no broker."""
     from mq9.cards.signatures import Binding  # noqa: PLC0415  # --help needs none of these
     from mq9.cli.signing import print_signed  # noqa: PLC0415
     from mq9.protocol.address import public_address  # noqa: PLC0415
@@ -88,7 +88,7 @@ async def report(
         tuple[str, ...], option("--field", "-f", metavar="NAME=VALUE", help="Additional field; can be repeated.")
     ] = (),
 ) -> None:
-    """Report that an agent is alive, and its status."""
+    """Send an agent's heartbeat and status."""
     body: dict[str, Any] = {"name": name, "mailbox": mailbox, "status": status, "report_info": info}
     for each in field:
         key, equals, value = each.partition("=")
@@ -129,9 +129,9 @@ async def _as_owner(client: Client, name: str, send: Callable[[], Awaitable[None
 async def discover(
     session: Session,
     text: Annotated[str, argument("The task, in words.")],
-    keywords: Annotated[bool, option(help="Compare only the words, not the meaning.")] = False,
+    keywords: Annotated[bool, option(help="Use full-text search only, without semantic search.")] = False,
     explain: Annotated[bool, option(help="Show what matches instead of the description.")] = False,
-    clusters: Annotated[bool, option(help="Also find agents of other clusters.")] = False,
+    clusters: Annotated[bool, option(help="Also search peer clusters.")] = False,
     tag: Tags = (),
     status: Status = None,
     owner: Owner = None,
@@ -139,7 +139,7 @@ async def discover(
     limit: Limit = 10,
     page: Page = 1,
 ) -> None:
-    """Find agents for a task, the best match first."""
+    """Find agents for a task by semantic search, best match first."""
     async with session.client() as client:
         agents = await client.agent_discover(
             text, keywords=keywords, tags=tag, status=status, limit=limit, page=page, explain=explain, clusters=clusters,
@@ -161,10 +161,10 @@ async def route(
     min_confidence: MinConfidence = None,
     wait_for_offline: WaitForOffline = False,
     min_accuracy: Annotated[
-        float | None, option(type=share, metavar="0..1", help="Fail if a smaller share of the file is routed as expected.")
+        float | None, option(type=share, metavar="0..1", help="Fail if the accuracy on the file is lower.")
     ] = None,
 ) -> None:
-    """Show which agent would get a task, and why. This sends nothing.
+    """Show which agent would get a task, and why, without sending it.
     For a CSV or JSON Lines file with the columns `request` and `agent`, print the accuracy and the agents that get confused.
     An empty `agent` expects a refusal."""
     from mq9.cli import agent_route, labelled_requests  # noqa: PLC0415  # --help needs neither
@@ -237,10 +237,10 @@ def _summary(agent: dict[str, Any]) -> str:
 async def load(
     session: Session,
     file: Annotated[str, argument("File, folder or URL with definitions of agents; '-' is standard input.")],
-    ttl: Annotated[float, option(type=duration, help="TTL of agents without their own; 0: never expire.")] = 0,
+    ttl: Annotated[float, option(type=duration, help="Default TTL of the agents; 0: never expire.")] = 0,
     allow_private: AllowPrivate = False,
 ) -> None:
-    """Register all agents of a file, a folder or a URL."""
+    """Register all agents in a file, folder or URL."""
     loading = await _read(session, file, allow_private=allow_private, ttl=ttl)
     await loading.run(session)
     count = len(loading.registered)
@@ -251,7 +251,7 @@ async def load(
 async def import_(
     session: Session,
     url: Annotated[str, argument("URL of an AgentCard or another definition, a host that publishes one, a file or a folder.")],
-    name: Annotated[str | None, option(help="Name of the agent; default: the name on the card.")] = None,
+    name: Annotated[str | None, option(help="Agent name; default: the name on the card.")] = None,
     mailbox: MailboxOption = None,
     ttl: Ttl = 0,
     allow_private: AllowPrivate = False,

@@ -25,9 +25,9 @@ CONCURRENT_MAX: Final = 16  # requests at the same time: a cluster has 256 parti
 async def audit(
     session: Session,
     since: FromTime = None,
-    follow: Annotated[bool, option("--follow", "-f", help="Also print new events until Ctrl-C.")] = False,
+    follow: Annotated[bool, option("--follow", "-f", help="Keep printing new events until Ctrl-C.")] = False,
 ) -> None:
-    """Print who did what, and when; see docs/run/access.md. The order of events in different partitions is approximate."""
+    """Print who did what, and when; see docs/run/access.md. The order across partitions is approximate."""
     import asyncio  # noqa: PLC0415  # --help does not need it
 
     start = {"since_ms": round((since or 0) * 1000)}

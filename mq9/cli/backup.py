@@ -39,7 +39,7 @@ def backup(
     json: Json = False,
     part: Annotated[bool, option(help="Follow the steps on standard input. `mq9 cluster backup` adds this option.")] = False,
 ) -> None:
-    """Copy the data of a running server as it is at one moment, and verify the copy."""
+    """Take and verify a point-in-time backup of a running server."""
     from broker_node.storage.backup import back_up  # noqa: PLC0415  # needs the server packages
 
     with _disk_errors():
@@ -58,20 +58,20 @@ def backup(
 
 @command(app, "restore")
 def restore(
-    source: Annotated[str, argument("Directory of a backup, or s3://BUCKET/PREFIX.")],
+    source: Annotated[str, argument("Backup directory, or s3://BUCKET/PREFIX.")],
     directory: Annotated[Path, argument("Empty directory, which the server then uses.")],
     json: Json = False,
-    keep_ids: Annotated[bool, option(help="Skip no ids. Only if the server has not run since the backup.")] = False,
-    skip_ids: Annotated[bool, option(help="Skip the ids of lost messages also for a backup of an earlier release.")] = False,
-    merge: Annotated[
-        bool, option(help="Write the directory of a single server. SOURCE can have a folder for each part.")
+    keep_ids: Annotated[
+        bool, option(help="Leave no gap in the ids. Safe only if the server has not run since the backup.")
     ] = False,
-    lose_data: Annotated[bool, option(help="With --merge: continue although parts are missing or damaged.")] = False,
+    skip_ids: Annotated[bool, option(help="Skip the ids of lost messages even for an older release's backup.")] = False,
+    merge: Annotated[bool, option(help="Write a single server's directory. SOURCE can have a folder per part.")] = False,
+    lose_data: Annotated[bool, option(help="With --merge: continue even if parts are missing or corrupt.")] = False,
     if_empty: Annotated[bool, option(help="With --merge: do nothing, and succeed, if the directory has data.")] = False,
 ) -> None:
     """Copy a backup to a new data directory.
 
-    With --merge, the backup of any deployment becomes a directory that a server, workers and a new cluster accept.
+    With --merge, any deployment's backup becomes a directory for a server, worker processes or a new cluster.
     """
     from broker_node.restoration import mark_restored  # noqa: PLC0415  # needs the server packages
     from broker_node.storage import backup as files  # noqa: PLC0415

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from mq9.client.client import Client
 
-app = Verbs(help="Measure a server. The Python client limits the result, so the server may be faster.")
+app = Verbs(help="Benchmark a server. The Python client can be the bottleneck.")
 
 FILL_WINDOW = 256  # concurrent sends that fill the mailbox for a FETCH
 GROUP = "mq9-bench"
@@ -30,7 +30,7 @@ MAILBOX_TTL_S = 3600  # removes the mailbox if the command is killed
 
 Messages = Annotated[int, option("--messages", "-m", type=click.IntRange(1), help="Number of messages.")]
 Size = Annotated[int, option(type=click.IntRange(8), help="Size of each payload in bytes.")]
-Window = Annotated[int, option("--window", "-w", type=click.IntRange(1), help="Concurrent requests on each connection.")]
+Window = Annotated[int, option("--window", "-w", type=click.IntRange(1), help="In-flight requests per connection.")]
 Connections = Annotated[int, option("--connections", "-c", type=click.IntRange(1), help="Number of connections.")]
 
 
@@ -87,7 +87,7 @@ async def _clients_and_mailbox(session: Session, connections: int) -> AsyncItera
 async def send(
     session: Session, messages: Messages = 10_000, size: Size = 256, window: Window = 64, connections: Connections = 1
 ) -> None:
-    """Measure SEND to one mailbox. Each reply means that the message is durable."""
+    """Measure SEND throughput to one mailbox. Each reply means that the message is durable."""
     payload = bytes(size)
     async with _clients_and_mailbox(session, connections) as (clients, mailbox):
         with output.progress("sending", messages) as bar:
@@ -109,10 +109,10 @@ async def fetch(
     session: Session,
     messages: Messages = 10_000,
     size: Size = 256,
-    batch: Annotated[int, option("--batch", "-b", type=click.IntRange(1, 1000), help="Messages of each FETCH.")] = 100,
+    batch: Annotated[int, option("--batch", "-b", type=click.IntRange(1, 1000), help="Messages per FETCH.")] = 100,
     connections: Connections = 1,
 ) -> None:
-    """Measure FETCH by a group and ACK of each batch. The command fills the mailbox first."""
+    """Measure a group's FETCH and ACK throughput, after filling the mailbox."""
     payload = bytes(size)
     async with _clients_and_mailbox(session, connections) as (clients, mailbox):
 
@@ -145,7 +145,7 @@ async def pubsub(
     session: Session, messages: Messages = 100_000, size: Size = 256, window: Window = 1000, connections: Connections = 1
 ) -> None:
     """Measure core publish and subscribe:
-    one publisher, `connections` subscribers, up to `window` messages on the way."""
+    one publisher, `connections` subscribers, up to `window` messages in flight."""
     from asyncio import Event  # noqa: PLC0415  # takes 30 ms, which --help does not need
 
     from mq9.client.transport.connection import nats_connection  # noqa: PLC0415

@@ -29,7 +29,7 @@ AgentTags = Annotated[tuple[str, ...], option(metavar="TAG", help="Only agents w
 Owner = Annotated[str | None, option(metavar="USER", help="Only agents that this user has registered.")]
 Verified = Annotated[bool, option(help="Only agents whose card has a trusted signature.")]
 MinConfidence = Annotated[
-    float | None, option(type=share, metavar="0..1", help="How well the agent must fit; default: 0.5. 0: any similar agent.")
+    float | None, option(type=share, metavar="0..1", help="Confidence threshold; default: 0.5. 0: any similar agent.")
 ]
 WaitForOffline = Annotated[bool, option(help="Choose an offline agent if no equally fit one is online.")]
 

@@ -19,7 +19,7 @@ from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error, RequestError, UnavailableError
 from mq9.protocol.address import HIDDEN
 
-app = Verbs(help="Probes for monitoring, with the exit codes of Nagios plugins: 0 ok, 1 warning, 2 critical, 3 unknown.")
+app = Verbs(help="Run health checks. The exit codes follow Nagios: 0 ok, 1 warning, 2 critical, 3 unknown.")
 
 OK: Final = 0
 WARNING: Final = 1
@@ -95,7 +95,7 @@ async def connection(
     warn: Annotated[float | None, option(type=duration, help="Warning above this round-trip time.")] = None,
     crit: Annotated[float | None, option(type=duration, help="Critical above this round-trip time.")] = None,
     warn_certificate: Annotated[
-        float | None, option(type=duration, help="Warning if the certificate of the broker ends within this time.")
+        float | None, option(type=duration, help="Warning if the broker's certificate expires within this time.")
     ] = None,
 ) -> None:
     """Connect, and measure the round-trip time of one request."""
@@ -153,14 +153,14 @@ def _almost_full(backlog: dict[str, Any]) -> dict[str, int]:
 @command(app, "mailbox")
 async def mailbox(
     session: Session,
-    address: Annotated[str, argument("Address of the mailbox.")],
+    address: Annotated[str, argument("Mailbox address.")],
     group: Annotated[str | None, option("--group", "-g", help="Check the lag of this group; default: the largest lag.")] = None,
     warn_messages: Annotated[int | None, _threshold("Warning above this number of stored messages.")] = None,
     crit_messages: Annotated[int | None, _threshold("Critical above this number of stored messages.")] = None,
-    warn_lag: Annotated[int | None, _threshold("Warning above this number of unacknowledged messages of a group.")] = None,
-    crit_lag: Annotated[int | None, _threshold("Critical above this number of unacknowledged messages of a group.")] = None,
+    warn_lag: Annotated[int | None, _threshold("Warning above this number of unacknowledged messages in a group.")] = None,
+    crit_lag: Annotated[int | None, _threshold("Critical above this number of unacknowledged messages in a group.")] = None,
 ) -> None:
-    """Compare the size of a mailbox and the lag of its groups with limits."""
+    """Check a mailbox's size and consumer lag against thresholds."""
     with _probe(session, "mailbox") as result:
         async with session.client() as client:
             info = await client.mailbox_info(address)

@@ -38,9 +38,9 @@ _OF_EACH_BROKER: Final = {
     "cluster_token",
 }
 
-Node = Annotated[str, argument("Name of the broker.")]
-SlotNumber = Annotated[int, argument("Number of a slot. The command applies to all slots of its shard.")]
-DataDir = Annotated[Path, option(envvar="MQ9_CLUSTER_DIR", metavar="DIR", help="Directory of the cluster.")]
+Node = Annotated[str, argument("Broker name.")]
+SlotNumber = Annotated[int, argument("Slot number. The command applies to its whole shard.")]
+DataDir = Annotated[Path, option(envvar="MQ9_CLUSTER_DIR", metavar="DIR", help="Cluster directory.")]
 
 
 # --- A cluster on this machine ----------------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ async def up(
         int | None, option("--nodes", "-n", type=click.IntRange(0, 16), help="Number of brokers; 3 for a new cluster.")
     ] = None,
     data_dir: DataDir = Path("mq9-cluster"),
-    metas: Annotated[int, option("--meta", help="Number of meta nodes of a new cluster: 1, 3 or 5.")] = 3,
+    metas: Annotated[int, option("--meta", help="Number of meta nodes in a new cluster: 1, 3 or 5.")] = 3,
     port: Annotated[
         int | None, option(help="Port of the first broker; the others get the next ports. 0: free ports. 4222 for a new cluster.")
     ] = None,
@@ -63,16 +63,16 @@ async def up(
     mqtt_ws_port: Annotated[
         int | None, option(envvar="MQ9_MQTT_WS_PORT", type=_PORT, help="The same for MQTT clients that use WebSocket.")
     ] = None,
-    slots: Annotated[int, option(type=click.IntRange(1), help="Number of slots of a new cluster; fixed later.")] = 256,
+    slots: Annotated[int, option(type=click.IntRange(1), help="Number of slots in a new cluster; cannot be changed.")] = 256,
     restart: Annotated[bool, option("--restart/--no-restart", help="Restart processes that die.")] = True,
     detach: Annotated[bool, option("--detach", "-d", help="Run in the background until `mq9 cluster down`.")] = False,
-    config: Annotated[str, option(envvar="MQ9_CONFIG", metavar="FILE", help="Settings file (TOML) of the brokers.")] = "",
+    config: Annotated[str, option(envvar="MQ9_CONFIG", metavar="FILE", help="Broker settings file (TOML).")] = "",
     **settings: Any,
 ) -> None:
     """Run a whole cluster on this machine until Ctrl-C:
     brokers and meta nodes, each in its own process, on 127.0.0.1.
 
-    An existing directory continues its cluster. The directory of `mq9 server` becomes a cluster with all its data.
+    An existing directory restarts its cluster. The directory of `mq9 server` becomes a cluster with all its data.
     The secrets are in files that only you can read.
 
     The options and variables of `mq9 server` apply to all brokers, for example --access-file and --tls-cert. Each port
@@ -136,7 +136,7 @@ def _detach(data_dir: Path) -> int:
 
 @command(app, "down")
 def down(data_dir: DataDir = Path("mq9-cluster")) -> None:
-    """Stop the cluster that `mq9 cluster up` runs in a directory. Returns when all processes have ended."""
+    """Stop the cluster that `mq9 cluster up` runs in a directory. Waits until all processes have exited."""
     import os  # noqa: PLC0415  # only for this command, as the next imports
     import signal  # noqa: PLC0415
     import time  # noqa: PLC0415
@@ -159,7 +159,7 @@ def down(data_dir: DataDir = Path("mq9-cluster")) -> None:
 async def status(
     session: ClusterSession,
     slots: Annotated[bool, option(help="Also show every slot with its leader and its replicas.")] = False,
-    groups: Annotated[bool, option(help="Show more consumer groups: the 20 with the largest lag of each broker.")] = False,
+    groups: Annotated[bool, option(help="Show more consumer groups: each broker's 20 with the most lag.")] = False,
 ) -> None:
     """Show the meta nodes, the brokers, the shards, the consumer groups with the largest lag,
     and slots with problems."""
@@ -173,9 +173,9 @@ async def offsets(
     session: ClusterSession,
     mailbox: Annotated[str | None, argument("Only this mailbox: its full address, or $mailboxes.ID.")] = None,
     without_leader: Annotated[bool, option(help="Only the shards that have no leader.")] = False,
-    monitor: Annotated[str, option(envvar="MQ9_MONITOR", help="URL of the monitoring pages of a broker, for the names.")] = "",
+    monitor: Annotated[str, option(envvar="MQ9_MONITOR", help="A broker's monitoring URL, to look up the names.")] = "",
 ) -> None:
-    """Show up to which id each consumer group has finished its messages, also while a shard has no leader."""
+    """Show each consumer group's acknowledged offset, even while its shard has no leader."""
     from mq9.cli import cluster_offsets  # noqa: PLC0415  # needs gRPC
 
     await cluster_offsets.run(session, mailbox, without_leader=without_leader, monitor=monitor)
@@ -216,7 +216,7 @@ def backup(
     commands: Annotated[tuple[str, ...], argument("For each broker and meta node, such as 'ssh HOST mq9 backup DIR TARGET'.")],
     json: Json = False,
 ) -> None:
-    """Back up a cluster on several machines as it is at one moment."""
+    """Take a point-in-time backup of a cluster on several machines."""
     from mq9.cli.backup import run_parts  # noqa: PLC0415  # other commands do not need it
 
     run_parts(commands, as_json=json)
@@ -232,7 +232,7 @@ async def drain(
         bool, option(envvar="MQ9_DRAIN_STRICT", help="With too few other brokers: change nothing, and exit with 1.")
     ] = False,
 ) -> None:
-    """Move the leadership and the replicas of a broker to others, as far as there are enough brokers."""
+    """Move a broker's leadership and replicas to other brokers, as far as their number allows."""
     from mq9.cli import cluster_drain  # noqa: PLC0415  # needs gRPC
 
     await cluster_drain.run(session, node, cancel=cancel, wait=wait, strict=strict)
@@ -242,10 +242,10 @@ async def drain(
 async def rebalance(
     session: ClusterSession,
     auto: Annotated[
-        bool | None, option("--auto/--no-auto", help="Whether the meta service moves replicas and leaders by itself.")
+        bool | None, option("--auto/--no-auto", help="Turn automatic rebalancing of replicas and leaders on or off.")
     ] = None,
 ) -> None:
-    """Distribute the leadership of the slots to all brokers now, in proportion to their weight."""
+    """Rebalance slot leadership now, in proportion to the brokers' weights."""
     from mq9.cli.cluster_balance import distribute_leaders  # noqa: PLC0415  # needs gRPC
 
     async with session.client() as client:
@@ -265,11 +265,11 @@ async def rebalance(
 @command(app, "copy-rate")
 async def copy_rate(
     session: ClusterSession,
-    mib_per_s: Annotated[float, argument("MiB per second that each broker may send in copies; 0: no limit.")],
+    mib_per_s: Annotated[float, argument("MiB per second for each broker's outgoing copies; 0: no limit.")],
 ) -> None:
-    """Limit the speed at which brokers copy shards, so that clients keep enough of the disks and the network.
+    """Throttle shard copies, to leave disk and network bandwidth for clients.
 
-    The limit applies at once, also to the repair of a replica. `mq9 cluster status` shows the progress of each copy.
+    The limit applies at once, and includes replica repairs. `mq9 cluster status` shows the progress of each copy.
     """
     if not (mib_per_s == 0 or COPY_MIB_PER_S_MIN <= mib_per_s <= COPY_MIB_PER_S_MAX):
         raise click.UsageError(f"give 0, or a number of MiB per second from {COPY_MIB_PER_S_MIN} to {COPY_MIB_PER_S_MAX}")
@@ -290,9 +290,9 @@ async def forget(session: ClusterSession, node: Node) -> None:
 
 @command(app, "rebuild")
 async def rebuild(session: ClusterSession) -> None:
-    """Rebuild a meta service that has lost all its data, from the disks of the brokers.
+    """Rebuild a meta service that has lost all its data, from the brokers' disks.
 
-    Start all meta nodes with empty directories, run this command, and start the brokers that do not run. The first broker brings
+    Start all meta nodes with empty directories, run this command, and start any stopped brokers. The first broker supplies
     the shards, the settings, and the users with their grants. No message is copied.
     """
     async with session.client() as client:
@@ -339,8 +339,8 @@ def _is_moved(slot: meta.Slot, add: set[str], remove: set[str]) -> bool:
 @command(app, "elect")
 async def elect(
     session: ClusterSession,
-    slot: Annotated[str, argument("Number of the slot, or `all` for every slot without a leader.")],
-    node: Annotated[str | None, argument("Name of the broker. Default with `all`: the replica with the newest log.")] = None,
+    slot: Annotated[str, argument("Slot number, or `all` for every slot without a leader.")],
+    node: Annotated[str | None, argument("Broker name. Default with `all`: the replica with the newest log.")] = None,
     lose_data: Annotated[bool, option(help="Required: confirms that messages can be lost.")] = False,
 ) -> None:
     """Make an out-of-sync replica the leader of a slot and its shard.

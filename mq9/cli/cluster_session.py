@@ -40,13 +40,11 @@ class ClusterSession:
     """The options of every command that connects to the meta service."""
 
     server: Server = ""
-    meta: Annotated[
-        str, connection_option(env="MQ9_META", help="Addresses of the meta nodes: host:port, separated by commas.")
-    ] = ""
+    meta: Annotated[str, connection_option(env="MQ9_META", help="Meta node addresses: host:port, comma-separated.")] = ""
     data_dir: Annotated[
         str, connection_option(env="MQ9_CLUSTER_DIR", help="Directory of a cluster that `mq9 cluster up` runs.")
     ] = ""
-    cluster_token: Annotated[str, connection_option(env="MQ9_CLUSTER_TOKEN", help="Token of the meta service.")] = ""
+    cluster_token: Annotated[str, connection_option(env="MQ9_CLUSTER_TOKEN", help="Meta service token.")] = ""
     cluster_tls_ca: Annotated[
         str, connection_option(env="MQ9_CLUSTER_TLS_CA", help="Trusted certificates (PEM); enables TLS.")
     ] = ""
@@ -54,7 +52,7 @@ class ClusterSession:
     cluster_tls_key: Annotated[
         str, connection_option(env="MQ9_CLUSTER_TLS_KEY", help="Private key (PEM) of --cluster-tls-cert.")
     ] = ""
-    timeout: Annotated[float, connection_option(env=[], type=duration, help="Deadline of each request.")] = 10.0
+    timeout: Annotated[float, connection_option(env=[], type=duration, help="Request timeout.")] = 10.0
     json: Json = False
 
     @property

@@ -16,18 +16,17 @@ from mq9.errors import error
 
 app = click.Group()
 
-Name = Annotated[
-    str | None, option(envvar="MQ9_AGENT", show_envvar=True, help="Name of the agent; default: that of the current folder.")
-]
+Name = Annotated[str | None, option(envvar="MQ9_AGENT", show_envvar=True, help="Agent name; default: the current folder's name.")]
 MailboxOption = Annotated[
-    str | None, option("--mailbox", metavar="ADDRESS", envvar="MQ9_MAILBOX", show_envvar=True, help="Default: like its name.")
+    str | None,
+    option("--mailbox", metavar="ADDRESS", envvar="MQ9_MAILBOX", show_envvar=True, help="Default: derived from its name."),
 ]
-Description = Annotated[str | None, option("--description", "-d", metavar="TEXT", help="What the agent can do, for searches.")]
+Description = Annotated[str | None, option("--description", "-d", metavar="TEXT", help="What the agent can do, for discovery.")]
 Http = Annotated[
     int | None, option(metavar="PORT", type=click.IntRange(0, 65535), help="Serve http://127.0.0.1:PORT/mcp; 0: any port.")
 ]
-Channel = Annotated[bool, option(help="Be a channel of Claude Code, which then starts a turn when a message arrives.")]
-Hook = Annotated[bool, option(help="Read the event of a hook from standard input, and reply to Claude Code, Codex or Cursor.")]
+Channel = Annotated[bool, option(help="Act as a Claude Code channel, so that an incoming message starts a turn.")]
+Hook = Annotated[bool, option(help="Read a hook event from standard input, and reply to Claude Code, Codex or Cursor.")]
 
 
 def _name(name: str | None) -> str:
@@ -45,7 +44,7 @@ async def mcp(
 ) -> None:
     """Run an MCP server, through which a coding agent finds other agents and works with them.
 
-    The host of the agent starts this command, and uses standard input and output. With --http, start it yourself.
+    The MCP host starts this command, and talks to it over standard input and output. With --http, start it yourself.
     """
     from mq9.integrations.mcp import listen, serve_http, serve_stdio  # noqa: PLC0415  # other commands do not need `mcp`
     from mq9.integrations.tools import AgentTools  # noqa: PLC0415
@@ -73,7 +72,7 @@ async def inbox(
     mailbox: MailboxOption = None,
     hook: Hook = False,
 ) -> None:
-    """Count the messages that the agent of `mq9 mcp` has not read yet."""
+    """Count the unread messages of the `mq9 mcp` agent."""
     from mq9.integrations.inbox import unread_messages  # noqa: PLC0415  # --help does not need the client
 
     event = _hook_event() if hook else {}

@@ -1,7 +1,7 @@
 """Defines the commands: connection options, `--json`, errors and exit codes.
 
     @command(app, "info")
-    async def info(session: Session, address: Annotated[str, argument("Address of the mailbox.")]) -> None:
+    async def info(session: Session, address: Annotated[str, argument("Mailbox address.")]) -> None:
 
 adds the command `info` to the group `app`.
 It has the parameters of the function and the options of `Session`.
@@ -44,18 +44,21 @@ class Session:
     user: Annotated[str, connection_option(env="MQ9_USER", help="User name.")] = ""
     password: Annotated[str, connection_option(env="MQ9_PASSWORD", help="Password.")] = ""
     token: Annotated[str, connection_option(env="MQ9_TOKEN", help="Token.")] = ""
-    creds: Annotated[str, connection_option(env=["MQ9_CREDS", "NATS_CREDS"], help="File with the key of a NATS user.")] = ""
+    creds: Annotated[str, connection_option(env=["MQ9_CREDS", "NATS_CREDS"], help="File with a NATS user's key.")] = ""
     tenant: Annotated[str, connection_option(env="MQ9_TENANT", help="Work in this tenant, see `mq9 tenant`.")] = ""
     tls_ca: Annotated[str, connection_option(env="MQ9_TLS_CA", help="Trusted certificates (PEM); enables TLS.")] = ""
     tls_cert: Annotated[str, connection_option(env="MQ9_TLS_CERT", help="Client certificate (PEM).")] = ""
     tls_key: Annotated[str, connection_option(env="MQ9_TLS_KEY", help="Private key (PEM) of --tls-cert.")] = ""
-    tls_first: Annotated[bool, connection_option(env=[], show_envvar=False, help="Begin with the TLS handshake at once.")] = False
+    tls_first: Annotated[
+        bool, connection_option(env=[], show_envvar=False, help="Start the TLS handshake before the server's INFO.")
+    ] = False
     announced_servers: Annotated[
-        str, connection_option(env="MQ9_ANNOUNCED_SERVERS", help="Addresses that brokers announce: auto, follow or ignore.")
+        str,
+        connection_option(env="MQ9_ANNOUNCED_SERVERS", help="Use of addresses that brokers announce: auto, follow or ignore."),
     ] = ""
-    key_file: Annotated[str, connection_option(env="MQ9_KEY", help="Own key for sealed messages, see `mq9 key`.")] = ""
-    agents_file: Annotated[str, connection_option(env="MQ9_AGENTS", help="Public keys of the agents, for sealed messages.")] = ""
-    timeout: Annotated[float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Deadline of each request.")] = 5.0
+    key_file: Annotated[str, connection_option(env="MQ9_KEY", help="Your key for sealed messages, see `mq9 key`.")] = ""
+    agents_file: Annotated[str, connection_option(env="MQ9_AGENTS", help="Agents' public keys, for sealed messages.")] = ""
+    timeout: Annotated[float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Request timeout.")] = 5.0
     json: Json = False
 
     def client(self) -> Client:
@@ -98,7 +101,7 @@ class Session:
 class MailboxSession(Session):
     """The options of a command that reads a mailbox."""
 
-    agent: Annotated[bool, option(help="ADDRESS is the name of an agent of yours: open its private mailbox.")] = False
+    agent: Annotated[bool, option(help="ADDRESS names one of your agents: open its private mailbox.")] = False
 
     @asynccontextmanager
     async def open(self, address: str | None, *, dead_letters: bool = False) -> AsyncIterator[Client]:

@@ -26,11 +26,11 @@ class ConsoleSession:
     server: Server = ""
     data_dir: Annotated[
         Path | str,
-        connection_option(env="MQ9_DATA_DIR", help="Data directory of the broker; default: mq9-data.", callback=empty_by_default),
+        connection_option(env="MQ9_DATA_DIR", help="The broker's data directory; default: mq9-data.", callback=empty_by_default),
     ] = _DIRECTORY
     monitor: Annotated[
         str,
-        connection_option(env="MQ9_MONITOR", help="URL of its monitoring pages, if this machine reaches them at another one."),
+        connection_option(env="MQ9_MONITOR", help="Its monitoring URL, if this machine must use a different one."),
     ] = ""
     json: Json = False
 
@@ -40,7 +40,7 @@ def console(
     session: ConsoleSession,
     key: Annotated[bool, option(help="Print only the key, which is a token for other commands.")] = False,
 ) -> None:
-    """Print a link to the web console. With the data directory, it contains a key that permits everything: keep it secret."""
+    """Print a link to the web console. With the data directory, it contains the operator key: keep it secret."""
     from mq9.access.operator_key import monitor_of  # noqa: PLC0415  # --help does not need it
     from mq9.cli.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
 

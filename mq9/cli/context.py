@@ -20,7 +20,7 @@ app = Verbs(help="Save connection options under a name, for `mq9 --context NAME`
 
 _USER: Final = re.compile(r"//[^/,]*@")  # in a URL: the name and the password before the host
 
-Name = Annotated[str, argument("Name of the context.")]
+Name = Annotated[str, argument("Context name.")]
 
 
 def _save(name: str, **values: Any) -> None:
@@ -42,7 +42,7 @@ app.add_command(
         callback=_save,
         help=_save.__doc__,
         params=[
-            Argument(["name"], description="Name of the context."),
+            Argument(["name"], description="Context name."),
             *connection_options(Session, ClusterSession, MonitorSession),
         ],
     )
@@ -56,7 +56,7 @@ def _without_user(urls: str) -> str:
 
 @command(app, "ls")
 def ls(json: Json = False) -> None:
-    """List the saved contexts, and those of the NATS command line. Secrets are not shown."""
+    """List the saved contexts, including those of the NATS CLI. Secrets are not shown."""
     contexts = read_contexts()
     others = {name: nats_contexts.read_usable(name) for name in nats_contexts.names()}
     rows = [
@@ -76,8 +76,8 @@ def ls(json: Json = False) -> None:
 
 
 @command(app, "use")
-def use(name: Annotated[str | None, argument("Name of the context; default: none.")] = None) -> None:
-    """Select the context for commands that name no server."""
+def use(name: Annotated[str | None, argument("Context name; default: none.")] = None) -> None:
+    """Select the default context."""
     contexts = read_contexts()
     if name is not None:
         contexts.named(name)

@@ -14,12 +14,12 @@ from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Mq9Error
 
-app = Verbs(help="Cancel or move a message that `mq9 send --delay` has stored.")
+app = Verbs(help="Cancel or reschedule a message from `mq9 send --delay`.")
 
-Address = Annotated[str, argument("Address of the mailbox.")]
-DelayId = Annotated[str, argument("The id that `mq9 send --delay` has printed after -1.")]
-NewDelay = Annotated[float | None, option(type=duration, help="It is due after this time, counted from now.")]
-NewTime = Annotated[str | None, option(metavar="TIME", help="It is due at this time, such as 2027-01-31T12:00.")]
+Address = Annotated[str, argument("Mailbox address.")]
+DelayId = Annotated[str, argument("The delay id, which `mq9 send --delay` prints after -1.")]
+NewDelay = Annotated[float | None, option(type=duration, help="Deliver after this delay, counted from now.")]
+NewTime = Annotated[str | None, option(metavar="TIME", help="Deliver at this time, such as 2027-01-31T12:00.")]
 
 
 @command(app, "cancel")
@@ -33,7 +33,7 @@ async def cancel(session: Session, address: Address, delay_id: DelayId) -> None:
 
 @command(app, "move")
 async def move(session: Session, address: Address, delay_id: DelayId, delay: NewDelay = None, at: NewTime = None) -> None:
-    """Change when a delayed message is due, and print the new time."""
+    """Reschedule a delayed message, and print the new time."""
     at_s = new_time(delay, at)
     async with session.client() as client:
         with _explained():

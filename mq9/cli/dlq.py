@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from mq9.client.client import Client
     from mq9.client.data.message import Message
 
-app = Verbs(help="Show messages that failed too often, and return them to their mailboxes.")
+app = Verbs(help="Inspect dead letters, and redrive them to their mailboxes.")
 
 PREFIX: Final = "mq9-dead-letter-"
 BATCH: Final = 100
@@ -58,7 +58,7 @@ async def ls(
     error: Error = None,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1, 1000), help="Messages to read per mailbox.")] = 1000,
 ) -> None:
-    """List the dead letters of a mailbox or of all mailboxes, with the origin and the reason of each one."""
+    """List the dead letters of a mailbox or of all mailboxes, with their origins and reasons."""
     rows: list[tuple[object, ...]] = []
     async with session.open(address, dead_letters=True) as client:
         origins = await _origins(session, client, from_)
@@ -92,8 +92,8 @@ def _row(message: Message) -> tuple[object, ...]:
 
 
 @command(app, "show")
-async def show(session: MailboxSession, address: Address, msg_id: Annotated[int, argument("Id of the dead letter.")]) -> None:
-    """Print one dead letter, with the reasons of its attempts."""
+async def show(session: MailboxSession, address: Address, msg_id: Annotated[int, argument("Dead letter id.")]) -> None:
+    """Print one dead letter, with the error of each attempt."""
     async with session.open(address, dead_letters=True) as client:
         found = await client.fetch(address, deliver="from_id", from_id=msg_id, num_msgs=BATCH, max_wait_s=0)
     message = next((each for each in found if each.msg_id == msg_id), None)
@@ -109,7 +109,7 @@ async def show(session: MailboxSession, address: Address, msg_id: Annotated[int,
 async def redrive(
     session: MailboxSession,
     address: Address,
-    msg_id: Annotated[tuple[int, ...], argument("Ids of dead letters.")] = (),
+    msg_id: Annotated[tuple[int, ...], argument("Dead letter ids.")] = (),
     all_: Annotated[bool, option("--all", "-a", help="All dead letters.")] = False,
     from_: Source = None,
     error: Error = None,

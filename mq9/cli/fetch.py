@@ -15,7 +15,7 @@ from mq9.cli.parameters import argument, option
 
 app = click.Group()
 
-Address = Annotated[str, argument("Address of the mailbox.")]
+Address = Annotated[str, argument("Mailbox address.")]
 Group = Annotated[str | None, option("--group", "-g", help="Consumer group. Without it, the broker records nothing.")]
 Deliver = Annotated[str, option(type=click.Choice(["earliest", "latest"]), help="Where to start, or where a new group starts.")]
 FromId = Annotated[int | None, option(type=click.IntRange(0), help="Start at this message id.")]
@@ -48,7 +48,7 @@ async def fetch(
     raw: Raw = False,
     save: SaveIn = None,
 ) -> None:
-    """Fetch messages, the most urgent first. Without --ack, they return to their group at the end."""
+    """Fetch messages in priority order. Without --ack, they return to their group on exit."""
     if ack and not group:
         raise click.UsageError("--ack needs --group")
     options = fetch_options(deliver, from_id, from_time, tag)
@@ -75,7 +75,7 @@ async def query(
     raw: Raw = False,
     save: SaveIn = None,
 ) -> None:
-    """Print stored messages in order of their ids. Leases nothing and changes no group."""
+    """Print stored messages in id order. Leases nothing and changes no group."""
     async with session.open(address) as client:
         for message in await client.query(address, key=key, tags=tag, since=since, limit=limit):
             await files.deliver(message, save, as_json=session.json, raw=raw)

@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from mq9.client.data.message import Message
 
 File = Annotated[str | None, option(metavar="PATH", help="Send this file, of up to 4 GiB; `-` is standard input.")]
-SaveIn = Annotated[str | None, option(metavar="DIRECTORY", help="Write each payload to a file there, named by the message id.")]
+SaveIn = Annotated[
+    str | None, option(metavar="DIRECTORY", help="Write each payload to a file there, named after its message id.")
+]
 
 
 def file_payload(path: str, *others: object) -> Any:

@@ -16,11 +16,11 @@ from mq9.errors import Mq9Error, error, from_reply
 if TYPE_CHECKING:
     from mq9.client.client import Client
 
-stream = Verbs("stream", help="Show and remove the streams of JetStream clients.")
-bucket = Verbs("bucket", help="Show the key-value buckets and object stores of JetStream clients.")
+stream = Verbs("stream", help="Show and remove JetStream streams.")
+bucket = Verbs("bucket", help="Show JetStream key-value buckets and object stores.")
 app = Verbs(commands=[stream, bucket])
 
-Name = Annotated[str, argument("Name of the stream. That of a bucket begins with KV_ or OBJ_.")]
+Name = Annotated[str, argument("Stream name. A bucket's stream begins with KV_ or OBJ_.")]
 
 _KINDS: Final = {"KV": "key-value", "OBJ": "objects"}  # by the start of the name of the stream
 _CODES: Final = {403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 503: "UNAVAILABLE"}  # by the code of a JetStream error
@@ -76,7 +76,7 @@ def _numbers(state: dict[str, Any]) -> tuple[int, str, int]:
 
 @command(stream, "ls")
 async def ls(session: Session) -> None:
-    """List the streams that you may read or manage, also those of buckets."""
+    """List the streams that you may read or manage, including those of buckets."""
     async with session.client() as client:
         streams = await all_items(client, "STREAM.LIST", "streams")
     if session.json:
@@ -88,7 +88,7 @@ async def ls(session: Session) -> None:
 
 @command(stream, "info")
 async def info(session: Session, name: Name) -> None:
-    """Print the state of a stream, and how far its consumers have read."""
+    """Print a stream's state and its consumers' positions."""
     name = _checked(name)
     async with session.client() as client:
         found = await call_api(client, "STREAM.INFO", name)

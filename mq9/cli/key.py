@@ -17,7 +17,7 @@ from mq9.text_files import read_text
 if TYPE_CHECKING:
     from mq9.client.data.keys import Key
 
-app = Verbs(help="Make keys for encryption between agents.")
+app = Verbs(help="Manage keys for end-to-end encryption between agents.")
 
 File = Annotated[str, argument("The key file, for example planner.key.")]
 
@@ -25,7 +25,7 @@ File = Annotated[str, argument("The key file, for example planner.key.")]
 @command(app, "new")
 def new(
     file: File,
-    name: Annotated[str | None, option(help="Name of the agent; default: that of the file, without its extension.")] = None,
+    name: Annotated[str | None, option(help="Agent name; default: the file name without its extension.")] = None,
     json: Json = False,
 ) -> None:
     """Write a new key file, and its public line to a file with the extension .pub. Print this line."""
@@ -44,7 +44,7 @@ def new(
 
 @command(app, "add")
 def add(file: File, json: Json = False) -> None:
-    """Add a new key to a key file and to its .pub file, and print all public lines. The old keys still open their messages."""
+    """Add a new key to a key file and to its .pub file, and print all public lines. The old keys still decrypt their messages."""
     from mq9.client.data.keys import new_key  # noqa: PLC0415  # needs cryptography
 
     keys, path = _read(file), Path(file).resolve()

@@ -44,22 +44,22 @@ def rate(text: str) -> float:
 
 Yes = Annotated[bool, option("--yes", "-y", help="Do not ask for confirmation.")]
 DeadLetter = Annotated[str | None, option(metavar="ADDRESS", help="Mailbox for messages that reach --max-deliver.")]
-AckWait = Annotated[float | None, option(type=duration, help="Lease of a fetched message.")]
-RetryDelay = Annotated[tuple[float, ...], option(type=duration, help="Pause before the 2nd, 3rd ... delivery.")]
-AttemptTimeout = Annotated[float | None, option(type=duration, help="Time limit for each attempt to process a message.")]
+AckWait = Annotated[float | None, option(type=duration, help="Lease time of a fetched message.")]
+RetryDelay = Annotated[tuple[float, ...], option(type=duration, help="Backoff before the 2nd, 3rd ... delivery.")]
+AttemptTimeout = Annotated[float | None, option(type=duration, help="Timeout of each attempt.")]
 KeyLimit = Annotated[
-    int | None, option(type=click.IntRange(0), help="Messages of one fair key that a group processes at once; 1: in order.")
+    int | None, option(type=click.IntRange(0), help="Concurrent messages per fair key and group; 1: strict order.")
 ]
-HoldKey = Annotated[bool | None, option("--hold-key/--no-hold-key", help="A task counts for --key-limit also while it waits.")]
-RateLimit = Annotated[float | None, option(type=rate, help="Deliveries to each group: 5 (per second), 30/m, 100/h.")]
+HoldKey = Annotated[bool | None, option("--hold-key/--no-hold-key", help="Count suspended tasks towards --key-limit.")]
+RateLimit = Annotated[float | None, option(type=rate, help="Deliveries per group: 5 (per second), 30/m, 100/h.")]
 OvertakeLimit = Annotated[
-    int | None, option(type=click.IntRange(0), help="More urgent messages after which a less urgent one is delivered.")
+    int | None, option(type=click.IntRange(0), help="How many higher-priority messages may overtake a waiting one.")
 ]
 Retention = Annotated[
-    str | None, option(type=click.Choice(["until_full", "until_acked", "forever"]), help="How long acknowledged messages stay.")
+    str | None, option(type=click.Choice(["until_full", "until_acked", "forever"]), help="Retention of acknowledged messages.")
 ]
 TaskKeep = Annotated[
-    float | None, option(type=duration, help="How long finished tasks stay; 0: 7 days, or until their space is needed.")
+    float | None, option(type=duration, help="Retention of finished tasks; 0: 7 days, or until their space is needed.")
 ]
 
 
@@ -67,7 +67,7 @@ TaskKeep = Annotated[
 async def create(
     session: Session,
     name: Annotated[str | None, argument("Name; default: a private mailbox with a random address.")] = None,
-    ttl: Annotated[float, option(type=duration, help="Lifetime; 0: unlimited.")] = 0,
+    ttl: Annotated[float, option(type=duration, help="Time to live; 0: unlimited.")] = 0,
     desc: Annotated[str | None, option(help="Description.")] = None,
     public: Annotated[bool, option(help="Show the mailbox in the public list.")] = False,
     private: Annotated[bool, option(help="Add an owner token to the name. Without it, clients can only send.")] = False,
@@ -85,7 +85,7 @@ async def create(
     rate_limit: RateLimit = None,
     overtake_limit: OvertakeLimit = None,
     retention: Retention = None,
-    group_keep: Annotated[float, option(type=duration, help="Remove unused groups for this time; 0: never.")] = 0,
+    group_keep: Annotated[float, option(type=duration, help="Remove groups that are idle this long; 0: never.")] = 0,
     task_keep: TaskKeep = None,
 ) -> None:
     """Create a mailbox and print its address."""
@@ -104,12 +104,12 @@ async def create(
 @command(app, "update")
 async def update(
     session: MailboxSession,
-    address: Annotated[str, argument("Address of the mailbox.")],
+    address: Annotated[str, argument("Mailbox address.")],
     max_deliver: Annotated[int | None, option(type=click.IntRange(0), help="Maximum deliveries of a message.")] = None,
     dead_letter: DeadLetter = None,
     ack_wait: AckWait = None,
     retry_delay: RetryDelay = (),
-    no_retry_delay: Annotated[bool, option(help="Remove the pauses of --retry-delay.")] = False,
+    no_retry_delay: Annotated[bool, option(help="Remove the backoff of --retry-delay.")] = False,
     attempt_timeout: AttemptTimeout = None,
     key_limit: KeyLimit = None,
     hold_key: HoldKey = None,
@@ -118,7 +118,7 @@ async def update(
     retention: Retention = None,
     task_keep: TaskKeep = None,
 ) -> None:
-    """Change the settings of a mailbox, and describe it. 0 or an empty address removes an option; the others stay."""
+    """Change a mailbox's settings, and show them. 0 or an empty address removes an option; the others stay."""
     if retry_delay and no_retry_delay:
         raise click.UsageError("use either --retry-delay or --no-retry-delay")
     settings: MailboxSettings = {
@@ -136,8 +136,8 @@ async def update(
 @command(app, "ls")
 async def ls(
     session: Session,
-    text: Annotated[str | None, argument("Only addresses that contain this text, in upper or lower case.")] = None,
-    all_: Annotated[bool, option("--all", "-a", help="Also those that are not public. For operators and tenants.")] = False,
+    text: Annotated[str | None, argument("Only addresses that contain this text, ignoring case.")] = None,
+    all_: Annotated[bool, option("--all", "-a", help="Include non-public mailboxes. For operators and tenants.")] = False,
     prefix: Annotated[str | None, option(help="Only addresses with this prefix.")] = None,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of mailboxes.")] = 1000,
 ) -> None:
@@ -170,7 +170,7 @@ async def ls(
 
 
 @command(app, "info")
-async def info(session: MailboxSession, address: Annotated[str, argument("Address of the mailbox.")]) -> None:
+async def info(session: MailboxSession, address: Annotated[str, argument("Mailbox address.")]) -> None:
     """Describe one mailbox and its consumer groups."""
     async with session.open(address) as client:
         from mq9.client.requests.purge import mailbox_report  # noqa: PLC0415  # as for session.client()
@@ -214,9 +214,9 @@ def _problems(mailbox: MailboxReport) -> dict[str, str]:
 @command(app, "purge")
 async def purge(
     session: MailboxSession,
-    address: Annotated[str, argument("Address of the mailbox.")],
+    address: Annotated[str, argument("Mailbox address.")],
     what: Annotated[tuple[str, ...], option(type=click.Choice(_PURGED), help="Remove only this; can be repeated.")] = (),
-    of: Annotated[str | None, option(metavar="USER", help="Only those of this user, as `mq9 mailbox info` names it.")] = None,
+    of: Annotated[str | None, option(metavar="USER", help="Only this user's, as named by `mq9 mailbox info`.")] = None,
     yes: Yes = False,
 ) -> None:
     """Empty a mailbox: remove its messages, unused uploads and empty task groups, and cancel its tasks.
@@ -268,10 +268,10 @@ async def rm(
 @command(app, "rm-group")
 async def rm_group(
     session: MailboxSession,
-    address: Annotated[str, argument("Address of the mailbox.")],
+    address: Annotated[str, argument("Mailbox address.")],
     group: Annotated[tuple[str, ...], argument("Consumer groups to remove.")],
 ) -> None:
-    """Remove unused consumer groups. The mailbox keeps its messages, until it needs the room."""
+    """Remove unused consumer groups. The mailbox keeps its messages, until it needs the space."""
     bulk = Bulk(as_json=session.json, is_single=len(group) == 1)
     async with session.open(address) as client:
         for each in group:
@@ -283,10 +283,12 @@ async def rm_group(
 @command(app, "export")
 async def export(
     session: MailboxSession,
-    address: Annotated[str, argument("Address of the mailbox.")],
-    files: Annotated[str | None, option(metavar="DIRECTORY", help="Save the large files of the messages there.")] = None,
+    address: Annotated[str, argument("Mailbox address.")],
+    files: Annotated[
+        str | None, option(metavar="DIRECTORY", help="Directory in which to save the messages' large files.")
+    ] = None,
 ) -> None:
-    """Print all messages as JSON lines, in order of their ids, and then the delayed ones. Changes nothing in the mailbox."""
+    """Export all messages as JSON lines in id order, followed by the delayed ones. The mailbox is unchanged."""
     async with session.open(address) as client:
         from mq9.cli.message_export import Export  # noqa: PLC0415  # as for session.client()
 
@@ -298,10 +300,10 @@ async def import_(
     session: Session,
     address: Annotated[str, argument("Address of an existing mailbox.")],
     from_line: Annotated[int, option(type=click.IntRange(1), help="Skip the lines before this one.")] = 1,
-    files: Annotated[str | None, option(metavar="DIRECTORY", help="The large files that the export has saved.")] = None,
+    files: Annotated[str | None, option(metavar="DIRECTORY", help="Directory with the export's large files.")] = None,
     without: Annotated[tuple[str, ...], option(type=click.Choice(_OPTIONAL), help="Omit this option; can be repeated.")] = (),
 ) -> None:
-    """Send the messages of `mq9 mailbox export` from standard input, and print how many are new.
+    """Import the output of `mq9 mailbox export` from standard input, and count the new messages.
     They keep their options, and get new ids and times. A repeated import stores no message twice."""
     async with session.client() as client:
         from mq9.cli.message_import import Import  # noqa: PLC0415  # as for session.client()

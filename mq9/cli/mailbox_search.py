@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 PAGE: Final = 100
 
-AddressOrAll = Annotated[str | None, argument("Address of the mailbox; default: all mailboxes, for operators and tenants.")]
+AddressOrAll = Annotated[str | None, argument("Mailbox address; default: all mailboxes, for operators and tenants.")]
 
 
 async def find_mailboxes(client: Client, **fields: object) -> AsyncGenerator[dict[str, Any], None]:

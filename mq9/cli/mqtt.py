@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from mq9.client.client import Client
 
-app = Verbs(help="List, describe and remove the persistent sessions of MQTT clients. Only for operators.")
+app = Verbs(help="List, describe and remove persistent MQTT sessions. For operators only.")
 
 _PREFIX: Final = "$mqtt."  # of the address of a queue
 
@@ -62,7 +62,7 @@ def _state(found: dict[str, Any]) -> str:
 @command(app, "ls")
 async def ls(
     session: Session,
-    text: Annotated[str | None, argument("Only client ids that contain this text, in upper or lower case.")] = None,
+    text: Annotated[str | None, argument("Only client ids that contain this text, ignoring case.")] = None,
     owner: Owner = None,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of sessions.")] = 1000,
 ) -> None:
@@ -86,7 +86,7 @@ async def ls(
 
 @command(app, "info")
 async def info(session: Session, client_id: ClientId, owner: Owner = None) -> None:
-    """Describe a persistent session, with its filters and the next messages of its queue."""
+    """Describe a persistent session, with its filters and its next queued messages."""
     async with session.client() as client:
         number = await _find(client, client_id, owner)
         found = _flat(number, await client.command(f"MAILBOX.INFO.$mailboxes.{number}", fields={}))

@@ -17,7 +17,7 @@ app = click.Group()
 
 @command(app, "peers")
 async def peers(session: Session) -> None:
-    """Show the links to other clusters, and the messages that wait for them."""
+    """Show the links to peer clusters, and their outbox backlogs."""
     import msgspec  # noqa: PLC0415  # --help does not need it, nor the next one
 
     from mq9.peer_status import PeerStatus  # noqa: PLC0415

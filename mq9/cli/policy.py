@@ -20,7 +20,7 @@ from mq9.text_files import lines_of, read_text
 if TYPE_CHECKING:
     from mq9.policy.checks import Check, Finding
 
-app = Verbs(help="Add, remove, list and test the lines that decide what messages may contain, and who signs cards.")
+app = Verbs(help="Manage and test the content policy and the rules for signed cards.")
 
 _FROM = re.compile(r"\sfrom ?=")
 _QUOTES = "Write it in single quotes. Otherwise the shell changes `*` and `>`."
@@ -68,7 +68,7 @@ async def add(
         argument("check WHERE KIND=ACTION ..., pattern NAME EXPRESSION, trust SIGNER KEYS, or require NAMES signed, in quotes."),
     ],
 ) -> None:
-    """Add a line, or several ones. It replaces the line with the same address, or the pattern with the same name."""
+    """Add one or more lines. Each replaces the line with the same address, or the pattern with the same name."""
     added = _new_lines(line)
     replaced: Lines = []
 
@@ -122,11 +122,11 @@ async def list_lines(session: Session) -> None:
 async def show_findings(
     session: Session,
     file: Annotated[str, argument("File with the payload; - is standard input.")],
-    to: Annotated[str, option(metavar="ADDRESS", required=True, help="Address of the mailbox.")],
-    sender: Annotated[str, option(metavar="USER", help="The user that sends the message, for lines with unless=.")] = "",
-    access_file: Annotated[str, option(metavar="FILE", help="Use the lines in this file, and not those of the broker.")] = "",
+    to: Annotated[str, option(metavar="ADDRESS", required=True, help="Mailbox address.")],
+    sender: Annotated[str, option(metavar="USER", help="The sending user, for lines with unless=.")] = "",
+    access_file: Annotated[str, option(metavar="FILE", help="Use this file's lines instead of the broker's.")] = "",
 ) -> None:
-    """Show what the lines do with a message. The file stays on this machine. The exit code is 1 if it would not arrive."""
+    """Test a message against the policy. The file stays on this machine. The exit code is 1 if it would not arrive."""
     from mq9.access.policy import Policy  # noqa: PLC0415  # --help needs none of these
     from mq9.policy.checks import Action, describe, summary  # noqa: PLC0415
     from mq9.protocol.address import public_address  # noqa: PLC0415

@@ -106,9 +106,9 @@ def _completion_option(name: str, help_: str) -> click.Option:
 
 
 app = NounGroup(
-    help="""Durable mailboxes and a registry for AI agents, for any NATS client.
+    help="""A message broker for AI agents: registry, durable mailboxes and durable execution.
 
-    The connection options can be before or after the command. `mq9 context` saves them under a name.
+    The connection options can come before or after the command. `mq9 context` saves them under a name.
     Exit codes: 0 ok, 1 failed, 2 usage, 3 not reachable, 4 not allowed, 5 not found, 6 timeout.
     """,
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True},

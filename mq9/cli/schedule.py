@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from mq9.client.client import Client
     from mq9.client.data.wire import SendOptions
 
-app = Verbs(help="Send a message at given times: by a cron expression, at an interval, or once.")
+app = Verbs(help="Schedule messages by cron expression, interval or fixed time.")
 
-Address = Annotated[str, argument("Address of the mailbox.")]
-Name = Annotated[str, argument("Name of the schedule.")]
+Address = Annotated[str, argument("Mailbox address.")]
+Name = Annotated[str, argument("Schedule name.")]
 
 
 @command(app, "set")
@@ -30,24 +30,22 @@ async def set_(
     address: Address,
     payload: Annotated[str | None, argument("Payload of each message; standard input if missing or '-'.")] = None,
     cron: Annotated[str | None, option(metavar="'0 7 * * mon-fri'", help="Minute, hour, day, month, day of the week.")] = None,
-    every: Annotated[float | None, option(type=duration, help="The time between two runs, such as 15m.")] = None,
+    every: Annotated[float | None, option(type=duration, help="Interval between runs, such as 15m.")] = None,
     at: Annotated[str | None, option(metavar="TIME", help="Run once, such as 2027-01-31T12:00.")] = None,
     name: Annotated[str, option(help="A schedule with the same name is replaced.")] = "default",
     timezone: Annotated[
         str | None, option(metavar="ZONE", help="Such as Europe/Berlin. Default: UTC for --cron, local time for --at.")
     ] = None,
-    missed: Annotated[
-        str, option(type=click.Choice(("once", "all", "skip")), help="What happens with times in which no run was possible.")
-    ] = "once",
-    task: Annotated[bool, option(help="Each run opens a task.")] = False,
+    missed: Annotated[str, option(type=click.Choice(("once", "all", "skip")), help="What to do about missed runs.")] = "once",
+    task: Annotated[bool, option(help="Each run submits a task.")] = False,
     priority: Priority = "normal",
     key: Annotated[str | None, option(help="Each message replaces the previous one with this key.")] = None,
-    ttl: Annotated[float, option(type=duration, help="Lifetime of each message; 0: that of the mailbox.")] = 0,
+    ttl: Annotated[float, option(type=duration, help="Time to live of each message; 0: the mailbox's.")] = 0,
     tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")] = (),
     header_: Headers = (),
     type_: Type = None,
 ) -> None:
-    """Create or replace a schedule, and print its next times."""
+    """Create or replace a schedule, and print its next runs."""
     from mq9.client.data.wire import send_item  # noqa: PLC0415  # --help does not need it
 
     if [cron, every, at].count(None) != 2:
@@ -109,7 +107,7 @@ async def _schedules_after(client: Client, address: str, after: str | None) -> l
 
 @command(app, "run")
 async def run(session: MailboxSession, address: Address, name: Name = "default") -> None:
-    """Run a schedule once, now, and print the id of its task or message. Its times stay."""
+    """Trigger an extra run now, and print the id of its task or message."""
     async with session.open(address) as client:
         reply = await client.command("SCHEDULE.RUN", address, fields={"name": name})
     task = f"{reply['mail_address']}/{reply['task']}" if "task" in reply else None
@@ -118,19 +116,19 @@ async def run(session: MailboxSession, address: Address, name: Name = "default")
 
 @command(app, "pause")
 async def pause(session: MailboxSession, address: Address, name: Name = "default") -> None:
-    """Pause a schedule. The times in the pause do not run later."""
+    """Pause a schedule. Its runs are skipped until it is resumed."""
     await _set_paused(session, address, name, is_paused=True)
 
 
 @command(app, "resume")
 async def resume(session: MailboxSession, address: Address, name: Name = "default") -> None:
-    """End the pause of a schedule, and print its next time."""
+    """Resume a schedule, and print its next run."""
     await _set_paused(session, address, name, is_paused=False)
 
 
 @command(app, "rm")
 async def rm(session: MailboxSession, address: Address, name: Name = "default") -> None:
-    """Remove a schedule. The messages of its runs stay."""
+    """Remove a schedule. Messages that it has sent are kept."""
     async with session.open(address) as client:
         await client.schedule_remove(address, name)
     output.result({"removed": name}, None, as_json=session.json)

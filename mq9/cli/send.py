@@ -24,19 +24,19 @@ app = click.Group()
 PRIORITIES = ("critical", "urgent", "normal", "low")
 STORAGES = ("memory", "disk", "archive")
 
-Priority = Annotated[str, option("--priority", "-p", type=click.Choice(PRIORITIES), help="Urgency of the message.")]
+Priority = Annotated[str, option("--priority", "-p", type=click.Choice(PRIORITIES), help="Message priority.")]
 Headers = Annotated[
     tuple[tuple[str, str], ...], option("--header", "-H", type=header, metavar="'NAME: VALUE'", help="Header; can be repeated.")
 ]
-SealFor = Annotated[str | None, option(metavar="NAME", help="Encrypt for this agent of --agents-file.")]
-SessionAddress = Annotated[str | None, option("--session", metavar="ADDRESS", help="This mailbox gets a copy.")]
+SealFor = Annotated[str | None, option(metavar="NAME", help="Encrypt for this agent, listed in --agents-file.")]
+SessionAddress = Annotated[str | None, option("--session", metavar="ADDRESS", help="Conversation mailbox that gets a copy.")]
 ContextBytes = Annotated[
-    int | None, option(type=click.IntRange(1), help="The recipient also gets this many bytes of earlier messages of --session.")
+    int | None, option(type=click.IntRange(1), help="Attach up to this many bytes of earlier --session messages.")
 ]
-FairKey = Annotated[str | None, option(help="Whose work this is, such as a customer. Keys take turns.")]
-AttemptTimeout = Annotated[float, option(type=duration, help="Time limit of each attempt to process it.")]
+FairKey = Annotated[str | None, option(help="Whose work this is, such as a customer. Keys are served round-robin.")]
+AttemptTimeout = Annotated[float, option(type=duration, help="Timeout of each attempt.")]
 MaxDeliver = Annotated[int | None, option(type=click.IntRange(1), help="Maximum number of attempts.")]
-RetryDelay = Annotated[tuple[float, ...], option(type=duration, help="Pause before the 2nd, 3rd ... attempt; can be repeated.")]
+RetryDelay = Annotated[tuple[float, ...], option(type=duration, help="Backoff before the 2nd, 3rd ... attempt; can be repeated.")]
 
 
 def work_options(
@@ -52,15 +52,15 @@ def work_options(
 @command(app, "send")
 async def send(
     session: Session,
-    address: Annotated[str, argument("Address of the mailbox.")],
+    address: Annotated[str, argument("Mailbox address.")],
     payload: Annotated[str | None, argument("Payload; standard input if missing or '-'.")] = None,
     priority: Priority = "normal",
-    key: Annotated[str | None, option(help="The mailbox keeps only the newest message of each key.")] = None,
+    key: Annotated[str | None, option(help="The mailbox keeps only the newest message per key.")] = None,
     delay: Annotated[float, option(type=duration, help="Deliver the message after this time.")] = 0,
-    ttl: Annotated[float, option(type=duration, help="Lifetime of the message; 0: that of the mailbox.")] = 0,
+    ttl: Annotated[float, option(type=duration, help="Time to live; 0: the mailbox's.")] = 0,
     tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")] = (),
     header_: Headers = (),
-    msg_id: Annotated[str | None, option(help="Idempotency id: two sends with the same id store one message.")] = None,
+    msg_id: Annotated[str | None, option(help="Idempotency key: repeated sends with it store one message.")] = None,
     storage: Annotated[
         str | None, option(type=click.Choice(STORAGES), help="memory: may be lost; archive: is kept for years.")
     ] = None,
@@ -82,7 +82,7 @@ async def send(
     wait_for_offline: WaitForOffline = False,
 ) -> None:
     """Send a message and print its id once it is durable.
-    A delayed message has -1, followed by the id for `mq9 delayed`. A message in quarantine has -1 too."""
+    A delayed message prints -1, followed by its id for `mq9 delayed`. A quarantined one also prints -1."""
     if lines and (payload is not None or msg_id is not None):
         raise click.UsageError("--lines reads standard input and excludes a payload and --msg-id")
     choice = Choice(

@@ -68,7 +68,7 @@ def _merge_workers(source: Path, target: Path) -> None:
 
 
 def broker(settings: Settings) -> int:
-    """Run a broker of a cluster: the same as `mq9 server`, but --node-id and --meta are required.
+    """Run a cluster member. Like `mq9 server`, but --node-id and --meta are required.
 
     Brokers need --cluster-token (better: MQ9_CLUSTER_TOKEN) or certificates
     if one of them listens on an address other than localhost.
@@ -80,7 +80,7 @@ def broker(settings: Settings) -> int:
 
 
 def meta(settings: MetaSettings) -> int:
-    """Run a meta node. The meta service stores the state that the brokers of a cluster share.
+    """Run a meta node. The meta service replicates the cluster's shared state with Raft.
 
     The value of a setting comes from its flag, its environment variable (MQ9_META_DATA_DIR for --data-dir),
     the --config file (data_dir = "..."), or the default, in this order. The meta node prints one line when it

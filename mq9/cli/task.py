@@ -62,16 +62,16 @@ app.add_command(task_watch.app.commands["watch"])
 app.add_command(task_replay.app.commands["replay"])
 app.add_command(task_search.app.commands["count"])
 app.commands.update(task_repair.app.commands)
-groups = Verbs("group", help="Follow, answer or cancel the tasks that `mq9 task submit-many` has submitted.")
+groups = Verbs("group", help="Follow, answer or cancel a task group from `mq9 task submit-many`.")
 app.add_command(groups)
 
 INPUT_CHARS = 40  # in a row
 PAGE = 1000  # tasks in one reply
 
-GroupId = Annotated[str, argument("The id that `mq9 task submit-many` has printed: ADDRESS/GROUP.")]
-Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Tag by which a search finds the task; can be repeated.")]
-Delay = Annotated[float, option(type=duration, help="Workers get the task after this time.")]
-Deadline = Annotated[float, option(type=duration, help="The task fails if it has not ended this long after it is due.")]
+GroupId = Annotated[str, argument("The id from `mq9 task submit-many`: ADDRESS/GROUP.")]
+Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Searchable tag; can be repeated.")]
+Delay = Annotated[float, option(type=duration, help="Start the task after this delay.")]
+Deadline = Annotated[float, option(type=duration, help="Fail the task if it is unfinished this long after it is due.")]
 
 
 @command(app, "submit")
@@ -83,7 +83,7 @@ async def submit(
     session_: SessionAddress = None,
     context_bytes: ContextBytes = None,
     seal_for: SealFor = None,
-    msg_id: Annotated[str | None, option(help="Idempotency id: the same id gives the same task.")] = None,
+    msg_id: Annotated[str | None, option(help="Idempotency key: the same key returns the same task.")] = None,
     tag: Tags = (),
     signal_: Annotated[
         str | None,
@@ -133,10 +133,10 @@ async def submit(
 async def submit_many(
     session: Session,
     address: Annotated[str, argument("Name or address of the agent.")],
-    file: Annotated[str, argument("Text file with one input in each line; standard input if it is missing or `-`.")] = "-",
+    file: Annotated[str, argument("Text file with one input per line; standard input if it is missing or `-`.")] = "-",
     type_: Type = None,
     seal_for: SealFor = None,
-    msg_id: Annotated[str | None, option(help="The same id gives the same group, and sends only what is missing.")] = None,
+    msg_id: Annotated[str | None, option(help="Idempotency key: a repeat sends only the group's missing tasks.")] = None,
     tag: Tags = (),
     priority: Priority = "normal",
     delay: Delay = 0,
@@ -152,7 +152,7 @@ async def submit_many(
     min_confidence: MinConfidence = None,
     wait_for_offline: WaitForOffline = False,
 ) -> None:
-    """Submit one task for each line, and print the id of their group."""
+    """Submit one task per line, and print the task group's id."""
     choice = Choice(
         tags=agent_tag, owner=owner, verified=verified, min_confidence=min_confidence, wait_for_offline=wait_for_offline
     )
@@ -192,14 +192,14 @@ def _read_lines(file: str, kind: str | None) -> list[Any]:
 async def ls(
     session: SearchSession,
     address: AddressOrAll = None,
-    all_: Annotated[bool, option("--all", "-a", help="Also tasks that have ended.")] = False,
+    all_: Annotated[bool, option("--all", "-a", help="Include finished tasks.")] = False,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of tasks.")] = 100,
     id_: Annotated[str | None, option("--id", help="Only tasks whose id begins with this text, or with this msg_id.")] = None,
     to: Annotated[str, option(metavar="AGENT", help="Only agents whose name or address contains this text.")] = "",
 ) -> None:
-    """List the tasks of a mailbox or of all mailboxes, the latest change first.
+    """List the tasks of a mailbox or of all mailboxes, most recently changed first.
 
-    Without --all or --state, only a search by id, tag or error lists tasks that have ended.
+    Without --all or --state, only a search by id, tag or error lists finished tasks.
     """
     if address and to:
         raise click.UsageError("use either ADDRESS or --to")
@@ -297,15 +297,15 @@ async def answer(
 async def signal(
     session: Session,
     task_id: TaskId,
-    name: Annotated[str, argument("Name of the signal.")],
+    name: Annotated[str, argument("Signal name.")],
     value: Annotated[str, argument("Its value; standard input if it is `-`.")] = "true",
     type_: Annotated[
         str | None,
         option("--type", type=click.Choice(("json", "text")), help="Default: text; but true, false, objects and lists are JSON."),
     ] = None,
-    msg_id: Annotated[str | None, option(help="Idempotency id: signals with the same id count once.")] = None,
+    msg_id: Annotated[str | None, option(help="Idempotency key: signals with the same key count once.")] = None,
 ) -> None:
-    """Send a signal to a task. The task keeps it until it needs it."""
+    """Send a signal to a task. It is buffered until the task waits for it."""
     sent = signal_value(read_payload(value), type_)
     async with session.client() as client:
         if not await task_of(client, task_id).signal(name, sent, msg_id=msg_id):
@@ -322,7 +322,7 @@ async def _answer_own(task: Task, words: bytes, kind: str | None) -> bool:
 @command(app, "answer-all")
 async def answer_all(
     session: MailboxSession,
-    question: Annotated[str, argument("A part of the question, in upper or lower case.")],
+    question: Annotated[str, argument("Part of the question, ignoring case.")],
     payload: Answer = None,
     mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: all mailboxes, for operators and tenants.")] = None,
     type_: AnswerType = None,
@@ -356,7 +356,7 @@ async def _answer_in(
 
 @command(app, "move")
 async def move(session: Session, task_id: TaskId, delay: NewDelay = None, at: NewTime = None) -> None:
-    """Change when a delayed task is due, and print the new time."""
+    """Reschedule a delayed task, and print the new time."""
     at_s = new_time(delay, at)
     async with session.client() as client:
         try:
@@ -369,7 +369,7 @@ async def move(session: Session, task_id: TaskId, delay: NewDelay = None, at: Ne
 
 @command(groups, "status")
 async def group_status(session: Session, group_id: GroupId) -> None:
-    """Count the tasks of a group by their state."""
+    """Count a group's tasks by state."""
     async with session.client() as client:
         status = await client.task_group(group_id).status()
     if session.json:
@@ -382,7 +382,7 @@ async def group_status(session: Session, group_id: GroupId) -> None:
 
 @command(groups, "wait")
 async def group_wait(session: Session, group_id: GroupId) -> None:
-    """Print each task of a group when it has ended: its index from 0, its state, and its result or the reason.
+    """Print each task of a group as it finishes: its index from 0, its state, and its result or the reason.
     Fails at the end unless all tasks are completed."""
     async with session.client() as client:
         group = client.task_group(group_id)
@@ -412,7 +412,7 @@ async def group_questions(
     group_id: GroupId,
     follow: Annotated[bool, option("--follow", "-f", help="Also print new questions, until the group has ended.")] = False,
 ) -> None:
-    """Print the questions of the tasks of a group and of their subtasks: the index, the id of the task, and the question."""
+    """Print the questions of a group's tasks and their subtasks, each with its index and task id."""
     async with session.client() as client:
         async for task in client.task_group(group_id).questions(follow=follow):
             fields = {"index": task.index, "id": task.id, "question": as_builtins(task.question)}
@@ -425,7 +425,7 @@ async def group_questions(
 async def group_answer(
     session: Session,
     group_id: GroupId,
-    question: Annotated[str, argument("A part of the question, in upper or lower case.")],
+    question: Annotated[str, argument("Part of the question, ignoring case.")],
     payload: Answer = None,
     type_: AnswerType = None,
 ) -> None:
@@ -458,9 +458,9 @@ async def group_answer(
 
 @command(groups, "cancel")
 async def group_cancel(
-    session: Session, group_id: GroupId, reason: Annotated[str, option(help="A text for the caller.")] = ""
+    session: Session, group_id: GroupId, reason: Annotated[str, option(help="Reason shown to the caller.")] = ""
 ) -> None:
-    """Cancel all tasks of a group that have not ended."""
+    """Cancel a group's unfinished tasks."""
     async with session.client() as client:
         await client.task_group(group_id).cancel(reason)
     output.result({"canceled": group_id}, None, as_json=session.json)

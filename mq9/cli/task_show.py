@@ -46,7 +46,7 @@ async def show(
     session: Session,
     task_id: TaskId,
     agent: Annotated[
-        bool, option(help="With access control: use your agent key, and not a grant, for tracebacks and results of steps.")
+        bool, option(help="With access control: use your agent key instead of a grant to see tracebacks and step results.")
     ] = False,
     all_: Annotated[bool, option("--all", "-a", help="Print all steps, with their complete results.")] = False,
 ) -> None:

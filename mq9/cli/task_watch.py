@@ -37,7 +37,7 @@ async def watch(
     after: Annotated[int, option(type=click.IntRange(0), help="Only events with a higher number, and later steps.")] = 0,
     save: Save = None,
 ) -> None:
-    """Print what has happened to a task, then new events and steps until it has ended, and then its result."""
+    """Print a task's history, follow its events and steps until it finishes, and print its result."""
     async with session.client() as client:
         task = task_of(client, task_id)
         details = await task.reader.get(after=max(0, after - 1), limit=1, details=True)

@@ -76,10 +76,10 @@ def _colliding_agents(name: str, lines: Lines, state: _State | None) -> list[str
 async def add(
     session: Session,
     name: Name,
-    connections: Annotated[int, option(type=click.IntRange(1), help="Quota of connections.")] = 100,
-    mailboxes: Annotated[int, option(type=click.IntRange(1), help="Quota of mailboxes.")] = 1000,
-    size: Annotated[str, option("--bytes", help="Quota of stored data, such as 500MB or 10GiB.")] = "1GiB",
-    adopt: Annotated[bool, option(help="Give it the data that has its prefix, and let its programs use full names.")] = False,
+    connections: Annotated[int, option(type=click.IntRange(1), help="Connection quota.")] = 100,
+    mailboxes: Annotated[int, option(type=click.IntRange(1), help="Mailbox quota.")] = 1000,
+    size: Annotated[str, option("--bytes", help="Storage quota, such as 500MB or 10GiB.")] = "1GiB",
+    adopt: Annotated[bool, option(help="Adopt existing data with its prefix, and allow full names.")] = False,
 ) -> None:
     """Add a tenant with its grants, its quota and a user of the same name. Prints the API key."""
     from mq9.access.identities import new_api_key  # noqa: PLC0415  # --help does not need it

@@ -43,14 +43,14 @@ class MonitorSession:
         str,
         connection_option(
             env="MQ9_MONITOR",
-            help="URLs of the monitoring pages, separated by commas; default: of --server.",
+            help="Monitoring URLs, comma-separated; default: that of --server.",
             callback=empty_by_default,
         ),
     ] = DEFAULT_URL
     data_dir: Annotated[
         str, connection_option(env="MQ9_CLUSTER_DIR", help="Directory of `mq9 cluster up` or `mq9 server` on this machine.")
     ] = ""
-    timeout: Annotated[float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Deadline of each request.")] = 5.0
+    timeout: Annotated[float, connection_option(env="MQ9_TIMEOUT", type=duration, help="Request timeout.")] = 5.0
     json: Json = False
 
     @property
@@ -183,10 +183,10 @@ class _Broker:
 @command(app, "top")
 def top(
     session: MonitorSession,
-    sort: Annotated[str, option(type=click.Choice(["bytes", "messages"]), help="Order of the mailboxes.")] = "bytes",
+    sort: Annotated[str, option(type=click.Choice(["bytes", "messages"]), help="Sort order of the mailboxes.")] = "bytes",
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1, 100), help="Number of mailboxes.")] = 15,
-    interval: Annotated[float, option(type=click.FloatRange(0.1), help="Seconds between two updates.")] = 2.0,
-    count: Annotated[int | None, option(type=click.IntRange(1), help="End after this many updates; in a pipe: 1.")] = None,
+    interval: Annotated[float, option(type=click.FloatRange(0.1), help="Seconds between updates.")] = 2.0,
+    count: Annotated[int | None, option(type=click.IntRange(1), help="Exit after this many updates; in a pipe: 1.")] = None,
 ) -> None:
     """Show the load of brokers and their largest mailboxes until Ctrl-C."""
     from time import sleep  # noqa: PLC0415  # a command without an event loop

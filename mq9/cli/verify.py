@@ -18,8 +18,8 @@ app = click.Group()
 
 @command(app, "verify")
 def verify(directory: Annotated[Path, argument("Data directory of a stopped server, or a backup.")], json: Json = False) -> None:
-    """Read all records of a data directory and list the damaged ones. Changes nothing.
-    Exits with 1 if there is damage, or if a backup has changed."""
+    """Check a data directory, and list its corrupt records. Changes nothing.
+    Exits with 1 if there is corruption, or if a backup has changed."""
     import broker_node.storage.lmdb_store  # noqa: F401, PLC0415  # fails before the first result if the server packages are missing
     from broker_node.storage.verify import verify_directory  # noqa: PLC0415  # --help does not need the store
     from mq9.cli.verify_backup import verify_backups  # noqa: PLC0415
@@ -39,10 +39,10 @@ def verify(directory: Annotated[Path, argument("Data directory of a stopped serv
 @command(app, "repair")
 def repair(
     directory: Annotated[Path, argument("Data directory of a stopped server.")],
-    lose_data: Annotated[bool, option(help="Required: confirms that the changes after the damage are lost.")] = False,
+    lose_data: Annotated[bool, option(help="Required: confirms that all changes after the corruption are lost.")] = False,
     json: Json = False,
 ) -> None:
-    """Accept the loss in a damaged data directory, so that the server starts again. Keeps the damaged files."""
+    """Accept the data loss in a corrupt directory, so that the server can start. Keeps the corrupt files."""
     from broker_node.storage.repair import accept_loss  # noqa: PLC0415  # needs the server packages
 
     if not lose_data:

@@ -32,9 +32,9 @@ ALL_MESSAGES: Final = fetch_options("earliest", None, None, ())
 @command(app, "watch")
 async def watch(
     session: MailboxSession,
-    address: Annotated[str, argument("Address of the mailbox, or a pattern in quotes, such as 'jobs.>'.")],
+    address: Annotated[str, argument("Mailbox address, or a pattern in quotes, such as 'jobs.>'.")],
     group: Group = None,
-    count: Annotated[int, option("--count", "-n", type=click.IntRange(0), help="End after this many messages; 0: never.")] = 0,
+    count: Annotated[int, option("--count", "-n", type=click.IntRange(0), help="Exit after this many messages; 0: never.")] = 0,
     deliver: Deliver = "earliest",
     from_id: FromId = None,
     from_time: FromTime = None,
@@ -42,7 +42,7 @@ async def watch(
     raw: Raw = False,
     save: files.SaveIn = None,
 ) -> None:
-    """Print the messages of a mailbox, the most urgent first, and then new messages until Ctrl-C. With a
+    """Print stored and new messages in priority order, until Ctrl-C. With a
     group, the command acknowledges each printed message."""
     import asyncio  # noqa: PLC0415  # --help does not need it
 

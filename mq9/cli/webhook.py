@@ -12,9 +12,9 @@ from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.mailbox_search import mailboxes_having
 from mq9.cli.parameters import Verbs, argument, option
 
-app = Verbs(help="Let a mailbox call a URL when it has work for which no worker asks.")
+app = Verbs(help="Call a URL when a mailbox has work and no waiting worker.")
 
-Address = Annotated[str, argument("Address of the mailbox.")]
+Address = Annotated[str, argument("Mailbox address.")]
 
 
 @command(app, "set")
@@ -24,10 +24,10 @@ async def set_(
     url: Annotated[str, argument("URL that gets a POST request.")],
     secret_file: Annotated[
         str | None,
-        option(metavar="FILE", help="File with the secret (whsec_...); -: standard input. Default: the present or a new one."),
+        option(metavar="FILE", help="File with the secret (whsec_...); -: standard input. Default: keep or generate it."),
     ] = None,
 ) -> None:
-    """Set the webhook of a mailbox, and print the secret with which the receiver verifies the calls."""
+    """Set a mailbox's webhook, and print its signing secret."""
     fields = {"url": url} if secret_file is None else {"url": url, "secret": _read_secret(secret_file)}
     async with session.open(address) as client:
         webhook = (await client.command("WEBHOOK.SET", address, fields=fields))["webhook"]
@@ -67,7 +67,7 @@ async def show(
     address: Address,
     show_secret: Annotated[bool, option(help="Also print the secret.")] = False,
 ) -> None:
-    """Print the webhook of a mailbox, and the outcome of its last call."""
+    """Print a mailbox's webhook and the outcome of its last call."""
     async with session.open(address) as client:
         webhook: dict[str, Any] = (await client.command("WEBHOOK.GET", address, fields={}))["webhook"]
     if not show_secret:
@@ -84,7 +84,7 @@ async def show(
 
 @command(app, "rm")
 async def rm(session: MailboxSession, address: Address) -> None:
-    """Remove the webhook of a mailbox, and its secret."""
+    """Remove a mailbox's webhook and its secret."""
     async with session.open(address) as client:
         await client.command("WEBHOOK.REMOVE", address, fields={})
     output.result({"removed": address.partition("~")[0]}, None, as_json=session.json)

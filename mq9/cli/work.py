@@ -33,21 +33,21 @@ def work(
     function: Annotated[
         str, argument("MODULE:FUNCTION or FILE.py:FUNCTION. It gets the input of a task, and returns the result.")
     ],
-    name: Annotated[str | None, option(help="Name of the agent; default: that of the function.")] = None,
-    description: Annotated[str | None, option("--description", "-d", help="For searches; default: the docstring.")] = None,
-    mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: like its name.")] = None,
+    name: Annotated[str | None, option(help="Agent name; default: the function's name.")] = None,
+    description: Annotated[str | None, option("--description", "-d", help="For discovery; default: the docstring.")] = None,
+    mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: derived from its name.")] = None,
     concurrency: Annotated[
         int,
         option(
             "--concurrency",
             "-c",
             type=click.IntRange(1),
-            help="Tasks at the same time.",
+            help="Number of concurrent tasks.",
         ),
     ] = 1,
-    reload: Annotated[bool, option(help="After a change of its files, finish the running tasks and load the new code.")] = False,
-    until_empty: Annotated[bool, option(help="End when the mailbox is empty.")] = False,
-    max_deliver: Annotated[int | None, option(type=click.IntRange(1), help="Maximum attempts of a task.")] = None,
+    reload: Annotated[bool, option(help="When its files change, finish the running tasks and reload the code.")] = False,
+    until_empty: Annotated[bool, option(help="Exit when the mailbox is empty.")] = False,
+    max_deliver: Annotated[int | None, option(type=click.IntRange(1), help="Maximum attempts per task.")] = None,
     retry_delay: RetryDelay = (),
     attempt_timeout: AttemptTimeout = None,
     key_limit: KeyLimit = None,

@@ -342,7 +342,7 @@ def test_people_review_messages_in_quarantine(chromium: Browser, server: ServerP
         chromium.run(_confirm())
         chromium.wait_for(f"document.querySelectorAll('.message').length === {left} && !document.querySelector('dialog').open")
     assert (numbers_in("review"), sorted(numbers_in("letters.in"))) == (list("35"), list("24"))
-    chromium.run(_click("Release all that wait"))
+    chromium.run(_click("Release all quarantined messages"))
     chromium.run(_confirm())
     chromium.wait_for(_text_has("No messages here"))
     assert sorted(numbers_in("letters.in")) == list("2345")
@@ -399,7 +399,7 @@ def test_person_reads_and_removes_a_stream(chromium: Browser, start_server: Make
     assert not chromium.run(_text_has("Send a message"))
     chromium.run(_click("Remove the stream"))
     chromium.run(_confirm())
-    chromium.wait_for(_text_has("There is no stream"))
+    chromium.wait_for(_text_has("No streams are visible"))
 
 
 @pytest.mark.slow

@@ -212,7 +212,7 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
     tab.run(f"{_click('Run again')}; {_fill('from_step', '3')}; {_confirm()}")
     tab.wait_for("document.querySelectorAll('.steps li').length === 3")  # with the signal
     _update(boss, _take(boss), "failed", steps=[{"kind": "cleanup", "name": "shred"}])
-    _see(tab, "prepares the clean-up", "Clean-up")
+    _see(tab, "registers compensation", "Clean-up")
     tab.run(_click("…", ".facts"))
     _see(tab, "Clean-up of")
 

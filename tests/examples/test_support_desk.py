@@ -157,9 +157,9 @@ def test_console_shows_five_causes_within_two_clicks(desk: Desk) -> None:
         "failed in triage", "the billing system is down", TASK_LINK, "Why it has failed", "↳ specialist", "Download bill.pdf"
     )
     desk.explains("failed in specialist", "the billing system is down", TASK_LINK, "Attempt 2", "specialist.js:12")
-    desk.explains("triage: another task uses the same key", "is in use", "See that task", "specialist asks", "a refund")
+    desk.explains("triage: another task holds the same fair key", "is in use", "See that task", "specialist asks", "a refund")
     desk.explains("specialist: no worker", "no worker", TASK_LINK, "Why it waits", "a question")
-    desk.explains("digest: its webhook fails", "cannot connect", "See the mailbox", f"{desk.url}/wake", "0 2 * * *")
+    desk.explains("digest: its webhook is failing", "cannot connect", "See the mailbox", f"{desk.url}/wake", "0 2 * * *")
     desk.wait_on("mailbox/triage", " && ".join(map(_text_has, ("1 at a time", "5 per second", "acme\t1\t1"))))
 
     access = _command(desk.boss, "ACCESS.GET")["document"]

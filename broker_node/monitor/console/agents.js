@@ -11,8 +11,8 @@ export async function agents({ parts: [text = "", number = "1"] }) {
   return [
     h("h1", plural(found.total, "agent"), text && ` for “${text}”`),
     h("div.bar", searchForm("agents", "What should the agent do?", "Find", text), agentViews("agents")),
-    found.partial && h("p.hint", "Some brokers did not answer, so agents may be missing."),
-    !found.total && h("p.empty", text ? "No agent fits. Describe the work in other words." : "No agent has registered yet."),
+    found.partial && h("p.hint", "Some brokers did not respond, so agents may be missing."),
+    !found.total && h("p.empty", text ? "No agent matches. Try another description." : "No agent has registered yet."),
     h(
       "ul.agents",
       found.agents.map(agent => agentView(agent, text)),
@@ -24,15 +24,15 @@ export async function agents({ parts: [text = "", number = "1"] }) {
 function agentView(agent, text) {
   const registration = h("details", h("summary", "Registration"));
   registration.addEventListener("toggle", () => registration.append(json(agent)), { once: true });
-  const meter = set(h("meter"), { value: agent.score, "aria-label": "How well the agent fits" });
+  const meter = set(h("meter"), { value: agent.score, "aria-label": "Match score" });
   const { skill, sentence, words = [] } = agent.match ?? {};
   return h(
     "li",
     h("h2", agent.name, " ", badge(agent.status), text && h("span.score", meter, `${count(Math.round(agent.score * 100))} %`)),
     h("p", String(agent.description || "No description.").slice(0, 600)),
     agent.verified === true && h("p.signer", "Signed by ", h("b", agent.signer)),
-    sentence && h("p.match", "Found because of ", skill && h("b", skill, ": "), h("q", sentence)),
-    words.length > 0 && h("p.match", "Words in common: ", words.join(", ")),
+    sentence && h("p.match", "Matched ", skill && h("b", skill, ": "), h("q", sentence)),
+    words.length > 0 && h("p.match", "Matching words: ", words.join(", ")),
     h(
       "p.hint",
       "Mailbox ",

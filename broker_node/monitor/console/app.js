@@ -80,7 +80,7 @@ async function readState() {
   hasTenants = found.has_tenants ?? hasTenants;
   if (hasTenants) await client.identify();
   if (client.tenant) return isOverview() ? ownState() : { now_ms: Date.now() };
-  return page("backlogz").catch(() => ({ ...state, cluster: null, isSilent: true, problem: "The broker does not answer." }));
+  return page("backlogz").catch(() => ({ ...state, cluster: null, isSilent: true, problem: "The broker is not responding." }));
 }
 
 async function update() {

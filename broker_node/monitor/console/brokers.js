@@ -5,8 +5,8 @@ import { count, duration, h, link, plural, section, size, table } from "./ui.js"
 
 const PAGE = 50; // clients of each broker
 const SLOTS =
-  "A slot is a part of the mailboxes, and a shard is a range of slots. " +
-  "One broker serves a shard, and others have copies, so that they can take it over.";
+  "Mailboxes hash to slots, and a shard is a range of slots. " +
+  "One broker leads each shard, and others hold replicas for failover.";
 
 export async function brokers({ state, parts: [offset = "0"] }) {
   const clients = await page(`connz?all=1&limit=${PAGE}&offset=${Number(offset)}`);
@@ -21,8 +21,8 @@ export async function brokers({ state, parts: [offset = "0"] }) {
   return [
     h("h1", plural(all.length, "broker")),
     brokerTable(all, cluster),
-    cluster && h("p.hint", `This console is that of ${cluster.node}. The cluster has ${plural(cluster.slots, "slot")}. `, SLOTS),
-    cluster && link("Offsets of consumer groups", ["offsets"], "button"),
+    cluster && h("p.hint", `This console runs on ${cluster.node}. The cluster has ${plural(cluster.slots, "slot")}. `, SLOTS),
+    cluster && link("Consumer group offsets", ["offsets"], "button"),
     state.other_clusters?.length > 0 && otherClusters(state.other_clusters),
     backlog(groups),
     section(plural(clients.total, "client"), missingHint(clients), table(columns, rows)),
@@ -40,13 +40,13 @@ function otherClusters(peers) {
     ...[each.sent, each.refused, each.received].map(value => count(value)),
   ]);
   const columns = ["Cluster", "State", "Version", "#Waiting", "#Oldest", "#Sent", "#Refused", "#Received"];
-  return section("Other clusters", table(columns, rows));
+  return section("Peer clusters", table(columns, rows));
 }
 
 function brokerTable(all, cluster) {
   const columns = {
     Version: each => each.mq9_version,
-    "#Running for": each => duration(each.uptime_s),
+    "#Uptime": each => duration(each.uptime_s),
     "#Clients": each => count(each.connections),
     "#Mailboxes": each => count(each.mailboxes),
     ...(cluster && { "#Slots": each => count(each.slots_served) }),

@@ -9,14 +9,14 @@ const KEYS_MAX = 20;
 const seconds = value => elapsed(1000 * value);
 // The options of a mailbox: the label, and the text for a value.
 const LIMITS = {
-  key_limit: ["For each fair key", value => `${count(value)} at a time`],
+  key_limit: ["Per fair key", value => `${count(value)} at a time`],
   rate_limit: ["Rate limit", value => `${value} per second`],
   overtake_limit: ["Overtaken by at most", value => plural(value, "message")],
   max_deliver: ["Attempts", value => `at most ${count(value)}`],
-  attempt_timeout: ["Time for an attempt", seconds],
-  retry_delay: ["Pauses between attempts", values => values.map(seconds).join(", ")],
+  attempt_timeout: ["Attempt timeout", seconds],
+  retry_delay: ["Retry backoff", values => values.map(seconds).join(", ")],
   ack_wait: ["Lease", seconds],
-  task_keep: ["Finished tasks stay for", seconds],
+  task_keep: ["Task retention", seconds],
   dead_letter: ["Dead letters", value => (value === "(hidden)" ? value : link(value, ["search", value]))], // it may not exist yet
 };
 const WEBHOOK_COLUMNS = ["URL", "Outcome", "#Last call", "#Calls", "#Failed"];
@@ -35,7 +35,7 @@ export async function deliverySections(address, box, refresh) {
     box.stopped?.map(each => h("p.problem", `Stopped (${each.kind}): ${each.reason}`)),
     limits.some(([, value]) => value) && section("Limits", facts(limits)),
     hook && section("Webhook", table(WEBHOOK_COLUMNS, [webhookRow(hook.webhook)])),
-    schedules.length > 0 && section(planned.next ? "The first schedules" : "Schedules", scheduleTable(schedules, refresh)),
+    schedules.length > 0 && section(planned.next ? "Schedules (first page)" : "Schedules", scheduleTable(schedules, refresh)),
     open?.some(each => each.key) && section("Fair keys", keyTable(address, open)),
   ];
 }
@@ -44,14 +44,14 @@ export async function deliverySections(address, box, refresh) {
 export async function allSchedules(refresh) {
   const having = async field => (await findMailboxes({ having: field }, MAILBOXES_MAX))?.filter(box => box[field]);
   const [planned, hooked] = await Promise.all([having("schedules"), having("webhook")]);
-  if (!planned) return h("p.hint", "Only an operator sees those of all mailboxes. Open a mailbox to see its own.");
+  if (!planned) return h("p.hint", "Only operators can list these for all mailboxes. Open a mailbox to see its own.");
   const schedules = planned.flatMap(box => box.schedules.schedules.map(each => ({ ...each, mail_address: box.mail_address })));
   const hooks = hooked.map(box => [link(box.mail_address, ["mailbox", box.mail_address], "name"), ...webhookRow(box.webhook)]);
   const isCut = Math.max(planned.length, hooked.length) >= MAILBOXES_MAX || planned.some(box => box.schedules.next);
   return [
-    isCut && h("p.hint", "These are only the first ones. The page of a mailbox has more."),
+    isCut && h("p.hint", "This list is truncated. Open a mailbox to see more."),
     section("Schedules", scheduleTable(schedules, refresh, true)),
-    section("Webhooks", table(["Mailbox", ...WEBHOOK_COLUMNS], hooks, "There is no webhook.")),
+    section("Webhooks", table(["Mailbox", ...WEBHOOK_COLUMNS], hooks, "No webhooks.")),
   ];
 }
 
@@ -74,7 +74,7 @@ function keyTable(address, open) {
   ]);
   const isCut = keys.length > KEYS_MAX || open.length >= TASKS_MAX;
   const hint = isCut && h("p.hint", `The most frequent keys of the latest ${plural(open.length, "open task")}.`);
-  return [hint, table(["Key", "#Tasks that work", "#Tasks that wait"], rows)];
+  return [hint, table(["Key", "#Running tasks", "#Waiting tasks"], rows)];
 }
 
 function scheduleTable(schedules, refresh, withMailbox = false) {
@@ -94,11 +94,11 @@ function scheduleTable(schedules, refresh, withMailbox = false) {
       count(each.runs),
       h(
         "div.actions",
-        action("Run now", `“${name}” sends its message once. Its times stay.`, "RUN"),
-        action(paused ? "Resume" : "Pause", `In a pause, “${name}” sends no messages.`, "PAUSE", { paused: !paused }),
+        action("Run now", `“${name}” sends its message once, in addition to its scheduled runs.`, "RUN"),
+        action(paused ? "Resume" : "Pause", `While paused, “${name}” sends no messages.`, "PAUSE", { paused: !paused }),
       ),
     ];
   });
   const columns = ["Name", ...(withMailbox ? ["Mailbox"] : []), "When", "Next run", "#Last run", "#Runs", ""];
-  return table(columns, rows, "There is no schedule.");
+  return table(columns, rows, "No schedules.");
 }

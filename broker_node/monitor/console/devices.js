@@ -4,7 +4,7 @@ import { ago, badge, count, duration, h, link, plural, section, size, table } fr
 
 const PREFIX = "$mqtt."; // of the address of a queue
 const PAGE = 50;
-const FORBIDDEN = "Only operators see the sessions: run “mq9 console” on the machine of the broker, and open its link.";
+const FORBIDDEN = "Only operators see the sessions: run “mq9 console” on the broker's machine, and open its link.";
 
 const stateOf = ({ connected, broker }) => (connected ? h("span.match", "connected", broker && ` to ${broker}`) : "offline");
 const endOf = ({ connected, expires_at: end }) => (connected ? "–" : `in ${duration(end - Date.now() / 1000)}`);
@@ -13,7 +13,7 @@ const endOf = ({ connected, expires_at: end }) => (connected ? "–" : `in ${dur
 export async function sessionList([text = "", shown = PAGE], others) {
   const limit = Number(shown) || PAGE;
   const all = await findMailboxes({ prefix: PREFIX, contains: text }, limit + 1);
-  const bar = h("div.bar", searchForm("devices", "A part of the client id", "Search", text), others);
+  const bar = h("div.bar", searchForm("devices", "Part of a client id", "Search", text), others);
   if (!all) return [bar, h("p.hint", FORBIDDEN)];
   const first = all.slice(0, limit).toSorted((one, other) => other.messages - one.messages);
   const rows = first.map(({ id, mqtt, messages, bytes }) => [
@@ -26,7 +26,7 @@ export async function sessionList([text = "", shown = PAGE], others) {
   ]);
   return [
     bar,
-    table(["Client id", "User", "State", "#Queued", "#Size", "Expires"], rows, "There is no such persistent session."),
+    table(["Client id", "User", "State", "#Queued", "#Size", "Expires"], rows, "No matching persistent sessions."),
     all.length > limit && link("Show more", ["devices", text, 2 * limit], "button"),
     h("p.hint", "Clients with a clean session have no queue: see the clients of the ", link("brokers", ["brokers"]), "."),
   ];
@@ -41,7 +41,7 @@ export async function device({ parts: [id] }) {
     location.hash = "#/devices";
   };
   const verb = "Remove the session";
-  const warning = "Its filters and the messages of its queue are removed too, and its connection ends.";
+  const warning = "This also removes its filters and queued messages, and closes its connection.";
   const filters = mqtt.filters.map(each => [each.filter, count(each.qos)]);
   const next = mqtt.next.map(each => [each.topic, badge(each.priority), size(each.bytes), ago(each.created_at * 1000)]);
   const moreHint = (shown, total) => shown > 0 && total > shown && h("p.hint", `These are the first ${count(shown)}.`);
@@ -53,7 +53,7 @@ export async function device({ parts: [id] }) {
     section(plural(mqtt.filter_count, "filter"), table(["Filter", "#QoS"], filters), moreHint(filters.length, mqtt.filter_count)),
     section(
       `${plural(messages, "message")} in the queue`,
-      table(["Topic", "Priority", "#Size", "Stored"], next, "No message waits."),
+      table(["Topic", "Priority", "#Size", "Stored"], next, "No queued messages."),
       moreHint(next.length, messages),
     ),
   ];

@@ -29,10 +29,10 @@ export async function flows() {
     agentViews("flows"),
     h(
       "p.hint",
-      `Tasks of the last ${plural(Math.ceil(found.span_s / 60), "minute")}. `,
-      found.partial && "The list is not complete.",
+      `Tasks in the last ${plural(Math.ceil(found.span_s / 60), "minute")}. `,
+      found.partial && "The list is incomplete.",
     ),
-    table(COLUMNS, rows, "Nobody has submitted a task."),
+    table(COLUMNS, rows, "No tasks were submitted."),
   ];
 }
 

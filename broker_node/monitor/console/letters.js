@@ -147,6 +147,6 @@ export async function returnAll(address, lists, { allow_new: allowsNew } = {}) {
     for (const [fence, messages] of Map.groupBy(staying, each => each.fence))
       await ack({ msg_ids: messages.map(each => each.msg_id), fence, outcome: "release" });
   }
-  if (wanted.size) outcome.fail("somebody else has just returned or deleted it, or is doing so now", wanted.size);
+  if (wanted.size) outcome.fail("somebody else has returned or deleted it, or is doing so", wanted.size);
   return outcome;
 }

@@ -25,7 +25,7 @@ const ORDERS = [
 const orders = () => ORDERS.filter(([, [target]]) => !client.tenant || target !== "devices"); // only operators list sessions
 
 const bar = (current, text = "") =>
-  h("div.bar", searchForm("search", "A part of the name", "Search", text), choice("Order", current, orders()));
+  h("div.bar", searchForm("search", "Part of a name", "Search", text), choice("Order", current, orders()));
 
 /** The fields of /mailz for the tenant of the user. */
 async function largestOwn(order) {
@@ -42,8 +42,8 @@ export async function mailboxes({ parts: [wanted] }) {
     bar(["mailboxes", order]),
     missingHint(found),
     namesHint(found.mailboxes),
-    mailboxTable(found.mailboxes, "There is no mailbox yet."),
-    found.mailboxes_total > PAGE && h("p.hint", `These are the first ${PAGE}. The search finds the others.`),
+    mailboxTable(found.mailboxes, "No mailboxes yet."),
+    found.mailboxes_total > PAGE && h("p.hint", `These are the first ${PAGE}. Search to find the others.`),
   ];
 }
 
@@ -65,12 +65,12 @@ export async function search({ parts: [text = "", shown = PAGE] }) {
   const found = text.includes("~") ? await known(text) : (all ?? (await known(text)));
   const first = found.slice(0, limit).toSorted((one, other) => one.mail_address.localeCompare(other.mail_address));
   const hint =
-    "You find the public mailboxes, and others only by their complete address. An operator finds all: see “mq9 console”.";
+    "You can find public mailboxes, and others only by their full address. Operators can find all: see “mq9 console”.";
   return [
     h("h1", found.length > limit && "More than ", plural(first.length, "mailbox"), text && ` with “${text.split("~")[0]}”`),
     bar(["search", text], text),
     !all && h("p.hint", hint),
-    mailboxTable(first, "No mailbox has such a name."),
+    mailboxTable(first, "No matching mailboxes."),
     found.length > limit && link("Show more", ["search", text, 2 * limit], "button"),
   ];
 
@@ -92,7 +92,7 @@ function mailboxTable(list, empty) {
     return [mailboxLink(each), ...numbers, ...age, groupsOf(each), each.desc.slice(0, 100) || "–"];
   });
   return table(
-    ["Mailbox", "#Messages", "#Size", ...(hasAges ? ["#Oldest"] : []), "Groups: not processed", "Description"],
+    ["Mailbox", "#Messages", "#Size", ...(hasAges ? ["#Oldest"] : []), "Consumer lag", "Description"],
     rows,
     empty,
   );
@@ -126,7 +126,7 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
   if (!messages.length && !from) messages = await read(address, (first = 1), PAGE); // the newest ones were deleted
   const last = messages.at(-1)?.msg_id ?? newest;
   const groups = agentGroups(box).map(group => [group.name, count(group.lag), count(group.unacked)]);
-  const columns = ["Group", "#Not processed", "#Delivered, not acknowledged"];
+  const columns = ["Group", "#Lag", "#In flight"];
   const to = (text, id, isPossible) => isPossible && link(text, ["mailbox", address, id], "button");
   const hasNewer = box.isPartial ? messages.length === PAGE : last < newest && messages.length > 0;
   const pages = [to("Newest", "", hasNewer && !box.isPartial), to("Newer", last + 1, hasNewer)];
@@ -143,14 +143,14 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
   const views = messages.toReversed().map(each => messageView(address, each, selection, dialogs));
   for (const [verb, suitable, kind] of ACTIONS)
     selection.action(verb, chosen => dialogs[verb](plural(chosen.length, "message"), () => [chosen]), { suitable, kind });
-  const hint = "The content policy has stopped these messages. Release a message to deliver it, or reject it to delete it.";
+  const hint = "The content policy quarantined these messages. Release a message to deliver it, or reject it to delete it.";
   return [
     h("h1", address.split("~")[0]),
     h("p", messages.some(isHeld) ? hint : box.desc),
     actions(address, box, messages, dialogs, refresh),
     await deliverySections(address, box, refresh),
     (groups.length > 0 || !(box.isPartial || messages.some(sourceOf))) &&
-      section("Consumer groups", table(columns, groups, "No agent has read this mailbox as a group yet.")),
+      section("Consumer groups", table(columns, groups, "No consumer group has read this mailbox yet.")),
     section(box.isPartial ? "Messages" : plural(box.messages, "message"), selection.bar(), views),
     !messages.length && h("p.empty", "No messages here."),
     h("div.bar", pages),
@@ -182,16 +182,16 @@ function dialogsOf(address, refresh) {
     return [`${verb} ${what}`, text, fields, verb, run];
   };
   return {
-    Release: dialog("Release", "released", "Each message goes unchanged to the mailbox to which it was sent.", returnAll),
-    Reject: dialog("Reject", "rejected", "Each message is deleted. Neither its sender nor its receiver is informed.", removeAll),
+    Release: dialog("Release", "released", "Each message is delivered unchanged to its original mailbox.", returnAll),
+    Reject: dialog("Reject", "rejected", "Each message is deleted. Neither sender nor recipient is notified.", removeAll),
     Return: dialog(
       "Return",
       "returned",
-      "Each message goes back to the mailbox where it failed, and agents get it again. A task resumes after its finished steps.",
+      "Each message goes back to the mailbox where it failed, for redelivery. A task resumes after its finished steps.",
       returnAll,
       [IF_NOT_RESUMABLE],
     ),
-    Delete: dialog("Delete", "deleted", "Nobody can read a deleted message any more.", removeAll),
+    Delete: dialog("Delete", "deleted", "Deleted messages cannot be recovered.", removeAll),
   };
 }
 
@@ -200,7 +200,7 @@ function actions(address, box, messages, dialogs, refresh) {
     button(`${verb} ${what}`, () => ask(...dialogs[verb](what, () => allOf(address, box.last_msg_id, wanted))), kind);
   const send = async ({ text, priority }) => {
     const { quarantined } = await client.request(`MSG.SEND.${address}`, text, { "mq9-priority": priority });
-    notify(quarantined ? "The content policy has stopped the message: it waits for a review." : "The message is sent.");
+    notify(quarantined ? "The content policy quarantined the message for review." : "Message sent.");
     refresh();
   };
   const removeMailbox = async () => {
@@ -216,8 +216,8 @@ function actions(address, box, messages, dialogs, refresh) {
   if (messages.some(isHeld))
     return h(
       "div.bar",
-      forAll("Release", "all that wait", isHeld),
-      forAll("Reject", "all that wait", isHeld, kind),
+      forAll("Release", "all quarantined messages", isHeld),
+      forAll("Reject", "all quarantined messages", isHeld, kind),
       returnButton,
     );
   return h(

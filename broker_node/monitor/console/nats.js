@@ -59,7 +59,7 @@ export class Client {
   }
 
   async #request(subject, payload, headers) {
-    if (/[\s*>]/.test(subject)) throw new BrokerError("An address contains neither spaces nor * and >.", "INVALID_ADDRESS");
+    if (/[\s*>]/.test(subject)) throw new BrokerError("An address cannot contain spaces, * or >.", "INVALID_ADDRESS");
     const bytes =
       payload instanceof Uint8Array ? payload : encoder.encode(typeof payload === "string" ? payload : JSON.stringify(payload));
     const reply = await (await this.#connect()).request(subject, bytes, headers);
@@ -88,7 +88,7 @@ function open(credentials, onClosed) {
         if (!failure) {
           const answer = await fetch("connect").then(
             response => response.json(),
-            () => ({ error: "The broker does not answer." }),
+            () => ({ error: "The broker is not responding." }),
           );
           failure = new BrokerError(answer.error || "The connection has closed.", "CLOSED");
         }
@@ -185,7 +185,7 @@ class Connection {
   #onError(text) {
     const isLogin = /Authori[sz]ation|Authentication/.test(text);
     this.#failure = new BrokerError(
-      isLogin ? "The credentials are wrong, or not valid any more." : text,
+      isLogin ? "The credentials are wrong or no longer valid." : text,
       isLogin ? "LOGIN" : "CLOSED",
     );
   }

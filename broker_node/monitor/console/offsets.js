@@ -5,7 +5,7 @@ import { choice, h, link, table } from "./ui.js";
 const ROWS = 200; // with more, the rest is on the next page
 const PRIORITIES = ["critical", "urgent", "normal", "low"];
 const HINT =
-  "A group has finished all messages of a priority up to this id. The numbers can be some seconds old. " +
+  "A group has acknowledged all messages of a priority up to this id. The offsets can be a few seconds old. " +
   "A single server has no such list.";
 
 /** The header Authorization for the credentials of the user. */
@@ -43,7 +43,7 @@ export async function offsets({ parts: [filter = "all", first = "0"] }) {
     ["Without a leader", ["offsets", "leaderless"]],
   ];
   return [
-    h("h1", "Offsets of consumer groups"),
+    h("h1", "Consumer group offsets"),
     h("div.bar", choice("Shards", ["offsets", filter], filters)),
     h("p.hint", HINT),
     namesHint(groups),

@@ -11,12 +11,12 @@ const TASK_RATES = { tasks_completed: "Completed", tasks_failed: "Failed" };
 // Why the oldest tasks of a mailbox do not continue.
 const STUCK = {
   __proto__: null,
-  no_worker: "no worker asks for work",
+  no_worker: "no worker is fetching",
   old_worker: "the workers need a newer mq9 client",
   paused: "paused, because the code does not match the journal. Roll the workers back",
-  key_in_use: "another task uses the same key",
+  key_in_use: "another task holds the same fair key",
   retry: "attempts keep failing",
-  webhook_failing: "its webhook fails",
+  webhook_failing: "its webhook is failing",
   missing_grant: "a grant is missing",
   repeated_question: "the agent asks the same question again after each answer. Put the work before the question into steps",
 };
@@ -41,7 +41,7 @@ function brokerProblems({ problem, cluster, brokers, slots_unserved: unserved })
     unserved === cluster.slots
       ? "No mailbox can"
       : `At least ${Math.max(1, Math.floor((100 * unserved) / cluster.slots))} % of the mailboxes cannot`;
-  return unserved ? [`${share} be used now: too few brokers work`, ...problems] : problems;
+  return unserved ? [`${share} be used: too few brokers are available`, ...problems] : problems;
 }
 
 /** The other clusters that do not get their messages. */
@@ -64,15 +64,15 @@ function deadlockItem({ mailboxes }) {
   const cause = mailboxes.length > 1 ? " block each other" : " blocks itself";
   const text = [
     [names, cause, ": all workers wait for subtasks that need one of these workers. "],
-    "Start more workers, or remove their limit for concurrency. ",
-    "Parents that use steps, or give their subtasks names, wait without a worker.",
+    "Start more workers, or remove their concurrency limit. ",
+    "Parents that use steps, or name their subtasks, suspend and free their worker.",
   ];
   return [text, mailboxLink(mailboxes[0], "open", "See the tasks")];
 }
 
 /** The mailboxes and quotas that will soon refuse work. */
 function almostFullItems({ mailboxes, quotas }) {
-  const text = ({ percent }) => ` is ${percent} % full of data that the broker cannot remove. At 100 %, it refuses new work`;
+  const text = ({ percent }) => ` is ${percent} % full of data that the broker cannot remove. At 100 %, it rejects new work`;
   return [
     ...mailboxes.map(each => [[mailboxLink(each), text(each)], mailboxLink(each, "mailbox", "Inspect")]),
     ...quotas.map(each => [["The quota of the ", h("b", each.owner), text(each)], link("See the mailboxes", ["mailboxes"], "button")]),
@@ -119,7 +119,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
       return [[mailboxLink(each), text], mailboxLink(each, "mailbox", "Inspect")];
     }),
     unread.mailboxes.map(each => {
-      const text = [plural(each.count, "message"), " in ", mailboxLink(each), ": nobody has ever read this mailbox"];
+      const text = [plural(each.count, "message"), " in ", mailboxLink(each), ": this mailbox has never been read"];
       return [text, mailboxLink(each, "mailbox", "Inspect")];
     }),
     failed.mailboxes.map(each => {
@@ -145,7 +145,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     h(
       `section.verdict.${problems.length ? "bad" : items.length ? "warn" : "ok"}`,
       h("h1", verdict),
-      !items.length && h("p", "No message waits too long, no message has failed, and no task waits for a person."),
+      !items.length && h("p", "No messages are overdue or failed, and no tasks need human input."),
       h("ul.todo", todo),
       more,
       namesHint([...groups, ...[review, questions, letters, unread, failed, stuck, full, ...deadlocks].flatMap(kind => kind.mailboxes)]),
@@ -153,10 +153,10 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     h(
       "section.tiles",
       tile("Messages ready", count(state.ready ?? 0), details),
-      tile("In process", count(state.leased ?? 0), details),
+      tile("In flight", count(state.leased ?? 0), details),
       !state.tenant && tile("Oldest message", state.oldest_age_s ? duration(state.oldest_age_s) : "–", details, old.length > 0),
       tile("Dead letters", count(letters.total), "mailboxes", letters.total > 0),
-      tile("Tasks open", count(state.tasks ?? 0), "tasks//open"),
+      tile("Open tasks", count(state.tasks ?? 0), "tasks//open"),
       tile("Wait for a person", count(questions.total), "tasks", questions.total > 0),
     ),
     !state.isSilent && !state.tenant && (await history(Object.hasOwn(SPANS, span) ? span : "3600")),
@@ -173,7 +173,7 @@ async function history(span) {
   );
   const charts = found && [
     chart("Messages per second", found, RATES),
-    chart("Messages that wait", found, { ready: "Ready" }),
+    chart("Backlog", found, { ready: "Ready" }),
     // Points from a broker of an earlier release have no tasks.
     chart("Finished tasks per second", { ...found, points: found.points.filter(each => "tasks_failed" in each) }, TASK_RATES),
   ];
@@ -183,6 +183,6 @@ async function history(span) {
 export function backlog(groups) {
   const age = each => ("oldest_age_s" in each ? duration(each.oldest_age_s) : "–");
   const rows = groups.map(each => [mailboxLink(each), each.group, count(each.lag), age(each)]);
-  const columns = ["Mailbox", "Group", "#Not processed", "#Oldest"];
-  return section("Where messages wait", table(columns, rows, "Every consumer group has processed all its messages."));
+  const columns = ["Mailbox", "Group", "#Lag", "#Oldest"];
+  return section("Consumer lag", table(columns, rows, "All consumer groups are up to date."));
 }

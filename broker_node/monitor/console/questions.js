@@ -11,7 +11,7 @@ const AUTOMATIC = "text; but true, false, {…} and […] as JSON";
 const plain = value => (typeof value === "string" ? value : JSON.stringify(value));
 const labelOf = value => (value === true ? "Yes" : value === false ? "No" : plain(value));
 const choicesOf = ({ choices, type }) => choices ?? (type === "boolean" ? [true, false] : null);
-export const questionText = ({ question }) => (isSealed(question) ? SEALED : plain(question ?? "The agent waits."));
+export const questionText = ({ question }) => (isSealed(question) ? SEALED : plain(question ?? "The agent is waiting."));
 
 /** The question in the latest event of a task, in the form that TASK.TREE has. */
 export const questionIn = ({ events, reason }) => ({ question: events.at(-1)?.event ?? reason, ...events.at(-1)?.ask });
@@ -56,7 +56,7 @@ export function answerButtons(question, send, refresh) {
   if (isSealed(question.question)) return null;
   const run = async answer => {
     await send(answer).finally(refresh);
-    notify("The answer is sent.");
+    notify("Answer sent.");
   };
   const choose = value => button(labelOf(value), () => run(JSON.stringify(value)).catch(failure => notify(failure.message)));
   const choices = choicesOf(question);

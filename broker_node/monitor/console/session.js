@@ -15,7 +15,7 @@ export const page = (path, headers = {}) =>
 
 /** Names the brokers whose rows are not in a page about all brokers. */
 export const missingHint = ({ missing }) =>
-  missing.length > 0 && h("p.hint", `This list lacks the brokers that do not answer: ${missing.join(", ")}.`);
+  missing.length > 0 && h("p.hint", `This list omits brokers that are not responding: ${missing.join(", ")}.`);
 
 /** At least `limit` items of a command with pages, if there are so many. `field`: the list in its reply. */
 export async function collect(command, fields, field, limit) {
@@ -71,7 +71,7 @@ export function mailboxLink(mailbox, target = "mailbox", text = "") {
 /** What a person can do to see the names of these mailboxes, if some are hidden. */
 export function namesHint(mailboxes) {
   const text = [
-    "Names of mailboxes are secrets, so some are not shown. To see them, run “mq9 console” on the machine of the broker, ",
+    "Mailbox names are secrets, so some are hidden. To see them, run “mq9 console” on the broker's machine, ",
     "and open its link; or log in as a user who may manage $mailboxes.>",
   ];
   const hint = set(h("p.hint", text), { hidden: true });
@@ -135,7 +135,7 @@ export function askLogin(onLogin) {
     { label: "User (empty for an API key or token)", name: "user", autocomplete: "username" },
     { label: "Password, API key or token", name: "secret", type: "password", autocomplete: "current-password", required: true },
   ];
-  const warning = isSecureContext ? "" : "This connection is not encrypted: others in the network can read your password.";
+  const warning = isSecureContext ? "" : "This connection is not encrypted: others on the network can read your password.";
   ask("Log in", warning, fields, "Log in", async ({ user, secret }) => {
     await client.login(user ? { user, pass: secret } : { auth_token: secret });
     names.clear();

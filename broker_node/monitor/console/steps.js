@@ -17,9 +17,9 @@ const KINDS = {
   arrival: ["signal", "asks"], // no row: the function may take a signal later, or never
   answer: ["answer", "asks"],
   subtask: ["subtask", "works"],
-  result: ["result of the subtask", "works"],
+  result: ["subtask result", "works"],
   send: ["message", "works"],
-  cleanup: ["prepares the clean-up", "works"],
+  cleanup: ["registers compensation", "works"],
   patch: ["patch marker", "works"],
   warning: ["replay warning", "asks"],
 };

@@ -20,7 +20,7 @@ export async function streamList() {
     count(state.consumer_count),
   ]);
   const columns = ["Stream", "Kind", "#Messages", "#Size", "#Consumers"];
-  return [table(columns, rows, "There is no stream that you may see."), moreHint(rows.length, total)];
+  return [table(columns, rows, "No streams are visible to you."), moreHint(rows.length, total)];
 }
 
 /** The subjects and consumers of a stream, and the button that removes it. */
@@ -36,11 +36,11 @@ export async function streamFacts(address) {
     location.hash = "#/streams";
   };
   const verb = `Remove the ${kindOf(name)}`;
-  const columns = ["Consumer", "#Not delivered", "#Delivered, not acknowledged"];
+  const columns = ["Consumer", "#Pending", "#In flight"];
   return [
     h("p", `This ${kindOf(name)} stores ${[...(config.subjects ?? []), ...[config.mirror ?? config.sources ?? []].flat().map((origin) => `copies of ${origin.name}`)].join(", ")}`),
     config.description && h("p", config.description),
     h("div.bar", askButton(verb, "Its messages and consumers are removed too.", verb, remove, { kind: "dangerous" })),
-    section("Consumers", table(columns, rows, "It has no consumer now."), moreHint(rows.length, total)),
+    section("Consumers", table(columns, rows, "No consumers."), moreHint(rows.length, total)),
   ];
 }

@@ -57,5 +57,5 @@ def test_console_shows_a_peer_that_is_away(servers: tuple[ServerProcess, ServerP
     chromium.open(f"{us.monitor_url}/console/")
     chromium.wait_for(_text_has("No link to the cluster eu"))
     chromium.run("location.hash = '#/brokers'")
-    chromium.wait_for(_text_has("Other clusters"))
+    chromium.wait_for(_text_has("Peer clusters"))
     chromium.wait_for(_text_has("Connection refused"))

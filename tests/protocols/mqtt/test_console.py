@@ -31,4 +31,4 @@ def test_operator_sees_and_removes_an_mqtt_session(chromium: Browser, start_serv
         chromium.wait_for(_text_has(text))
     chromium.run(_click("Remove the session"))
     chromium.run(_confirm())
-    chromium.wait_for(_text_has("There is no such persistent session"))
+    chromium.wait_for(_text_has("No matching persistent sessions"))
