@@ -25,7 +25,7 @@ export PYTHONDONTWRITEBYTECODE :=
 test slow sample check-changed: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test programs slow sample check check-changed lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site dist lock clean
+.PHONY: help run hnsw models test programs slow sample check check-changed lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -75,7 +75,7 @@ slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out becau
 sample: $(VENV)/.installed-slow ## run the fixed part of `make slow` that CI runs: every test function, with fewer combinations
 	$(PYTEST) --sample $(PARALLEL) $(SLOW) $(ARGS)
 
-check: lint types site test slow ## run lint and type checks, build the site, and run all fast and slow tests
+check: lint types site-search test slow ## run lint and type checks, build the site, and run all fast and slow tests
 
 check-changed: lint types $(VENV)/.installed-slow ## run lint and type checks, and the tests that the changes since BASE=origin/main can affect
 	$(PYTEST) $(PARALLEL) -m "not (tidy or $(NOT_IN_CHECKS))" --timeout 600 --changed-since $(BASE) $(ARGS)
@@ -141,6 +141,9 @@ docs: $(VENV)/.installed-dev ## update the generated tables in docs/, the lists 
 
 site: $(VENV)/.installed-site ## build the manual as a site with search, in build/site
 	$(BIN)/python -m scripts.docs_site
+
+site-search: site ## build the site, and test that its search finds the standard terms; needs Node.js
+	node tests/docs/site_search.mjs
 
 dist: $(VENV)/.installed-dev ## build the packages of a release, in dist/
 	$(BIN)/python -m scripts.dist $(ARGS)

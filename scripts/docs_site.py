@@ -95,7 +95,7 @@ def _for_generator(file: Path, text: str) -> str:
     if file.name == "python-api.md":
         row = re.compile(r"^\| `(mq9[\w.]+)`", re.MULTILINE)
         return row.sub(r"| [`\1`](#\1)", text) + "".join(f"\n::: {name}\n" for name in row.findall(text))
-    if file.suffix != ".md" or file.parent.name == "contributing" or file.parent == ROOT:
+    if file.suffix != ".md" or file.parent.name in ("design", "contributing") or file.parent == ROOT:
         return f"---\nsearch:\n  exclude: true\n---\n{text}"  # they would hide the pages for users
     return text
 
