@@ -72,7 +72,7 @@ programs: $(VENV)/.installed-dev ## build the clients and tools of other languag
 slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out because they take longer
 	$(PYTEST) $(PARALLEL) $(SLOW) $(ARGS)
 
-sample: $(VENV)/.installed-slow ## run the fixed part of `make slow` that CI runs: every test function, with fewer combinations
+sample: $(VENV)/.installed-slow ## run the fixed part of `make slow` that CI runs: fewer combinations, and not the longest tests
 	$(PYTEST) --sample $(PARALLEL) $(SLOW) $(ARGS)
 
 check: lint types site-search test slow ## run lint and type checks, build the site, and run all fast and slow tests

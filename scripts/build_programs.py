@@ -19,7 +19,8 @@ from tests.interop.programs import NATS_CLI, PROGRAMS, Program, prepare
 # The tools for the chart are first, because in CI the tests with real clusters need them while the others are built.
 COMMON = (CHECK, *HELMS, *sdks.PROGRAMS.values())
 # Builds of Cargo wait for each other, so other programs stand between them.
-ALL = (*COMMON, sdks.JAVA_PACKAGE, sdks.RUST_PACKAGE, NATS_CLI, *PROGRAMS)
+SAMPLE = (*COMMON, sdks.JAVA_PACKAGE, sdks.RUST_PACKAGE, *PROGRAMS)
+ALL = (*SAMPLE, NATS_CLI)
 
 
 def build(program: Program) -> str:
@@ -35,6 +36,8 @@ def build(program: Program) -> str:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--common", action="store_true", help="build only the clients of mq9, and the tools for the chart")
-    programs = COMMON if parser.parse_args().common else ALL
+    parser.add_argument("--sample", action="store_true", help="build only what `make sample` needs")
+    options = parser.parse_args()
+    programs = COMMON if options.common else SAMPLE if options.sample else ALL
     with ThreadPoolExecutor(os.cpu_count()) as threads:
         print(*threads.map(build, programs), sep="\n")

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from tests.checks.test_parallel import run
+from tests.support.left_out import LEFT_OUT
 from tests.support.sample import CASES_MAX, PAIRWISE_CASES_MAX, Case, sample
 
 
@@ -48,6 +49,14 @@ def test_expensive_test_exists_and_keeps_different_values(name: str) -> None:
     assert f"def {function}" in (Path(__file__).parents[2] / path).read_text()
     selected = sample(Case(f"{path}::{function}[{values}]", values) for values in product(range(8), repeat=2))
     assert len(selected) == len(columns(selected, 0)) == len(columns(selected, 1)) == CASES_MAX[name]
+
+
+@pytest.mark.parametrize(("path", "functions"), LEFT_OUT.items(), ids=list(LEFT_OUT))
+def test_only_the_listed_functions_are_left_out(path: str, functions: tuple[str, ...]) -> None:
+    source = (Path(__file__).parents[2] / path).read_text()
+    assert [each for each in functions if f"def {each}(" not in source] == []
+    other = Case(f"{path}::test_other")
+    assert sample([other, *(Case(f"{path}::{each}[1]", (1,)) for each in functions)]) == ({other} if functions else set())
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The fixed set of slow tests that CI runs: every test function, with fewer cases if it has many, or expensive ones.
+"""The fixed set of slow tests that CI runs: each function outside left_out.py, with fewer cases if they are many or expensive.
 
 The cases of a function depend only on this function. The constants below set the size of the set.
 """
@@ -10,6 +10,8 @@ from collections.abc import Hashable, Iterable
 from hashlib import sha256
 from itertools import combinations
 from typing import Final, NamedTuple
+
+from tests.support.left_out import is_left_out
 
 WHOLE_CASES_MAX: Final = 20  # a function with more cases keeps each pair of parameter values
 PAIRWISE_CASES_MAX: Final = 400  # a function whose pairs need more cases keeps each single value
@@ -25,7 +27,6 @@ CASES_MAX: Final = {
     "tests/cluster/test_storage_faults.py::test_no_storage_fault_loses_acknowledged_changes": 1,
     "tests/features/schedules/test_year.py": 1,
     "tests/mailbox/tasks/test_wait_model.py": 3,
-    "tests/mixed/test_programs.py": 1,
     "tests/protocols/amqp/differential/test_recorded.py": 2,
     "tests/protocols/mqtt/test_lost_replies.py": 4,
     # Positive controls, which test the tests.
@@ -35,25 +36,29 @@ CASES_MAX: Final = {
     # The same check with another framework or client. Other functions select other ones.
     "sdk/conformance/test_scripted_workers.py::test_late_end_of_a_stopped_function": 2,
     "sdk/conformance/test_sigterm.py": 2,
-    "tests/integrations/frameworks/test_adapters.py": 2,
-    "tests/integrations/frameworks/test_adapters.py::test_agent_in_a_cluster": 1,
-    "tests/integrations/frameworks/test_adapters.py::test_agent_in_a_tenant": 1,
-    "tests/integrations/frameworks/test_adapters.py::test_another_agent_is_a_subtask": 1,
-    "tests/integrations/frameworks/test_approval_channels.py": 5,
+    "tests/docs/test_integration_pages.py::test_frameworks_and_a2a": 1,
+    "tests/integrations/frameworks/test_adapters.py": 1,
+    "tests/integrations/frameworks/test_approval_channels.py": 3,
+    "tests/integrations/frameworks/test_chat_page.py": 1,
     "tests/integrations/frameworks/test_evicted_history.py": 1,
+    "tests/integrations/frameworks/test_manual.py::test_program_of_the_page": 2,
     "tests/integrations/frameworks/test_manual.py::test_research_agent": 1,
     "tests/interop/test_browser.py": 2,
     "tests/interop/test_clients.py::test_clients_reconnect_with_a_new_token": 1,
     "tests/protocols/kafka/test_audit.py": 1,
     "tests/protocols/mqtt/test_clients.py::test_mqtt_js_works_as_a_device": 2,
     # The same check with other settings.
-    "tests/chaos/test_disk.py": 3,
+    "tests/broker/test_clock_processes.py": 1,
+    "tests/chaos/test_disk.py": 1,
+    "tests/chaos/test_power_cut.py": 1,
     "tests/cli/test_backup.py::test_backup_in_a_store_that_saves_what_it_receives": 1,
     "tests/cli/test_nats_credentials.py": 2,
     "tests/cli/test_restore_merge.py::test_cluster_is_restored_into_another_size": 1,
     "tests/client/test_programs.py": 4,
     "tests/cluster/test_reshaping.py::test_crash_at_each_step_loses_nothing": 6,
+    "tests/deploy/test_api_server.py": 1,
     "tests/deploy/test_docker_run.py": 1,
+    "tests/examples/test_examples.py::test_example_prints_the_documented_result": 4,
     "tests/examples/test_examples.py::test_example_without_a_broker_fails_with_one_error": 2,
     "tests/registry/test_multilingual.py::test_agents_are_found_in_other_languages": 1,
     "tests/storage/test_power_cut.py::test_power_cut_keeps_acknowledged_commits": 2,
@@ -80,7 +85,8 @@ def sample(cases: Iterable[Case], *, languages_max: int = LANGUAGES_MAX) -> set[
     """The cases that CI runs. Their order has no effect."""
     functions: defaultdict[str, list[Case]] = defaultdict(list)
     for case in sorted(cases, key=lambda case: _digest(case.name)):
-        functions[case.function].append(case)
+        if not is_left_out(case.path, case.function.rpartition("::")[2]):
+            functions[case.function].append(case)
     return {case for matrix in functions.values() for case in _reduced(_in_languages(matrix, languages_max))}
 
 
