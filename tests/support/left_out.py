@@ -78,6 +78,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_killing_a_leader_with_a_late_follower_loses_nothing",
     ),
     "tests/meta/test_partition.py": ("test_an_isolated_follower_starts_no_election_afterwards",),
+    "tests/mixed/test_runs.py": ("test_all_features_survive_some_faults",),
     # Positive controls, which test the tests.
     "tests/cluster/test_chaos_fencing.py": (
         "test_ack_before_replication_is_detected",

@@ -34,6 +34,7 @@ CASES_MAX: Final = {
     "tests/cluster/test_simulation.py::test_simulation_detects_a_removed_rule": 1,
     "tests/storage/test_power_cut.py::test_replay_finds_losses": 1,
     # The same check with another framework or client. Other functions select other ones.
+    "sdk/conformance/test_documents.py::test_examples": 3,
     "sdk/conformance/test_scripted_workers.py::test_late_end_of_a_stopped_function": 2,
     "sdk/conformance/test_sigterm.py": 2,
     "tests/docs/test_integration_pages.py::test_frameworks_and_a2a": 1,
