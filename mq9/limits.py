@@ -612,3 +612,10 @@ A2A_PUSH_CONFIG_BYTES_MAX: Final = 8192  # of one, with its credentials; most HT
 A2A_PUSH_ACTIVE_MAX: Final = 500  # configurations whose events a gateway awaits for one agent at the same time; others take turns
 A2A_PUSH_RETRY_S: Final = 86_400.0  #: a receiver that fails for this time gets no more notifications of the task
 A2A_CONTEXT_BYTES_MAX: Final = 64  #: of the id of a context, which is a part of an address; a UUID has 36
+AGENT_LEASE_CHARS_MIN: Final = 16  #: of the id of a lease, which is the only secret between clients of one user
+AGENT_LEASE_CHARS_MAX: Final = 128  #: of the same id
+KEEPALIVE_BATCH_S: Final = 0.25  # in a cluster: the KEEPALIVEs of this time share one request to each leader
+KEEPALIVE_GATHER_S: Final = 2.5  # then the reply goes out without a count; together, both are under three seconds
+KEEPALIVES_WAITING_MAX: Final = (
+    50_000  #: on one broker of a cluster; a client sends one in ten seconds, and a user gets its share
+)

@@ -16,6 +16,7 @@ from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.registry.clients import OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
 from broker_node.registry.fit.query import FitQuery, OnFit
+from broker_node.registry.pulses import Renewal
 from broker_node.registry.registry import OnRegistered
 from broker_node.registry.visibility import Visibility
 from mq9.errors import Mq9Error
@@ -37,6 +38,7 @@ class Uses(msgspec.Struct, array_like=True):
 
 
 OnUses = Callable[[Uses | Mq9Error], None]
+OnRenewed = Callable[[int | None], None]  # the number of instances; None: a shard has not replied
 
 
 class Agents(Protocol):
@@ -87,6 +89,9 @@ class AllBrokers(Protocol):
 
     def look_up(self, text: str, done: OnUses) -> None:
         """Ask the leader of its slot what has this address or name."""
+
+    def keep_alive(self, renewal: Renewal, account: str, done: OnRenewed) -> None:
+        """Renew the instances of a lease on all brokers. Raises LIMIT_EXCEEDED."""
 
     def list_public(self, page: Page, done: Listed) -> None:
         """Find public mailboxes on all brokers."""

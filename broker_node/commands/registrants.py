@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from hashlib import blake2s
 from typing import Final
 
 from broker_node.commands.request import Permission, Request
 from broker_node.registry.clients import Registrant
-from broker_node.registry.requests import parse_agent
+from broker_node.registry.requests import AgentBody, parse_agent
+from broker_node.registry.roster import label_in
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import OPERATOR_NAME
 from mq9.access.tenants import NO_TENANT, Names, first_word
+from mq9.errors import error
 from mq9.features import TENANT_ADDRESSES
+from mq9.limits import AGENT_LEASE_CHARS_MAX, AGENT_LEASE_CHARS_MIN
+from mq9.protocol.agent_names import LEASE_HEADER
 from mq9.protocol.headers import value
 
 PREFIXED: Final = "mq9-prefixed"  # a header: the broker of the client has added the prefix of a tenant to the name of the agent
@@ -25,6 +30,20 @@ def names_of(request: Request) -> Names:
     return names if name.startswith(names.prefix) else NO_TENANT
 
 
+def lease_key(request: Request, lease_id: str) -> bytes:
+    """What brokers store and send instead of the id of a lease. Each user has other keys. Raises INVALID_REQUEST."""
+    if not AGENT_LEASE_CHARS_MIN <= len(lease_id) <= AGENT_LEASE_CHARS_MAX:
+        raise error("INVALID_REQUEST", reason=f"a lease needs {AGENT_LEASE_CHARS_MIN} to {AGENT_LEASE_CHARS_MAX} characters")
+    user = request.author.name if request.author is not None else ""
+    return blake2s(f"{len(user)} {user}{lease_id}".encode(), digest_size=16).digest()
+
+
+def lease_fields(request: Request, body: AgentBody, client: Registrant) -> dict[str, bool]:
+    """For the reply to a REGISTER or REPORT."""
+    is_leased = request.broker.registry.liveness.is_leased(body.name, label_in(body.fields, "instance"), client.lease_key)
+    return {"leased": True} if is_leased else {}
+
+
 def registrant_of(request: Request) -> Registrant:
     """On the leader of the agent, where the client may be that of another broker."""
     control, author = request.broker.access, request.author
@@ -35,7 +54,7 @@ def registrant_of(request: Request) -> Registrant:
             return author is not None and author.name == OPERATOR_NAME
         return any(access.decide(each, mailbox.encode()).is_permitted for each in (Permission.MANAGE, Permission.RECEIVE))
 
-    is_granted = request.owner_hash is None
+    is_granted, lease_id = request.owner_hash is None, value(request.header, LEASE_HEADER).decode(errors="replace")
     return Registrant(
         presence=request.client.presence,
         account=request.account.name,
@@ -44,4 +63,5 @@ def registrant_of(request: Request) -> Registrant:
         is_user=author is not None and author.name != ANONYMOUS.principal.name,
         has_grant=has_grant,
         names=names_of(request),
+        lease_key=lease_key(request, lease_id) if lease_id else b"",
     )

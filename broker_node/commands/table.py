@@ -12,6 +12,7 @@ from broker_node.commands.handlers import (
     access_get,
     access_set,
     agent_discover,
+    agent_keepalive,
     agent_register,
     agent_report,
     agent_resolve,
@@ -137,6 +138,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"OBJECT", b"GET"): Command(object_get.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),  # the id is the permission
     (b"AGENT", b"REGISTER"): Command(agent_register.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS),
     (b"AGENT", b"REPORT"): Command(agent_report.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS),
+    (b"AGENT", b"KEEPALIVE"): Command(agent_keepalive.handle, _S.BROKER, None, repeat=_R.ALWAYS),  # leaders check each agent
     (b"AGENT", b"UNREGISTER"): Command(agent_unregister.handle, _S.AGENT, _P.MANAGE, b"$agents"),
     (b"AGENT", b"DISCOVER"): Command(
         agent_discover.handle, _S.BROKER, _P.RECEIVE, b"$agents", _R.ALWAYS, error_fields={"agents": [], "total": 0}

@@ -35,7 +35,7 @@ from broker_node.commands.gate import authorize, remember_sends
 from broker_node.commands.handlers import msg_send
 from broker_node.commands.names import release_unused_names
 from broker_node.commands.rejections import count_same
-from broker_node.commands.request import Request, RequestBurst, Route, Scope
+from broker_node.commands.request import Permission, Request, RequestBurst, Route, Scope
 from broker_node.commands.table import COMMANDS, Commands, resolve
 from broker_node.commands.windows import acknowledge
 from broker_node.dispatch.cluster_interface import Cluster
@@ -57,6 +57,7 @@ from broker_node.pubsub.fanout import Fanout
 from broker_node.pubsub.publisher import Publisher
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
+from broker_node.registry.liveness import Rights
 from broker_node.registry.registry import Registry, RegistryHost
 from broker_node.storage.archive import ArchiveReader, Contents
 from broker_node.storage.commit import GroupCommit
@@ -66,9 +67,10 @@ from broker_node.storage.memory_store import MemoryBudget, MemoryStore
 from broker_node.storage.s3_archive import S3Objects
 from broker_node.storage.timekeeper import open_timekeeper
 from broker_node.v1.directory import PublicDirectory
+from mq9.access.principal import Author
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.features import AGENT_INSTANCES, HELD_NAMES
+from mq9.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES
 from mq9.limits import (
     HEADERS_BYTES_MAX,
     MAILBOX_MEMORY_SHARE,
@@ -198,12 +200,21 @@ class Broker:
 
     def _open_registry(self) -> Registry:
         access = self.access
+
+        def manages_until_ms(author: Author | None, name: str) -> float:
+            if (rights := access.access_of_author(author)) is None:
+                return math.inf
+            decision = rights.decide(Permission.MANAGE, f"$agents.{name}".encode())
+            return decision.valid_until_ms if decision.is_permitted else 0
+
         host = RegistryHost(
             space=self.accounts,
             signer_of=access.signer_of,
             verify=access.trust.verify_again,
             may_hold_names=lambda: self.feature_level >= HELD_NAMES,
             may_track_instances=lambda: self.feature_level >= AGENT_INSTANCES,
+            may_keep_pulses=lambda: self.feature_level >= AGENT_LEASES,
+            rights=Rights(lambda: access.policy, manages_until_ms),
             has_users=lambda: access.policy is not None and bool(access.policy.identities),
         )
         registry = Registry(self.store, self.commit, self.clock, self.settings, self.hooks.call_soon_threadsafe, host=host)

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from broker_node.access.control import AccessControl
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan, ScanQueue
-from broker_node.commands.all_brokers import OnUses
+from broker_node.commands.all_brokers import OnRenewed, OnUses
 from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.names import uses_of
 from broker_node.commands.request import Request
@@ -24,6 +24,7 @@ from broker_node.partitions.partition import Partition, PartOpener
 from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from broker_node.registry.clients import OnMailboxOwner
+from broker_node.registry.pulses import Renewal
 from broker_node.registry.registry import Registry
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
@@ -113,6 +114,9 @@ class Standalone:
 
     def look_up(self, text: str, done: OnUses) -> None:
         done(uses_of(text, self.only_partition.mailboxes, self.agents))
+
+    def keep_alive(self, renewal: Renewal, account: str, done: OnRenewed) -> None:
+        done(self.agents.keep_alive([renewal])[0])
 
     def list_public(self, page: Page, done: Listed) -> None:
         def scan() -> Scan:

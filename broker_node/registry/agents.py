@@ -14,9 +14,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count, takewhile
 from sys import intern
-from typing import Final
+from typing import Final, Generic, TypeVar
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.registry.clients import DISCONNECTED, Presence
+from broker_node.registry.pulses import HELD_MS, NEVER_MS, Lease, Pulse
 from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report
 from broker_node.registry.requests import DiscoverParams, status_matches
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster, instance_of
@@ -31,9 +33,10 @@ DEADLINES_MIN: Final = 1024
 SELECTIONS_MAX: Final = 32  # sets of visible agents that the table keeps up to date; each costs about 1 µs for each REGISTER
 SELECTION_KEPT_MIN: Final = 500  # it keeps only the sets for which it had to examine so many agents
 ORDER_BITS: Final = 20  # the low bits of `Agent.order`, which distinguish agents of the same millisecond
-_NEVER: Final = 1 << 62
+_NO_ORDER: Final = 1 << 62
 
 OnSize = Callable[[str, int], None]  # an account has so many bytes more
+Item = TypeVar("Item", "Agent", Lease)
 
 
 @dataclass(slots=True, eq=False)
@@ -47,15 +50,15 @@ class Agent:
     mailbox: str = ""
     owner_hash: bytes = b""  # see Registration
     account: str = ""  # the user or network that registered the agent last
-    mailbox_order: int = _NEVER  # see Registration; _NEVER: the agent does not own the address
+    mailbox_order: int = _NO_ORDER  # see Registration; _NO_ORDER: the agent does not own the address
     revision: int = 0
     created_ms: int = 0
-    last_seen_ms: int = 0
+    last_seen_ms: int = 0  # without the heartbeats of its leases: see `seen_ms`
     ttl_s: int = 0
-    expires_ms: int = _NEVER
+    expires_ms: int = NEVER_MS
     heartbeat_s: int = 0
     expected_since_ms: int = 0  # see `expect_heartbeat`
-    offline_ms: int = _NEVER  # when the agent counts as offline, because too many heartbeats are missing
+    offline_ms: int = NEVER_MS  # when the agent counts as offline, because too many heartbeats are missing
     state: str = ACTIVE
     status: str = ONLINE
     tags: tuple[str, ...] = ()
@@ -69,6 +72,8 @@ class Agent:
     instance: str = ""  # whose card it has
     roster: Roster | None = None  # if it has several instances
     roster_bytes: int = 0
+    pulse: Pulse | None = None  # if it sends heartbeats
+    writes: int = 0  # calls of `Change.write` that are not durable
 
     def apply_registration(self, registration: Registration) -> None:
         """Copy the values of a registration."""
@@ -80,7 +85,7 @@ class Agent:
         self.signing_keys = tuple(map(intern, registration.signing_keys))
         self.created_ms = registration.created_ms
         mailbox_order = registration.mailbox_order or order_at(self.created_ms)
-        self.mailbox_order = mailbox_order if registration.may_create else _NEVER
+        self.mailbox_order = mailbox_order if registration.may_create else _NO_ORDER
         self.tags = tuple(intern(tag.lower()) for tag in registration.tags)
         self._apply(registration, registration.updated_ms)
 
@@ -94,6 +99,34 @@ class Agent:
         """Of an agent that is online."""
         return 1 if self.roster is None else len(self.roster.registered)
 
+    @property
+    def seen_ms(self) -> int:
+        """Its last sign of life."""
+        if self.pulse is None:
+            return self.last_seen_ms
+        return max([self.last_seen_ms, *(lease.seen_ms for lease in self.pulse.leases.values())])
+
+    @property
+    def shown_expires_ms(self) -> int:
+        """When it expires without a further sign of life."""
+        return self.expires_ms if self.expires_ms < HELD_MS else self.seen_ms + 1000 * self.ttl_s
+
+    @property
+    def upkeep_ms(self) -> int:
+        """When the rows of its instances or of its pulse may need a change."""
+        return min(NEVER_MS if self.roster is None else self.roster.due_ms, NEVER_MS if self.pulse is None else self.pulse.due_ms)
+
+    def leased_ms(self, instance_id: str) -> int:
+        """`Lease.alive_ms` for an instance; 0 without a lease."""
+        lease = self.pulse.leases.get(instance_id) if self.pulse is not None else None
+        return 0 if lease is None else lease.alive_ms
+
+    def note_heartbeat(self, instance_id: str, seen_ms: int) -> None:
+        """Copy the time of a KEEPALIVE."""
+        self.last_seen_ms = max(self.last_seen_ms, seen_ms)
+        if self.roster is not None and (instance := self.roster.by_id.get(instance_id)) is not None:
+            instance.seen_ms = max(instance.seen_ms, seen_ms)
+
     def apply_report(self, report: Report) -> None:
         """Copy the values of a report."""
         self._apply(report, report.last_seen_ms)
@@ -104,17 +137,20 @@ class Agent:
         self.state = intern(record.state)
         self.status = intern(record.status or ONLINE)
         self.last_seen_ms = now_ms
-        self.expires_ms = now_ms + 1000 * self.ttl_s if self.ttl_s else _NEVER
+        self.expires_ms = now_ms + 1000 * self.ttl_s if self.ttl_s else NEVER_MS
 
     def expect_heartbeat(self, default_s: int, since_ms: int) -> None:
-        """Set the time at which the agent counts as offline.
+        """Set the times at which the agent counts as offline, and expires.
 
         After a restart of the broker, `since_ms` is later than the last report, because agents could not
         report meanwhile.
         """
-        self.expected_since_ms = since_ms
+        resumed_ms = 0 if self.pulse is None else self.pulse.resumed_ms
+        renewed_ms = max(resumed_ms, self.leased_ms(self.instance))
+        self.expected_since_ms = max(since_ms, resumed_ms)
         interval_s = self.heartbeat_s or default_s
-        self.offline_ms = since_ms + 1000 * interval_s * HEARTBEATS_MISSED_MAX if interval_s else _NEVER
+        self.offline_ms = max(since_ms, renewed_ms) + 1000 * interval_s * HEARTBEATS_MISSED_MAX if interval_s else NEVER_MS
+        self.expires_ms = max(self.last_seen_ms, renewed_ms) + 1000 * self.ttl_s if self.ttl_s else NEVER_MS
 
     def expect_instances(self, since_ms: int) -> None:
         """The roster comes from the store, which has no times of heartbeats."""
@@ -133,7 +169,7 @@ class Agent:
         if self.is_stopped or now_ms >= self.offline_ms:
             return OFFLINE
         is_present = self.presence.is_connected and not self.presence.is_silent
-        is_expected = self.offline_ms != _NEVER or is_present or now_ms < self.last_seen_ms + SILENT_MS
+        is_expected = self.offline_ms != NEVER_MS or is_present or now_ms < self.last_seen_ms + SILENT_MS
         return self.status if is_expected or self.status in UNAVAILABLE else UNKNOWN
 
     def is_available(self, now_ms: int) -> bool:
@@ -155,51 +191,51 @@ def order_at(created_ms: int, index: int = 0) -> int:
     return created_ms << ORDER_BITS | index & (1 << ORDER_BITS) - 1
 
 
-class Deadlines:
-    """A queue of agents, sorted by deadline.
+class Deadlines(Generic[Item]):
+    """A queue of agents or leases, sorted by deadline.
 
-    An agent has one entry. If its deadline moves to a later time, the entry stays and is corrected when it
+    An item has one entry. If its deadline moves to a later time, the entry stays and is corrected when it
     becomes due. So an agent that reports every ten seconds for a day needs one entry instead of nine
-    thousand.
+    thousand, and one in a held lease needs none.
     """
 
-    def __init__(self, deadline_ms: Callable[[Agent], int]) -> None:
+    def __init__(self, deadline_ms: Callable[[Item], int]) -> None:
         self._deadline_ms = deadline_ms
-        self._heap: list[tuple[int, int, Agent]] = []
-        self._queued: dict[Agent, int] = {}  # the valid entry of each agent
+        self._heap: list[tuple[int, int, Item]] = []
+        self._queued: dict[Item, int] = {}  # the valid entry of each item
         self._sequence = count()
 
-    def update(self, agent: Agent) -> None:
-        """Read the deadline of the agent again."""
-        deadline_ms = self._deadline_ms(agent)
-        if deadline_ms < self._queued.get(agent, _NEVER):
-            self._queued[agent] = deadline_ms
-            heapq.heappush(self._heap, (deadline_ms, next(self._sequence), agent))
+    def update(self, item: Item) -> None:
+        """Read the deadline of the item again."""
+        deadline_ms = self._deadline_ms(item)
+        if deadline_ms < self._queued.get(item, HELD_MS):
+            self._queued[item] = deadline_ms
+            heapq.heappush(self._heap, (deadline_ms, next(self._sequence), item))
 
-    def pop_due(self, now_ms: int) -> Iterator[Agent]:
-        """Remove and yield the agents whose deadline has passed."""
+    def pop_due(self, now_ms: int) -> Iterator[Item]:
+        """Remove and yield the items whose deadline has passed."""
         while self._heap and self._heap[0][0] <= now_ms:
-            queued_ms, _, agent = heapq.heappop(self._heap)
-            if self._queued.get(agent) != queued_ms:
+            queued_ms, _, item = heapq.heappop(self._heap)
+            if self._queued.get(item) != queued_ms:
                 continue
-            del self._queued[agent]
-            if agent.gone:
+            del self._queued[item]
+            if item.gone:
                 continue
-            if self._deadline_ms(agent) <= now_ms:
-                yield agent
+            if self._deadline_ms(item) <= now_ms:
+                yield item
             else:
-                self.update(agent)
+                self.update(item)
 
-    def drop_gone(self, agent_count: int) -> None:
-        """Drop the entries of removed agents when they are the majority.
+    def drop_gone(self, item_count: int) -> None:
+        """Drop the entries of removed items when they are the majority.
 
-        `agent_count` is the number of current agents.
+        `item_count` is the number of current items.
         """
-        if len(self._heap) <= 2 * agent_count + DEADLINES_MIN:
+        if len(self._heap) <= 2 * item_count + DEADLINES_MIN:
             return
         self._heap = [entry for entry in self._heap if not entry[2].gone and self._queued.get(entry[2]) == entry[0]]
         heapq.heapify(self._heap)
-        self._queued = {agent: deadline_ms for deadline_ms, _, agent in self._heap}
+        self._queued = {item: deadline_ms for deadline_ms, _, item in self._heap}
 
 
 class AgentTable:
@@ -212,6 +248,7 @@ class AgentTable:
         self.signer_of = signer_of  # the trusted signer that has one of the keys
         # By tag: gets each agent with it that may have changed, lost the tag, or gone. It must not use the table at once.
         self.watchers: dict[str, Callable[[Agent], None]] = {}
+        self.on_removed: Callable[[Agent], None] = ignore_result
         self.by_name: dict[str, Agent] = {}
         self.by_doc: dict[int, Agent] = {}
         self._is_in_order = True  # by_name is sorted by the order of registration
@@ -224,9 +261,9 @@ class AgentTable:
         self._selections: dict[
             tuple[Rule, ...], tuple[Visibility, dict[str, int]]
         ] = {}  # see `visible`; the last used one is last
-        self._expiry = Deadlines(lambda agent: agent.expires_ms)
-        self._offline = Deadlines(lambda agent: agent.offline_ms)
-        self.rosters = Deadlines(lambda agent: _NEVER if agent.roster is None else agent.roster.due_ms)
+        self._expiry: Deadlines[Agent] = Deadlines(lambda agent: agent.expires_ms)
+        self._offline: Deadlines[Agent] = Deadlines(lambda agent: agent.offline_ms)
+        self.upkeep: Deadlines[Agent] = Deadlines(lambda agent: agent.upkeep_ms)
 
     def __len__(self) -> int:
         return len(self.by_name)
@@ -276,7 +313,7 @@ class AgentTable:
         if self.by_name.get(agent.name) is agent and size_bytes != agent.roster_bytes:
             self.on_size(agent.account, size_bytes - agent.roster_bytes)
         agent.roster, agent.roster_bytes = roster, size_bytes
-        self.rosters.update(agent)
+        self.upkeep.update(agent)
 
     def _count(self, agent: Agent, sign: int) -> None:
         """Add the agent to what its account has, or subtract it."""
@@ -303,7 +340,7 @@ class AgentTable:
         """Read the deadlines, the state and the status of the agent again."""
         self._expiry.update(agent)
         self._offline.update(agent)
-        self.rosters.update(agent)
+        self.upkeep.update(agent)
         self._tell_watchers(agent)
         if agent.is_available(now_ms):
             self._unavailable.discard(agent.name)
@@ -313,6 +350,7 @@ class AgentTable:
     def remove(self, agent: Agent) -> None:
         """Remove an agent."""
         agent.gone = True
+        self.on_removed(agent)
         if self.by_name.get(agent.name) is not agent:
             return
         self._count(agent, -1)
@@ -325,7 +363,7 @@ class AgentTable:
             del self._names[bisect_left(self._names, agent.name)]
         self._expiry.drop_gone(len(self))
         self._offline.drop_gone(len(self))
-        self.rosters.drop_gone(len(self))
+        self.upkeep.drop_gone(len(self))
 
     def _tell_watchers(self, agent: Agent) -> None:
         for tag in self.watchers:
@@ -484,7 +522,7 @@ class AgentTable:
         if named is not None and named.mailbox == address:
             agents.append(named)
         first = min(agents, key=lambda agent: (agent.mailbox_order, agent.name), default=None)
-        return first if first is not None and first.mailbox_order != _NEVER else None
+        return first if first is not None and first.mailbox_order != _NO_ORDER else None
 
     def find(self, name: str, *, by_mailbox: bool) -> Agent | None:
         """The agent with this name.

@@ -63,6 +63,7 @@ class Registrant(NamedTuple):
     may_overdraw: bool = False  # it may register although its account is full
     has_grant: Callable[[str], bool] = lambda _mailbox: False  # whether it may read or manage this mailbox without its token
     names: Names = NO_TENANT  # of the tenant that has added its prefix to the name of the agent
+    lease_key: bytes = b""  # of the lease in its header
 
 
 NOBODY: Final = Registrant()

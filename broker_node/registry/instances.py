@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from broker_node.registry.agents import Agent, AgentTable
@@ -16,7 +17,7 @@ from broker_node.registry.commits import Commit
 from broker_node.registry.records import InstanceRow, Registration, Report, instance_key, pack
 from broker_node.registry.requests import AgentBody
 from broker_node.registry.roster import FIRST_PLACE, UNNAMED, Instance, Roster, instance_of, label_in, stored_label
-from broker_node.registry.rows import read_instance, read_report, read_roster
+from broker_node.registry.rows import is_repeated, read_instance, read_report, read_roster
 from broker_node.storage.interface import Store, Table
 from mq9.errors import Mq9Error, error
 from mq9.limits import AGENT_INSTANCES_MAX
@@ -34,6 +35,27 @@ class Change(NamedTuple):
     def sole_id(self) -> str:
         """The instance of an agent without a roster."""
         return self.agent.instance if self.staged is None else instance_of(self.staged)
+
+    def write(self, key: bytes, record: Struct | None) -> int:
+        """Stage a row of the agent, or its removal. Returns its size."""
+        value = b"" if record is None else pack(key, record)
+        if value:
+            self.commit.batch.put(Table.AGENT, key, value)
+        else:
+            self.commit.batch.delete(Table.AGENT, key)
+        self.agent.writes += 1
+        self.commit.then(self._on_written)
+        return len(value)
+
+    def _on_written(self, _failure: Mq9Error | None) -> None:
+        self.agent.writes -= 1
+
+    def then(self, done: Callable[..., None], *args: Any) -> None:
+        """`Commit.then`, but at once if nothing of the agent waits: in a cluster, even an empty commit is a write."""
+        if self.agent.writes or self.staged is not None:
+            self.commit.then(done, *args)
+        else:
+            done(None, *args)
 
 
 class Instances:
@@ -85,7 +107,8 @@ class Instances:
             roster = self._found_roster(change, current)
         instance = self._admit(change, roster, instance_id)
         instance.seen_ms, instance.presence = change.now_ms, presence
-        self._write(change, instance, card)
+        if not is_repeated(card, self._card_of(agent, instance)):
+            self._write(change, instance, card)
         self._lapse_silent(change, roster)
         if roster.primary is not instance:
             return False
@@ -120,7 +143,7 @@ class Instances:
         if not is_same and (card := self._card_of(change.agent, instance)) is not None:
             self._write(change, instance, _as_reported(card, report))
         instance.program = stored_label(report, "program") or instance.program
-        change.agent.run_until(instance.runs_until_ms(self._heartbeat_s, change.now_ms))
+        change.agent.run_until(self._end_ms(change.agent, instance, change.now_ms))
         return not is_same
 
     def unregister(self, change: Change, body: AgentBody, presence: Presence) -> bool:
@@ -136,7 +159,7 @@ class Instances:
         instance = roster.by_id.get(instance_id) or roster.on_connection(presence)
         if instance is None and body.has_name and body.mailbox:
             instance = roster.shown
-        if instance is None or self._running(roster, change.now_ms) <= {instance}:
+        if instance is None or self._running(change, roster) <= {instance}:
             return False
         self._remove(change, roster, instance)
         return True
@@ -174,16 +197,19 @@ class Instances:
             self._dissolve(change)
         return card
 
-    def runs_until_ms(self, roster: Roster, now_ms: int) -> int:
+    def runs_until_ms(self, agent: Agent, roster: Roster, now_ms: int) -> int:
         """When the last instance lapses without a further sign of life."""
-        return max((each.runs_until_ms(self._heartbeat_s, now_ms) for each in roster.registered), default=0)
+        return max((self._end_ms(agent, each, now_ms) for each in roster.registered), default=0)
 
-    def _running(self, roster: Roster, now_ms: int) -> set[Instance]:
-        return {each for each in roster.registered if each.runs_until_ms(self._heartbeat_s, now_ms) > now_ms}
+    def _end_ms(self, agent: Agent, instance: Instance, now_ms: int) -> int:
+        return instance.runs_until_ms(self._heartbeat_s, now_ms, agent.leased_ms(instance.id))
+
+    def _running(self, change: Change, roster: Roster) -> set[Instance]:
+        return {each for each in roster.registered if self._end_ms(change.agent, each, change.now_ms) > change.now_ms}
 
     def _lapse_silent(self, change: Change, roster: Roster) -> None:
         """If none runs, the agent keeps its card."""
-        kept = self._running(roster, change.now_ms) or {each for each in roster.registered if each is roster.shown}
+        kept = self._running(change, roster) or {each for each in roster.registered if each is roster.shown}
         for instance in [each for each in roster.by_id.values() if each not in kept]:
             if instance.forgotten_ms <= change.now_ms:
                 self._remove(change, roster, instance)
@@ -192,7 +218,7 @@ class Instances:
 
     def _account(self, change: Change, roster: Roster) -> None:
         """Tell the table the size of the rows, and when `settle` is due."""
-        ends = [each.runs_until_ms(self._heartbeat_s, change.now_ms) for each in roster.registered]
+        ends = [self._end_ms(change.agent, each, change.now_ms) for each in roster.registered]
         ends += [each.forgotten_ms for each in roster.by_id.values() if not each.has_card]
         roster.due_ms = min((end_ms for end_ms in ends if end_ms > change.now_ms), default=0)
         self._table.set_roster(change.agent, roster)
@@ -229,7 +255,7 @@ class Instances:
     def _replace_card(self, change: Change, card: Registration) -> None:
         """A client that is no instance has registered the agent."""
         roster = change.agent.roster
-        if roster is None or roster.shown is None or not self._running(roster, change.now_ms):
+        if roster is None or roster.shown is None or not self._running(change, roster):
             self._dissolve(change)
         else:
             self._write(change, roster.shown, replace(card, heartbeat_s=roster.shown.heartbeat_s))
@@ -247,16 +273,13 @@ class Instances:
         return row.card if row is not None else None
 
     def _write(self, change: Change, instance: Instance, card: Registration | None) -> None:
-        key = instance_key(change.agent.key, instance.place)
         row = instance.staged = InstanceRow(instance.id, instance.place, card)
-        value = pack(key, row)
-        instance.apply(card, len(value))
-        change.commit.batch.put(Table.AGENT, key, value)
+        instance.apply(card, change.write(instance_key(change.agent.key, instance.place), row))
         change.commit.then(self._on_stored, change, instance, row)
 
     def _remove(self, change: Change, roster: Roster, instance: Instance) -> None:
         del roster.by_id[instance.id]
-        change.commit.batch.delete(Table.AGENT, instance_key(change.agent.key, instance.place))
+        change.write(instance_key(change.agent.key, instance.place), None)
         change.commit.then(self._on_stored, change, instance, None)
 
     def _on_stored(self, failure: Mq9Error | None, change: Change, instance: Instance, row: InstanceRow | None) -> None:

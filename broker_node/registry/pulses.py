@@ -8,63 +8,57 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from broker_node.registry.records import PulseRow
 from mq9.access.principal import Author
 
 if TYPE_CHECKING:
     from broker_node.registry.agents import Agent
 
-NEVER: Final = 1 << 62
-_SPAN_MS_MAX: Final = 600_000  # so that an abandoned lease leaves the queue; rarer heartbeats only cost a visit of its agents
+HELD_MS: Final = 1 << 61  # deadlines that count from this time never come
+NEVER_MS: Final = 1 << 62
+GAP_MS_MIN: Final = 20_000  # so that a few quick reports do not look like a fast heartbeat that has stopped
 
 
-class PulseRow(msgspec.Struct, array_like=True, frozen=True):
-    """What the next leader must know of the heartbeats of an agent."""
+class Renewal(msgspec.Struct, array_like=True, frozen=True):
+    """One KEEPALIVE. Brokers send it: append fields with defaults."""
 
-    leases: dict[str, bytes]  # their keys, by instance
-    gap_ms: int = 0  # see Pulse
-    last_seen_ms: int = 0  # 0: it is running, and only the memory of the leader has the time
-    resumed_ms: int = 0  # see Pulse
-
-
-pulse_decoder: Final = msgspec.msgpack.Decoder(PulseRow)
-
-
-def pulse_key(agent: bytes) -> bytes:
-    """The key of a `PulseRow`. `agent` is the key of the agent."""
-    return agent + b"\0L"
+    key: bytes  # of the lease
+    author: Author | None = None
 
 
 @dataclass(slots=True, eq=False)
-class AgentLease:
+class Lease:
     """The instances of one client that this broker leads. While it is held, they have no deadlines of their own."""
 
     key: bytes
-    members: set[tuple[Agent, str]] = field(default_factory=set)  # each with the id of its instance
-    seen_ms: int = 0  # of the last KEEPALIVE
-    span_ms: int = _SPAN_MS_MAX  # no member lapses sooner after a KEEPALIVE
-    queued_ms: int = NEVER  # of its valid entry in the queue of leases
+    members: dict[Agent, int] = field(default_factory=dict)  # each with the number of its instances in this lease
+    count: int = 0  # of all these instances
     is_held: bool = False
+    seen_ms: int = 0  # the last KEEPALIVE
+    previous_ms: int = 0  # the one before it
+    span_ms: int = 0  # no member lapses sooner after a KEEPALIVE
     author: Author | None = None  # of the last KEEPALIVE
     policy: object = None  # the access document of that time
-    rights_until_ms: float = inf  # real time; then its members need a visit, although the document is the same
+    rights_until_ms: float = inf  # real time; then the same document can decide otherwise
+
+    @property
+    def gone(self) -> bool:
+        """It ends with its last member."""
+        return not self.members
+
+    @property
+    def alive_ms(self) -> int:
+        """The time from which the deadlines of its members count."""
+        return HELD_MS if self.is_held else self.seen_ms
 
 
 @dataclass(slots=True, eq=False)
 class Pulse:
-    """An agent that sends heartbeats."""
+    """Of an agent that sends heartbeats."""
 
-    row: PulseRow | None = None  # the last one that was staged; None if it was not stored
-    leases: dict[str, AgentLease] = field(default_factory=dict)  # by instance
-    gap_ms: int = 0  # between its last two requests
+    row: PulseRow | None = None  # the newest one that is staged or stored
+    leases: dict[str, Lease] = field(default_factory=dict)  # by instance
+    beat_ms: int = 0  # its last REGISTER or REPORT on this broker
+    gap_ms: int = GAP_MS_MIN  # between the last two
     resumed_ms: int = 0  # when a leader has loaded it as running; no deadline counts from an earlier time
-    silent_ms: int = NEVER  # when its row must get its times
-
-    @property
-    def leased_ms(self) -> int:
-        """The time of the last KEEPALIVE for any instance."""
-        return max((lease.seen_ms for lease in self.leases.values()), default=0)
-
-    @property
-    def is_held(self) -> bool:
-        """Whether a lease keeps any instance alive."""
-        return any(lease.is_held for lease in self.leases.values())
+    due_ms: int = NEVER_MS  # when `row` is outdated

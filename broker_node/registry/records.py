@@ -3,7 +3,8 @@
     AGENT         agent key                        the current registration
     AGENT         agent key | 00 'H'               the owner of the name while the agent is stopped
     AGENT         agent key | 00 'I' | place       an instance, if the agent has several
-    AGENT         agent key | 00 'R'               the last REPORT since the registration, if any
+    AGENT         agent key | 00 'L'               its leases, and whether it runs, if it sends heartbeats
+    AGENT         agent key | 00 'R'               the last changed REPORT since the registration, if any
     AGENT         agent key | 00 'V' | revision    previous registrations, the newest VERSIONS_KEPT
     AGENT_VECTOR  agent key                        vectors of at most two models
 
@@ -109,6 +110,15 @@ class InstanceRow(msgspec.Struct, array_like=True, frozen=True):
     card: Registration | None  # with the status and the intervals of its last report; None: it has lapsed
 
 
+class PulseRow(msgspec.Struct, array_like=True, frozen=True):
+    """What the next leader must know of the heartbeats of an agent; see pulses.py."""
+
+    leases: dict[str, bytes]  # their keys, by instance
+    last_seen_ms: int = 0  # 0: it is running, and only the memory of the leader has the time
+    resumed_ms: int = 0
+
+
+pulse_decoder: Final = msgspec.msgpack.Decoder(PulseRow)
 instance_decoder: Final = msgspec.msgpack.Decoder(InstanceRow)
 hold_decoder: Final = msgspec.msgpack.Decoder(Hold)
 registration_decoder: Final = msgspec.msgpack.Decoder(Registration)
@@ -129,6 +139,11 @@ def instance_key(agent: bytes, place: int) -> bytes:
 def instance_prefix(agent: bytes) -> bytes:
     """The beginning of the keys of all instances."""
     return agent + _INSTANCE
+
+
+def pulse_key(agent: bytes) -> bytes:
+    """The key of a `PulseRow`."""
+    return agent + b"\0L"
 
 
 def report_key(agent: bytes) -> bytes:

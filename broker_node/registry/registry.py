@@ -11,7 +11,7 @@ expires the agent (`load_shard`, `unload_shard`), and it writes through the comm
 contains the functions for other brokers.
 
 `records.py` defines the rows, `background.py` receives the texts, and `agents.py` contains the active agents.
-`instances.py` decides whose card an agent has if several processes run it.
+`instances.py` decides whose card an agent has if several processes run it, and `liveness.py` keeps its heartbeats in memory.
 """
 
 from __future__ import annotations
@@ -38,13 +38,16 @@ from broker_node.registry.flatten import check_skills
 from broker_node.registry.held_names import HeldNames, is_owner, name_order, refusal
 from broker_node.registry.instances import Change, Instances
 from broker_node.registry.jobs import IndexJob, LoadJob, RemoveJob
-from broker_node.registry.records import ACTIVE, Hold, Registration, Report, pack, report_key
+from broker_node.registry.liveness import Liveness, Rights
+from broker_node.registry.pulses import Pulse, Renewal
+from broker_node.registry.records import ACTIVE, Hold, Registration, Report, pack, pulse_key, report_key
 from broker_node.registry.requests import AgentBody, parse_agent, parse_discover
-from broker_node.registry.roster import Instance
+from broker_node.registry.roster import Instance, label_in
 from broker_node.registry.rows import (
     Claim,
     Loaded,
     OnDamaged,
+    is_repeated,
     load,
     make_registration,
     read_registration,
@@ -103,6 +106,8 @@ class RegistryHost(NamedTuple):
     has_users: Callable[[], bool] = lambda: False  # then an agent without an owner token belongs to its user
     make_embedder: MakeEmbedder | None = None  # replaces the embedding model of the settings
     may_track_instances: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
+    may_keep_pulses: Callable[[], bool] = lambda: True  # the same
+    rights: Rights = Rights()
 
 
 NO_HOST: Final = RegistryHost()
@@ -134,6 +139,9 @@ class Registry:
             may_store=host.may_track_instances,
             current=self._current,
         )
+        self.liveness = Liveness(self.table, clock, host.rights, refresh=self._refresh, call_soon=call_soon_threadsafe)
+        self.table.on_removed = self.liveness.forget
+        self._may_keep_pulses = host.may_keep_pulses
         self._space = host.space
         self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder)
         self.discovery = Discovery(self.table, store, clock, self.background)
@@ -247,8 +255,10 @@ class Registry:
             self.held.add(key, hold, now_ms)
         for agent in agents:
             agent.doc = next(self._docs)
-            agent.expect_heartbeat(self._settings.agent_heartbeat_s, max(now_ms, agent.last_seen_ms))
-            agent.expect_instances(now_ms)
+            self.liveness.resume(agent, now_ms)
+            since_ms = max(agent.last_seen_ms, now_ms if agent.pulse is None else agent.pulse.resumed_ms)
+            agent.expect_instances(since_ms)
+            self._set_deadlines(agent, since_ms, now_ms)
             self._last_order = max(self._last_order, agent.order)
         self.table.load(agents, now_ms)
         self.unknown_keys.add(agents)
@@ -264,7 +274,7 @@ class Registry:
         self.background.close()
 
     def tick(self) -> None:
-        """End silent instances, delete expired agents, and verify cards, a limited number of each. Call it often."""
+        """Store who is silent, delete expired agents, and verify cards, a limited number of each. Call it often."""
         self._settle_due(self.expire())
         names = list(islice(self._expired, limits.RECLAIM_PER_TICK))
         commits = {id(commit): commit for name in names if (commit := self._delete_expired(name)) is not None}
@@ -307,6 +317,9 @@ class Registry:
         is_primary = self.instances.register(change, registration, current, client.presence)
         if is_back:
             self.held.stage_release(commit.batch, agent.key)
+        is_renewal = current is not None and current.body == registration.body and registration.ttl_s
+        if registration.heartbeat_s or is_renewal or agent.pulse is not None:
+            self._beat(change._replace(staged=registration), body, client, registration.heartbeat_s, registration.owner_hash)
         if is_primary:
             agent.presence = client.presence
             self._stage(change, registration, current, done)
@@ -318,21 +331,26 @@ class Registry:
         """Store and index the next registration of an agent."""
         agent, commit = change.agent, change.commit
         staged = self._staged.get(agent.name)
-        stage_registration(commit.batch, agent.key, registration, current)
+        is_same = staged is None and self._may_keep_pulses() and is_repeated(registration, current)
+        if not is_same:
+            stage_registration(commit.batch, agent.key, registration, current)
+        elif agent.report_bytes or agent.writes:
+            change.write(report_key(agent.key), None)
         pending = _Pending(agent, next(self._docs), registration, done)
         self._staged[agent.name] = pending
         self._in_progress.add(pending)
         self._pending.add(registration.account)
         self._pending_bytes.add(registration.account, registration.size_bytes)
-        if staged is None and current is not None and current.body == registration.body and self.background.is_ready:
+        has_same_body = staged is None and current is not None and current.body == registration.body
+        if is_same or (has_same_body and self.background.is_ready):
             pending.doc = agent.doc  # the body has not changed, so its document in the indexes is still valid
             pending.is_indexed = True
         else:
             self._index(pending, upsert=current is not None)
-        commit.then(self._on_stored, pending)
+        (change if is_same else commit).then(self._on_stored, pending)
 
     def report(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
-        """Refresh an agent and store its report.
+        """Refresh an agent, and store its report if it has changed.
 
         `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
         """
@@ -356,6 +374,7 @@ class Registry:
             self._check_space(agent.account)
         if not agent.presence.is_connected:
             agent.presence = client.presence  # the agent has connected again
+        self._beat(change, body, client, report.heartbeat_s, registered.owner_hash)
         if instance is None or (roster := agent.roster) is None:
             self._stage_report(change, report, done)
             return
@@ -367,7 +386,19 @@ class Registry:
         elif report.state != self._state(agent.name):
             self._stage_report(change, self._report_of(agent, shown, report.state), done)
         else:
-            change.commit.then(done)
+            change.then(done)
+
+    def keep_alive(self, renewals: Iterable[Renewal]) -> list[int]:
+        """Renew leases. Returns the number of instances that each has on this broker."""
+        now_ms = self.expire()
+        return [self.liveness.renew(each, now_ms) for each in renewals]
+
+    def _beat(self, change: Change, body: AgentBody, client: Registrant, heartbeat_s: int, owner_hash: bytes) -> None:
+        """A KEEPALIVE checks only the grant for the name. So a lease cannot replace the owner token."""
+        if self._may_keep_pulses():
+            instance_id = label_in(body.fields, "instance")
+            may_lease = instance_id and heartbeat_s and body.has_name and owner_hash in (b"", body.owner_hash)
+            self.liveness.beat(change, instance_id, (client.lease_key or None) if may_lease else b"")
 
     def _report_of(self, agent: Agent, primary: Instance, state: str) -> Report:
         """The last report of the primary, with the state that another instance has given to the agent."""
@@ -382,12 +413,14 @@ class Registry:
         )
 
     def _stage_report(self, change: Change, report: Report, done: Done) -> None:
-        agent, commit = change.agent, change.commit
-        key = report_key(agent.key)
-        commit.batch.put(Table.AGENT, key, pack(key, report))
-        if (pending := self._staged.get(agent.name)) is not None:
+        agent, pending = change.agent, self._staged.get(change.agent.name)
+        is_settled = pending is None and not agent.writes and agent.pulse is not None
+        stored = read_report(self._store, agent.key) if is_settled else None
+        if stored is None or report != msgspec.structs.replace(stored, last_seen_ms=report.last_seen_ms):
+            change.write(report_key(agent.key), report)
+        if pending is not None:
             pending.report = report
-        commit.then(self._on_reported, agent, report, done)
+        change.then(self._on_reported, agent, report, done)
 
     def unregister(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
         """End an instance, or remove the agent and hold or release its name.
@@ -424,6 +457,8 @@ class Registry:
         if current is None or is_release or not self.instances.stop(change, body, current):
             self._remove(agent, commit, done)
             return
+        self.liveness.forget(agent)
+        change.write(pulse_key(agent.key), None)
         last = Report(now_ms, ttl_s=current.ttl_s, heartbeat_s=0, state=state, status=OFFLINE, body=b"{}", is_stopped=True)
         self._stage_report(change, last, done)
 
@@ -516,6 +551,7 @@ class Registry:
     def expire(self) -> int:
         """Remove all expired agents from the table. Returns the time in milliseconds since 1970."""
         now_ms = self._clock.wall_ms()
+        self.liveness.lapse(now_ms)
         for agent in self.table.expire(now_ms):
             self.background.submit(RemoveJob([agent.doc]))
             if agent.name not in self._staged:
@@ -540,30 +576,30 @@ class Registry:
         return Change(agent=agent, commit=commit, now_ms=now_ms, staged=pending.registration if pending is not None else None)
 
     def _settle_due(self, now_ms: int) -> None:
-        for agent in list(islice(self.table.rosters.pop_due(now_ms), limits.RECLAIM_PER_TICK)):
+        for agent in list(islice(self.table.upkeep.pop_due(now_ms), limits.RECLAIM_PER_TICK)):
             commit = self._open_commit(agent.key)
             if commit is None or agent.is_unregistering:
-                self.table.rosters.update(agent)
+                self.table.upkeep.update(agent)
                 continue
             with commit.atomic():
                 self._settle(self._change(agent, commit, now_ms))
 
     def _settle_then(self, change: Change, done: Done) -> None:
         if not self._settle(change, done):
-            change.commit.then(done)
+            change.then(done)
 
     def _settle(self, change: Change, on_replaced: Done = log_failure) -> bool:
         """Give an agent the card of its primary. Returns whether it had another one."""
         agent = change.agent
         card = self.instances.settle(change)
-        if agent.roster is not None and self.table.registered(agent.name) is agent:
+        if agent.roster is not None:
             self._refresh(agent)
-        if card is None:
-            return False
-        current = self._current(agent.name)
-        restored = restore_registration(card, current or card, self._state(agent.name), self._next_order(change.now_ms))
-        self._stage(change, restored, current, lambda failure, _: on_replaced(failure))
-        return True
+        if card is not None:
+            current = self._current(agent.name)
+            restored = restore_registration(card, current or card, self._state(agent.name), self._next_order(change.now_ms))
+            self._stage(change, restored, current, lambda failure, _: on_replaced(failure))
+        self.liveness.store(self._change(agent, change.commit, change.now_ms))
+        return card is not None
 
     # --- The current state of a name --------------------------------------------------------------------------
 
@@ -616,7 +652,7 @@ class Registry:
         """For an agent that has expired during a registration, and therefore keeps its rows."""
         agent = self._new_agent(expired.name, now_ms)
         agent.presence, agent.roster, agent.roster_bytes = expired.presence, expired.roster, expired.roster_bytes
-        agent.is_stopped = expired.is_stopped
+        agent.is_stopped, agent.pulse = expired.is_stopped, Pulse() if self._may_keep_pulses() else None
         return agent
 
     def _claim(self, body: AgentBody, current: Registration | None, client: Registrant, now_ms: int) -> Claim:
@@ -751,6 +787,8 @@ class Registry:
         self._pending_bytes.add(pending.registration.account, -pending.registration.size_bytes)
         if self._staged.get(pending.agent.name) is pending:
             del self._staged[pending.agent.name]
+        if pending.agent.name not in self._staged and self.table.by_name.get(pending.agent.name) is not pending.agent:
+            self.liveness.forget(pending.agent)  # it has never become active
 
     def _on_reported(self, failure: Mq9Error | None, agent: Agent, report: Report, done: Done) -> None:
         if failure is None and self.table.by_name.get(agent.name) is agent:
@@ -760,12 +798,16 @@ class Registry:
         done(failure)
 
     def _refresh(self, agent: Agent) -> None:
-        shown = agent.roster.shown if agent.roster is not None else None
-        agent.expect_heartbeat(self._settings.agent_heartbeat_s, agent.last_seen_ms if shown is None else shown.seen_ms)
-        now_ms = self._clock.wall_ms()
+        if self.table.by_name.get(agent.name) is agent:
+            shown, now_ms = agent.roster.shown if agent.roster is not None else None, self._clock.wall_ms()
+            self._set_deadlines(agent, agent.last_seen_ms if shown is None else shown.seen_ms, now_ms)
+            self.table.refresh(agent, now_ms)
+
+    def _set_deadlines(self, agent: Agent, since_ms: int, now_ms: int) -> None:
+        agent.expect_heartbeat(self._settings.agent_heartbeat_s, since_ms)
         if agent.roster is not None:
-            agent.run_until(self.instances.runs_until_ms(agent.roster, now_ms))
-        self.table.refresh(agent, now_ms)
+            agent.run_until(self.instances.runs_until_ms(agent, agent.roster, now_ms))
+        self.liveness.plan(agent, now_ms)
 
     def _on_unregistered(self, failure: Mq9Error | None, agent: Agent, done: Done) -> None:
         if self._staged.get(agent.name, agent) is None:

@@ -80,13 +80,14 @@ def short_item(view: AgentView, now_ms: int) -> dict[str, Any]:
 def _common(view: AgentView, now_ms: int) -> dict[str, Any]:
     """The fields of every item. Times are seconds since 1970, except `last_seen_ms`."""
     agent, registration, shift_ms = view.agent, view.registration, view.shift_ms
+    seen_ms = agent.seen_ms + shift_ms
     item = {
         "name": agent.name,
         "mailbox": registration.mailbox,
         "mailbox_uri": registration.mailbox_uri,
         "agent_id": agent.name,
-        "last_seen": (agent.last_seen_ms + shift_ms) // 1000,
-        "last_seen_ms": agent.last_seen_ms + shift_ms,
+        "last_seen": seen_ms // 1000,
+        "last_seen_ms": seen_ms,
         "registered_at": (agent.created_ms + shift_ms) // 1000,
         "status": agent.status_at(now_ms),
         "state": agent.state,
@@ -100,7 +101,7 @@ def _common(view: AgentView, now_ms: int) -> dict[str, Any]:
     if agent.instance_count > 1:
         item["instances"] = agent.instance_count
     if agent.ttl_s:
-        item["expires_at"] = (agent.expires_ms + shift_ms) // 1000
+        item["expires_at"] = (agent.shown_expires_ms + shift_ms) // 1000
     return item
 
 

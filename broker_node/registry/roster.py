@@ -63,11 +63,11 @@ class Instance:
             self.ttl_s, self.heartbeat_s, self.status = card.ttl_s, card.heartbeat_s, card.status
             self.program = stored_label(card, "program")
 
-    def runs_until_ms(self, default_heartbeat_s: int, now_ms: int) -> int:
-        """When it lapses without a further sign of life."""
+    def runs_until_ms(self, default_heartbeat_s: int, now_ms: int, leased_ms: int) -> int:
+        """When it lapses without a further sign of life. See `Agent.leased_ms`."""
         missed_s = HEARTBEATS_MISSED_MAX * (self.heartbeat_s or default_heartbeat_s)
         if missed_s or self.ttl_s:
-            return self.seen_ms + 1000 * min(filter(None, (missed_s, self.ttl_s)))
+            return max(self.seen_ms, leased_ms) + 1000 * min(filter(None, (missed_s, self.ttl_s)))
         return (now_ms if self.presence.is_connected else self.seen_ms) + SILENT_MS
 
     @property

@@ -15,6 +15,8 @@ import msgspec
 from broker_node.base.callbacks import ignore_result
 from broker_node.registry.agents import Agent, order_at
 from broker_node.registry.clients import Registrant
+from broker_node.registry.held_names import name_order
+from broker_node.registry.pulses import Pulse
 from broker_node.registry.records import (
     VERSIONS_KEPT,
     Hold,
@@ -30,6 +32,8 @@ from broker_node.registry.records import (
     instance_prefix,
     is_registration,
     pack,
+    pulse_decoder,
+    pulse_key,
     registration_decoder,
     report_decoder,
     report_key,
@@ -141,6 +145,8 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                     agents.append(agent)
                 elif key == hold_key(key[:-2]) and is_registration(key[:-2]):
                     holds[key[:-2]] = decode(hold_decoder, key, value)
+                elif agents and key == pulse_key(agents[-1].key):
+                    agents[-1].pulse = Pulse(decode(pulse_decoder, key, value))
                 elif agents and key == report_key(agents[-1].key):
                     report = decode(report_decoder, key, value)
                     agents[-1].apply_report(report)
@@ -203,6 +209,13 @@ def make_registration(
     )
 
 
+def is_repeated(new: Registration, stored: Registration | None) -> bool:
+    """Whether only the time of a REGISTER is new."""
+    if stored is None or name_order(new) != name_order(stored):
+        return False
+    return msgspec.structs.replace(new, updated_ms=stored.updated_ms, name_order=stored.name_order) == stored
+
+
 def restore_registration(card: Registration, current: Registration, state: str, next_order: int) -> Registration:
     """The record with which the card of another instance replaces `current`. `next_order` is for another mailbox."""
     return msgspec.structs.replace(
@@ -230,6 +243,7 @@ def stage_removal(batch: Batch, agent: Agent, revision: int) -> None:
     for instance in agent.roster.by_id.values() if agent.roster is not None else ():
         batch.delete(Table.AGENT, instance_key(key, instance.place))
     batch.delete(Table.AGENT, key)
+    batch.delete(Table.AGENT, pulse_key(key))
     batch.delete(Table.AGENT, report_key(key))
     batch.delete(Table.AGENT_VECTOR, key)
     for previous in range(max(1, revision - VERSIONS_KEPT), revision):

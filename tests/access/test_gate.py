@@ -79,6 +79,7 @@ GRANTS: Final = {
     "AGENT.REGISTER": "manage $agents",
     "AGENT.REPORT": "manage $agents",
     "AGENT.UNREGISTER": "manage $agents",
+    "AGENT.KEEPALIVE": "no grant",  # it renews only agents that the user has attached, and may still manage
     "AGENT.DISCOVER": "receive $agents",
     "AGENT.RESOLVE": "no grant",  # it finds only what the client has a right for
     "MAILBOX.MATCH": "no grant",  # the same
@@ -270,7 +271,7 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
     commands = [
         command
         for command in COMMANDS.values()
-        if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE", "MAILBOX.MATCH", "ACCESS.CHECK")
+        if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE", "AGENT.KEEPALIVE", "MAILBOX.MATCH", "ACCESS.CHECK")
     ]
     for grants in ((), others):
         eve = _eve(broker, *grants)

@@ -50,10 +50,12 @@ def test_expired_agent_is_missing_from_next_reply(broker: RegistryBroker) -> Non
 
 
 def test_rows_of_expired_agent_are_deleted_after_restart(broker: RegistryBroker) -> None:
-    broker.register("a", ttl=10)
-    broker.register("a", ttl=10, note="again")
+    broker.register("a", ttl=70)
+    broker.register("a", ttl=70, note="again")
     broker.call("report", {"name": "a"})
     broker.run_until_indexed()
+    broker.clock.advance(60)  # an agent that reports until the broker stops would get its `ttl` again
+    tick(broker)
     broker.stop()
     broker.clock.advance(11)
     broker.start()

@@ -62,6 +62,7 @@ class DiscoverQuery:
         self._shares: dict[str, ShardRanking] = {}  # by broker
         self._failure: Mq9Error | None = None
         self._deadline_s = 0.0
+        self._slots = {coordinator.slot_of(params.name)} if params.name else set(range(coordinator.view.slots))
 
     def begin(self) -> None:
         """Use the ranking of an earlier page, or make one."""
@@ -99,9 +100,13 @@ class DiscoverQuery:
         self._preparations -= 1
         if not self._preparations:
             self._deadline_s = self._coordinator.deadline_s()
-            self._rank(self._coordinator.nodes())
+            self._rank(self._nodes())
 
     # --- Ranking ----------------------------------------------------------------------------------------------
+
+    def _nodes(self) -> list[str]:
+        """A name belongs to one slot."""
+        return [self._coordinator.leader_of(self._params.name)] if self._params.name else self._coordinator.nodes()
 
     def _rank(self, nodes: Sequence[str]) -> None:
         needed = self._params.depth
@@ -144,13 +149,13 @@ class DiscoverQuery:
             self._mode = KEYWORD
             if len(modes) > 1 and not is_late:
                 self._shares = {}
-                self._rank(self._coordinator.nodes())
+                self._rank(self._nodes())
                 return
         self._merge()
 
     def _missing_slots(self) -> set[int]:
         covered = {slot for share in self._shares.values() for slot in share.slots}
-        return set(range(self._coordinator.view.slots)) - covered
+        return self._slots - covered
 
     def _rank_missing(self) -> None:
         """Send the request to the present leaders of the slots that no reply covers."""
@@ -163,7 +168,7 @@ class DiscoverQuery:
 
     def _merge(self) -> None:
         shares = [share for share in self._shares.values() if share.slots]
-        if not shares:
+        if not shares and (self._failure is not None or not self._params.name):
             self._finish(self._failure or error("UNAVAILABLE", reason="no broker that has agents replied"), b"")
             return
         ranking = merge(shares, self._mode, self._coordinator.clock.wall_ms())

@@ -3,6 +3,7 @@
     requests of clients here     forwarder.py                       requests of remote clients   remote_requests.py
     subscriptions of them        ../push/routed_subscriptions.py    subscriptions of these       ../push/remote_subscribers.py
     lists of public mailboxes    public_directory.py                connections that move        departures.py
+    heartbeats of leases         keepalives.py
 
 The router passes events between them, the partitions of this broker and the links to other brokers.
 """
@@ -23,6 +24,7 @@ from broker_node.cluster.push.routed_subscriptions import RoutedSubscriptions
 from broker_node.cluster.routing.departures import END_WAITS, Departures
 from broker_node.cluster.routing.envelopes import RETURNED, RETURNING, Reply, read_replies
 from broker_node.cluster.routing.forwarder import Forwarder
+from broker_node.cluster.routing.keepalives import RENEW, Keepalives
 from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
 from broker_node.cluster.routing.quota_reports import QUOTA_USE, QuotaReports
 from broker_node.cluster.routing.relayed_windows import RelayedWindows
@@ -91,6 +93,8 @@ class MailboxRouter:
         self._lists = PublicMailboxLists(view, self.partitions_here, self.forwarder, broker.scans)
         self.list_public = self._lists.find
         self.change_access = change_access
+        self.keepalives = Keepalives(broker.registry, view, broker.hooks, self.request_node)
+        self.keep_alive = self.keepalives.add
         self._quotas = QuotaReports(broker.accounts.quotas, view, self._links, broker.hooks)
         broker.accounts.on_tick = self._quotas.tick  # also on a broker without slots
         self.notices: dict[bytes, Callable[[PeerLink, bytes], None]] = {  # extensions add their own
@@ -107,6 +111,7 @@ class MailboxRouter:
             claims.CLAIM: lambda slot, body, done: self.partition(slot).claims.on_request(body, done),
             READ_FLOWS: lambda _, __, done: done(None, msgspec.msgpack.encode(broker.flows.report(broker.clock.wall_ms()))),
             LOOK_UP: self._on_look_up,
+            RENEW: self.keepalives.on_request,
             answers.ANSWER: lambda slot, body, done: self.partition(slot).answers.on_request(body, done),
             READ_LOAD: lambda slot, body, done: on_load_query(self.partition(slot).writer, body, done),
             PIN: lambda slot, body, done: self.partition(slot).pins.on_request(body, done),
@@ -274,6 +279,7 @@ class MailboxRouter:
         self._is_closed = True
         if self._tick_timer is not None:
             self._tick_timer.cancel()
+        self.keepalives.send()
         self.subscriptions.close()
         self.forwarder.close()
         self._on_closed()

@@ -7,7 +7,7 @@ from typing import Final
 from broker_node.access.trust import Verification
 from broker_node.commands.cards import check_addresses, screened
 from broker_node.commands.names import release_if_unused
-from broker_node.commands.registrants import names_of, registrant_of
+from broker_node.commands.registrants import lease_fields, names_of, registrant_of
 from broker_node.commands.request import Request
 from broker_node.registry.requests import AgentBody, parse_agent
 from mq9.access.principal import OPERATOR_NAME
@@ -100,7 +100,7 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
     def on_registered(failure: Mq9Error | None, mailbox: str) -> None:
         broker.counters.agents_registered += failure is None
         fields = {key: text for key, text in signature.items() if text} | broker.registry.instances.summary(body)
-        request.finish(failure, success(mailbox=mailbox, **fields))
+        request.finish(failure, success(mailbox=mailbox, **fields, **lease_fields(request, body, client)))
 
     def register(failure: Mq9Error | None) -> None:
         try:

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from broker_node.commands.cards import check_addresses, screened
-from broker_node.commands.registrants import names_of
+from broker_node.commands.registrants import lease_fields, registrant_of
 from broker_node.commands.request import Request
-from broker_node.registry.clients import Registrant
 from broker_node.registry.requests import parse_agent
+from mq9.errors import Mq9Error
+from mq9.protocol.replies import success
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error:""}`, once the report is durable. It renews the agent's TTL."""
+    """Reply: `{error, leased?}`, once the report is durable; an unchanged one only renews the agent in memory."""
     if b"url" in request.payload:  # a heartbeat has none
         check_addresses(parse_agent(request.payload).fields)
-    client = Registrant(request.client.presence, is_granted=request.owner_hash is None, names=names_of(request))
-    request.broker.agents.report(screened(request, is_report=True), request.finish, client=client)
+    client = registrant_of(request)
+
+    def on_reported(failure: Mq9Error | None) -> None:
+        fields = lease_fields(request, parse_agent(request.payload, name_only=True), client) if client.lease_key else {}
+        request.finish(failure, success(**fields))
+
+    request.broker.agents.report(screened(request, is_report=True), on_reported, client=client)

@@ -1,0 +1,36 @@
+"""AGENT.KEEPALIVE: one heartbeat for all instances in a lease. Not in the published protocol."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.commands.registrants import lease_key
+from broker_node.commands.request import Request
+from broker_node.registry.pulses import Renewal
+from mq9.errors import error
+from mq9.features import AGENT_LEASES
+from mq9.protocol.replies import OK, success
+from mq9.protocol.requests import decode
+
+
+class KeepaliveRequest(msgspec.Struct):
+    """AGENT.KEEPALIVE."""
+
+    lease: str = ""
+
+
+_decoder: Final = msgspec.json.Decoder(KeepaliveRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, agents}`, without `agents` if a shard has not replied."""
+    if request.broker.feature_level < AGENT_LEASES:  # as the older brokers of this cluster would reply
+        raise error("UNKNOWN_COMMAND", subject=request.subject.decode())
+
+    def on_renewed(count: int | None) -> None:
+        request.respond(OK if count is None else success(agents=count))
+
+    renewal = Renewal(lease_key(request, decode(_decoder, request.payload).lease), request.author)
+    request.broker.cluster.keep_alive(renewal, request.account.name, on_renewed)

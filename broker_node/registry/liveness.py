@@ -1,0 +1,218 @@
+"""Changes the pulses of agents, their rows and their leases. docs/design/liveness.md has the rules.
+
+A KEEPALIVE changes one timestamp. The members of its lease need a *visit* only if it begins, lapses or returns, or if the rights
+of its user may have changed. A visit changes only memory; the registry calls `store` for each pulse that it makes due.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from math import inf
+from typing import Final, NamedTuple
+
+from broker_node.base.holdings import holds
+from broker_node.registry.agents import Agent, AgentTable, Deadlines
+from broker_node.registry.instances import Change
+from broker_node.registry.pulses import GAP_MS_MIN, NEVER_MS, Lease, Pulse, Renewal
+from broker_node.registry.records import PulseRow, pulse_key
+from broker_node.registry.roster import HEARTBEATS_MISSED_MAX
+from mq9.access.principal import Author
+from mq9.clock import Clock
+from mq9.errors import Mq9Error
+
+_VISITS_PER_TURN: Final = 200
+_RESUMED_MS_MAX: Final = 600_000  # then a loaded agent without a sign of life is silent, however rare its heartbeats are
+
+
+class Rights(NamedTuple):
+    """Who may renew an agent. The defaults are for a broker without access control."""
+
+    policy: Callable[[], object] = lambda: None  # another object after each change
+    until_ms: Callable[[Author | None, str], float] = lambda _author, _name: inf  # real time; 0: it may not manage the agent
+
+
+@holds(for_requests="_visits")
+class Liveness:
+    """The leases with instances that this broker leads. Each has at least one, so the limits of agents bound their memory."""
+
+    def __init__(
+        self,
+        table: AgentTable,
+        clock: Clock,
+        rights: Rights,
+        *,
+        refresh: Callable[[Agent], None],
+        call_soon: Callable[[Callable[[], None]], object],
+    ) -> None:
+        """`refresh` sets the deadlines of an agent, and calls `plan`."""
+        self.leases: dict[bytes, Lease] = {}
+        self._table = table
+        self._clock = clock
+        self._rights = rights
+        self._refresh = refresh
+        self._call_soon = call_soon
+        self._lapses: Deadlines[Lease] = Deadlines(lambda lease: lease.seen_ms + lease.span_ms if lease.is_held else NEVER_MS)
+        self._visits: dict[Agent, None] = {}
+        self._has_next_turn = False
+
+    # --- Heartbeats -------------------------------------------------------------------------------------------
+
+    def beat(self, change: Change, instance_id: str, lease_key: bytes | None) -> None:
+        """A REGISTER or REPORT is accepted. An empty key takes the instance out of its lease, and None leaves it there."""
+        agent = change.agent
+        if agent.gone or agent.is_unregistering:
+            return
+        pulse = agent.pulse = agent.pulse or Pulse()
+        previous_ms = pulse.beat_ms or agent.last_seen_ms or change.now_ms
+        pulse.beat_ms, pulse.gap_ms = change.now_ms, max(GAP_MS_MIN, change.now_ms - previous_ms)
+        lease = pulse.leases.get(instance_id)
+        if lease is not None and lease_key not in (None, lease.key):
+            self._detach(agent, pulse, instance_id, lease.seen_ms)
+        if lease_key and instance_id not in pulse.leases:
+            self._attach(agent, pulse, instance_id, lease_key)
+        self.store(change)
+
+    def renew(self, renewal: Renewal, now_ms: int) -> int:
+        """Returns the number of instances in the lease."""
+        lease = self.leases.get(renewal.key)
+        if lease is None:
+            return 0
+        lease.previous_ms, lease.seen_ms = lease.seen_ms, now_ms
+        policy = self._rights.policy()
+        has_same_rights = lease.policy is policy and lease.author == renewal.author
+        if not (lease.is_held and has_same_rights and self._clock.real_ms() < lease.rights_until_ms):
+            lease.is_held, lease.span_ms = True, NEVER_MS  # the visits shorten it
+            lease.author, lease.policy, lease.rights_until_ms = renewal.author, policy, inf
+            self._visit_members(lease)
+        return lease.count
+
+    def lapse(self, now_ms: int) -> None:
+        """Give the members of silent leases their deadlines."""
+        for lease in list(self._lapses.pop_due(now_ms)):
+            lease.is_held = False
+            self._visit_members(lease)
+
+    def is_leased(self, name: str, instance_id: str, lease_key: bytes) -> bool:
+        """Whether a KEEPALIVE for this lease renews the instance."""
+        agent = self._table.by_name.get(name)
+        lease = agent.pulse.leases.get(instance_id) if agent is not None and agent.pulse is not None else None
+        return lease is not None and lease.key == lease_key
+
+    def resume(self, agent: Agent, now_ms: int) -> None:
+        """An agent comes from the store. If it was running, only its former leader knew its last heartbeat."""
+        if (pulse := agent.pulse) is None or (row := pulse.row) is None:
+            return
+        pulse.resumed_ms = row.resumed_ms if row.last_seen_ms else now_ms
+        agent.last_seen_ms = max(agent.last_seen_ms, row.last_seen_ms or now_ms - (1000 * agent.heartbeat_s or GAP_MS_MIN))
+        for instance_id, lease_key in row.leases.items():
+            self._attach(agent, pulse, instance_id, lease_key)
+
+    def forget(self, agent: Agent) -> None:
+        """Drop the pulse of an agent from memory. If it runs, its client misses it in the next KEEPALIVE, and reports."""
+        if (pulse := agent.pulse) is not None:
+            self._keep_only(agent, pulse, ())
+        agent.pulse = None
+        self._visits.pop(agent, None)
+
+    # --- Rows -------------------------------------------------------------------------------------------------
+
+    def store(self, change: Change) -> None:
+        """Take ended instances out of their leases, and stage the row if it has changed."""
+        agent, pulse = change.agent, change.agent.pulse
+        if pulse is None or agent.is_unregistering:
+            return
+        if pulse.leases:
+            running = [change.sole_id] if agent.roster is None else {each.id for each in agent.roster.registered}
+            self._keep_only(agent, pulse, running)
+        row = _row_of(agent, pulse, change.now_ms)
+        if row != pulse.row:
+            pulse.row = row
+            change.write(pulse_key(agent.key), row)
+            change.commit.then(self._on_stored, agent)
+        self._refresh(agent)
+
+    def _on_stored(self, failure: Mq9Error | None, agent: Agent) -> None:
+        if failure is not None:
+            self.forget(agent)
+            self._refresh(agent)
+
+    def plan(self, agent: Agent, now_ms: int) -> None:
+        """The agent has new deadlines: set those of its row and of its leases."""
+        if (pulse := agent.pulse) is None:
+            return
+        row = _row_of(agent, pulse, now_ms)
+        if row != pulse.row:
+            pulse.due_ms = 0
+        else:
+            pulse.due_ms = NEVER_MS if row.last_seen_ms else _silent_ms(agent, pulse)
+        for instance_id, lease in pulse.leases.items():
+            own = agent.roster.by_id.get(instance_id, agent) if agent.roster is not None else agent
+            spans_s = (HEARTBEATS_MISSED_MAX * own.heartbeat_s, own.ttl_s)
+            lease.span_ms = min([lease.span_ms, *(1000 * each for each in spans_s if each)])
+            self._lapses.update(lease)
+
+    # --- Members ----------------------------------------------------------------------------------------------
+
+    def _attach(self, agent: Agent, pulse: Pulse, instance_id: str, lease_key: bytes) -> None:
+        lease = pulse.leases[instance_id] = self.leases[lease_key] = self.leases.get(lease_key) or Lease(lease_key)
+        lease.members[agent] = lease.members.get(agent, 0) + 1
+        lease.count += 1
+        lease.rights_until_ms = min(lease.rights_until_ms, self._rights.until_ms(lease.author, agent.name))
+
+    def _detach(self, agent: Agent, pulse: Pulse, instance_id: str, seen_ms: int) -> None:
+        """`seen_ms` is the last KEEPALIVE that counts for the instance."""
+        agent.note_heartbeat(instance_id, seen_ms)
+        lease = pulse.leases.pop(instance_id)
+        lease.count -= 1
+        lease.members[agent] -= 1
+        if not lease.members[agent]:
+            del lease.members[agent]
+        if lease.gone:
+            del self.leases[lease.key]
+            self._lapses.drop_gone(len(self.leases))
+
+    def _keep_only(self, agent: Agent, pulse: Pulse, instance_ids: Container[str]) -> None:
+        for instance_id in [each for each in pulse.leases if each not in instance_ids]:
+            self._detach(agent, pulse, instance_id, pulse.leases[instance_id].seen_ms)
+
+    # --- Visits -----------------------------------------------------------------------------------------------
+
+    def _visit_members(self, lease: Lease) -> None:
+        self._visits.update(dict.fromkeys(lease.members))
+        if not self._has_next_turn:
+            self._step()
+
+    def _step(self) -> None:
+        for _ in range(min(len(self._visits), _VISITS_PER_TURN)):
+            self._visit(self._visits.popitem()[0])
+        self._has_next_turn = bool(self._visits)
+        if self._has_next_turn:
+            self._call_soon(self._step)
+
+    def _visit(self, agent: Agent) -> None:
+        pulse = agent.pulse
+        assert pulse is not None, "`forget` cancels the visit"
+        for instance_id, lease in list(pulse.leases.items()):
+            until_ms = self._rights.until_ms(lease.author, agent.name) if lease.is_held else inf
+            if until_ms:
+                lease.rights_until_ms = min(lease.rights_until_ms, until_ms)
+                agent.note_heartbeat(instance_id, lease.seen_ms)
+            else:
+                self._detach(agent, pulse, instance_id, lease.previous_ms)
+        if agent.roster is not None:
+            agent.roster.due_ms = 0  # it may have another primary
+        self._refresh(agent)
+
+
+def _silent_ms(agent: Agent, pulse: Pulse) -> int:
+    """When the agent has missed its heartbeats."""
+    since_ms = max(pulse.beat_ms, agent.last_seen_ms, pulse.resumed_ms)
+    silent_ms = agent.offline_ms if agent.offline_ms != NEVER_MS else since_ms + HEARTBEATS_MISSED_MAX * pulse.gap_ms
+    if max(pulse.beat_ms, agent.seen_ms) < pulse.resumed_ms:
+        return min(silent_ms, pulse.resumed_ms + _RESUMED_MS_MAX)
+    return max(silent_ms, pulse.beat_ms + 1000 * HEARTBEATS_MISSED_MAX)  # the deadlines move only after the commit of a change
+
+
+def _row_of(agent: Agent, pulse: Pulse, now_ms: int) -> PulseRow:
+    leases = {instance_id: lease.key for instance_id, lease in pulse.leases.items()}
+    return PulseRow(leases) if now_ms < _silent_ms(agent, pulse) else PulseRow(leases, agent.seen_ms, pulse.resumed_ms)
