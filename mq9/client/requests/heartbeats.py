@@ -37,6 +37,7 @@ class Heartbeats:
     def __init__(self, client: CommandClient, loop: asyncio.AbstractEventLoop) -> None:
         """`client` belongs to `loop`."""
         self.lease_id = secrets.token_hex(16)
+        self.interval_s: float = HEARTBEAT_S
         self._client = client
         self._loop = loop
         self._instances: dict[Instance, None] = {}
@@ -74,12 +75,12 @@ class Heartbeats:
             self._task.cancel()
 
     async def _run(self) -> None:
-        timer = self._loop.call_later(HEARTBEAT_S, self._is_due.set)
+        timer = self._loop.call_later(self.interval_s, self._is_due.set)
         while True:
             await self._is_due.wait()
             self._is_due.clear()
             timer.cancel()
-            timer = self._loop.call_later(HEARTBEAT_S, self._is_due.set)
+            timer = self._loop.call_later(self.interval_s, self._is_due.set)
             await self.beat()
 
     async def beat(self) -> None:

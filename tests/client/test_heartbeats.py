@@ -1,0 +1,112 @@
+"""All agents of a client share one KEEPALIVE, and report singly only if the broker does not count them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import uuid
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+
+import pytest
+
+import mq9
+from mq9.client.runtime.background import run_on
+from tests.client.server import ScriptedServer
+
+pytestmark = pytest.mark.anyio
+
+MAILBOX = b'{"error":"","mail_address":"box"}'
+LEASED = b'{"error":"","instances":1,"leased":true}'
+OK = b'{"error":""}'
+
+
+def failure(code: str) -> bytes:
+    return json.dumps({"error": code.lower(), "code": code}).encode()
+
+
+async def beat(client: mq9.Client) -> None:
+    """What the timer does. Returns when the reports have ended."""
+    reading = client.reading()
+
+    async def run() -> None:
+        await reading.heartbeats.beat()
+        await asyncio.gather(*reading.heartbeats._reports.values())
+
+    await run_on(reading.loop, run())
+
+
+class Scripted:
+    """A client whose broker gives the replies of the test."""
+
+    def __init__(self, server: ScriptedServer, client: mq9.Client) -> None:
+        self.server, self.client = server, client
+
+    async def start(self, name: str, reply: bytes = LEASED) -> mq9.Agent:
+        self.server.replies += [failure("MAILBOX_NOT_FOUND"), MAILBOX, reply]
+        return await self.client.agent(name, mailbox="box", key="").__aenter__()
+
+    async def beat(self, *replies: bytes) -> list[str]:
+        """The verbs of its requests."""
+        self.server.subjects.clear()
+        self.server.replies += replies
+        await beat(self.client)
+        return [subject.split(".")[3] for subject in self.server.subjects]
+
+
+@pytest.fixture
+async def scripted() -> AsyncIterator[Scripted]:
+    async with ScriptedServer() as server, mq9.connect(server.address) as client:
+        client.reading().heartbeats.interval_s = 3600  # only the test beats
+        yield Scripted(server, client)
+
+
+async def test_one_keepalive_renews_all_agents_until_the_broker_counts_fewer(scripted: Scripted) -> None:
+    for name in ("ada", "bob"):
+        await scripted.start(name)
+    assert await scripted.beat(b'{"error":"","agents":2}') == ["KEEPALIVE"]
+    assert await scripted.beat(OK) == ["KEEPALIVE"]  # a shard has not replied
+    assert await scripted.beat(failure("INTERNAL")) == ["KEEPALIVE"]
+    assert await scripted.beat(b'{"error":"","agents":1}', LEASED, LEASED) == ["KEEPALIVE", "REPORT", "REPORT"]
+    assert await scripted.beat(b'{"error":"","agents":2}') == ["KEEPALIVE"]
+
+
+async def test_agents_report_to_a_broker_without_keepalive(scripted: Scripted) -> None:
+    await scripted.start("ada")
+    assert await scripted.beat(failure("UNKNOWN_COMMAND"), OK) == ["KEEPALIVE", "REPORT"]
+    await scripted.start("bob", OK)
+    assert await scripted.beat(OK, OK) == ["REPORT", "REPORT"]
+    assert await scripted.beat(LEASED, LEASED) == ["REPORT", "REPORT"]  # it is upgraded
+    assert await scripted.beat(b'{"error":"","agents":2}') == ["KEEPALIVE"]
+
+
+async def test_agent_that_cannot_unregister_lapses_with_the_old_lease(scripted: Scripted) -> None:
+    heartbeats = scripted.client.reading().heartbeats
+    ada, bob, lease_id = await scripted.start("ada"), await scripted.start("bob"), heartbeats.lease_id
+    scripted.server.replies.append(failure("FORBIDDEN"))
+    await ada.__aexit__()
+    assert await scripted.beat(LEASED) == ["REPORT"]
+    assert bob.lease_id == heartbeats.lease_id != lease_id
+
+
+async def test_failed_report_is_repeated_although_the_agent_is_leased(scripted: Scripted) -> None:
+    ada = await scripted.start("ada")
+    scripted.server.replies.append(failure("FORBIDDEN"))
+    with pytest.raises(mq9.Forbidden):
+        await ada.report(status="busy")
+    assert await scripted.beat(b'{"error":"","agents":1}', LEASED) == ["KEEPALIVE", "REPORT"]
+    assert await scripted.beat(b'{"error":"","agents":1}') == ["KEEPALIVE"]
+
+
+async def test_forgotten_agent_returns_with_its_report(client: mq9.Client) -> None:
+    names = [f"Zebra {uuid.uuid4().hex[:8]}" for _ in range(2)]
+    async with AsyncExitStack() as stack:
+        first, second = [await stack.enter_async_context(client.agent(name)) for name in names]
+        await first.report(status="busy")
+        await client.agent_unregister(name=first.name)
+        await beat(client)
+        [found] = (await client.command("AGENT.DISCOVER", fields={"name": first.name}))["agents"]
+        assert found["status"] == "busy"
+        assert first.lease_id == second.lease_id
+        assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first.lease_id}))["agents"] == 2
+    assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first.lease_id}))["agents"] == 0
