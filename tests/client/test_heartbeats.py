@@ -89,6 +89,13 @@ async def test_agent_that_cannot_unregister_lapses_with_the_old_lease(scripted: 
     assert bob.lease_id == heartbeats.lease_id != lease_id
 
 
+async def test_rejected_agent_leaves_the_lease_of_the_others(scripted: Scripted) -> None:
+    await scripted.start("ada")
+    with pytest.raises(mq9.CapacityError):
+        await scripted.start("bob", failure("LIMIT_EXCEEDED"))
+    assert await scripted.beat(b'{"error":"","agents":1}') == ["KEEPALIVE"]
+
+
 async def test_failed_report_is_repeated_although_the_agent_is_leased(scripted: Scripted) -> None:
     ada = await scripted.start("ada")
     scripted.server.replies.append(failure("FORBIDDEN"))

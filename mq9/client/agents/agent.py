@@ -20,7 +20,7 @@ from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consume
 from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
 from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats
-from mq9.errors import Mq9Error, NotFound, RequestError, error
+from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import LEASE_HEADER, address_of, dead_letter_address
 
@@ -113,7 +113,7 @@ class Agent:
         try:
             reply = await self._client.channel.register(card, headers={LEASE_HEADER: lease_id})
         except BaseException as failure:  # also a cancellation
-            if not isinstance(failure, RequestError):  # the broker may have registered the agent
+            if not isinstance(failure, (RequestError, CapacityError)):  # the broker may have registered the agent
                 heartbeats.replace_lease()
             raise
         self.lease_id = lease_id if reply.get("leased") else ""

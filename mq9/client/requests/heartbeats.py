@@ -100,10 +100,10 @@ class Heartbeats:
             reply = await self._client.command("AGENT.KEEPALIVE", fields={"lease": lease_id}, timeout_s=HEARTBEAT_S)
             count = reply.get("agents")  # absent if a shard has not replied
         except Mq9Error as failure:
-            if failure.retryable:
+            if failure.code != "UNKNOWN_COMMAND":
                 log.warning("the heartbeat of %d agents has failed: %s; retrying", len(leased), failure)
                 return
-            count = 0  # for example from an older broker
+            count = 0  # an older broker
         if count is not None and count < sum(each in self._instances for each in leased):
             for instance in leased:
                 instance.lease_id = ""
