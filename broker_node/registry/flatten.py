@@ -38,7 +38,7 @@ _DESCRIPTION_KEYS: Final = ("description", "summary", "desc")
 _IGNORED_TEXT: Final = """
     url uri icon_url iconurl mailbox mailbox_uri signatures security securityschemes securityrequirements inputmodes
     outputmodes defaultinputmodes defaultoutputmodes protocolversion protocolbinding preferredtransport
-    additionalinterfaces supportedinterfaces inputschema outputschema $schema status state version ttl
+    additionalinterfaces supportedinterfaces inputschema outputschema $schema status state version ttl instance
 """
 _IGNORED_KEYS: Final = frozenset(_IGNORED_TEXT.split())
 

@@ -110,12 +110,13 @@ class Indexer:
             return {}
         agents = [self._texts(job.doc, job.key, card, read=job.upsert) for job, (_, card) in zip(jobs, cards, strict=True)]
         try:
-            return self._add_vectors(agents, FURTHER_TEXTS_MAX)
+            records = self._add_vectors(agents, FURTHER_TEXTS_MAX)
         except EmbeddingFailed:
             # Searches find these agents only by keywords until a model works again.
             for job in jobs:
                 self._embed_later(job.doc)
             return {}
+        return {agent.doc: records[agent.doc] for agent in agents if records.get(agent.doc, agent.stored) != agent.stored}
 
     def load(self, stored: Sequence[tuple[int, bytes]]) -> None:
         """Start to make stored agents searchable.

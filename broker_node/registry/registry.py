@@ -336,6 +336,7 @@ class Registry:
             stage_registration(commit.batch, agent.key, registration, current)
         elif agent.report_bytes or agent.writes:
             change.write(report_key(agent.key), None)
+        has_vectors = current is not None or self._stopped(agent.name) is not None
         pending = _Pending(agent, next(self._docs), registration, done)
         self._staged[agent.name] = pending
         self._in_progress.add(pending)
@@ -346,7 +347,7 @@ class Registry:
             pending.doc = agent.doc  # the body has not changed, so its document in the indexes is still valid
             pending.is_indexed = True
         else:
-            self._index(pending, upsert=current is not None)
+            self._index(pending, upsert=has_vectors)
         (change if is_same else commit).then(self._on_stored, pending)
 
     def report(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
@@ -473,9 +474,10 @@ class Registry:
         self._staged[agent.name] = None
         commit.then(self._on_unregistered, agent, done)
 
-    def _delete_rows(self, agent: Agent, commit: Commit) -> None:
+    def _delete_rows(self, agent: Agent, commit: Commit, *, keeps_vectors: bool = False) -> None:
         pending = self._staged.get(agent.name)
-        stage_removal(commit.batch, agent, agent.revision if pending is None else pending.registration.revision)
+        revision = agent.revision if pending is None else pending.registration.revision
+        stage_removal(commit.batch, agent, revision, keeps_vectors=keeps_vectors)
 
     def discover(
         self, payload: bytes, connection_id: int, done: OnReply, account: str = "", visibility: Visibility = PUBLIC
@@ -634,7 +636,7 @@ class Registry:
     def _agent_for(self, name: str, now_ms: int) -> Agent:
         """The Agent object for a new registration of this name."""
         if (stopped := self._stopped(name)) is not None:  # it stays in the table until its successor is active
-            self._delete_rows(stopped, self._commit_for(stopped.key))
+            self._delete_rows(stopped, self._commit_for(stopped.key), keeps_vectors=True)
             return self._new_agent(name, now_ms)
         staged = self._staged.get(name)
         if staged is not None:

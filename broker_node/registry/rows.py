@@ -237,14 +237,15 @@ def stage_registration(batch: Batch, key: bytes, new: Registration, current: Reg
     batch.delete(Table.AGENT, report_key(key))
 
 
-def stage_removal(batch: Batch, agent: Agent, revision: int) -> None:
-    """Delete all rows of an agent with this newest revision."""
+def stage_removal(batch: Batch, agent: Agent, revision: int, *, keeps_vectors: bool = False) -> None:
+    """Delete the rows of an agent with this newest revision."""
     key = agent.key
     for instance in agent.roster.by_id.values() if agent.roster is not None else ():
         batch.delete(Table.AGENT, instance_key(key, instance.place))
     batch.delete(Table.AGENT, key)
     batch.delete(Table.AGENT, pulse_key(key))
     batch.delete(Table.AGENT, report_key(key))
-    batch.delete(Table.AGENT_VECTOR, key)
+    if not keeps_vectors:
+        batch.delete(Table.AGENT_VECTOR, key)
     for previous in range(max(1, revision - VERSIONS_KEPT), revision):
         batch.delete(Table.AGENT, version_key(key, previous))

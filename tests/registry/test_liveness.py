@@ -397,6 +397,21 @@ def test_repeated_registration_of_an_older_instance_writes_nothing(broker: Regis
         assert broker.send("register", {"name": "ada", "instance": instance, "heartbeat": 10}) == [None]
 
 
+@pytest.mark.parametrize("description", ["maps", ""])
+def test_next_run_of_an_agent_embeds_nothing(broker: RegistryBroker, model: WordModel, description: str) -> None:
+    card = {"name": "ada", "mailbox": "ada", "description": description, "heartbeat": 10, "ttl": 100}
+    for instance in ("first", "second"):
+        broker.call("register", {**card, "instance": instance})
+        broker.run_until_indexed()
+        broker.call("unregister", {**card, "instance": instance})
+    for instance in ("crashes", "last"):
+        broker.call("register", {**card, "instance": instance})
+    broker.restart()
+    broker.run_until_indexed()
+    assert len(model.texts) == 1
+    assert broker.names(semantic="ada", mode="semantic") == ["ada"]
+
+
 def test_report_that_undoes_a_staged_change_is_stored(broker: RegistryBroker) -> None:
     idle = {"name": "ada", "status": "idle"}
     broker.register("ada")
