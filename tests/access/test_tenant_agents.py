@@ -9,8 +9,11 @@ import pytest
 
 from mq9.access.tenants import EXACT, inbox_prefix
 from mq9.protocol.agent_names import address_of
+from mq9.testing.broker import header_block
 from tests.access.test_tenants import call
+from tests.cluster.in_process_cluster import SLOTS
 from tests.mailbox.scenes import good
+from tests.registry.test_liveness import stored
 from tests.support.later import BOSS_KEY, Scene
 from tests.support.nats_in_process import NatsClient
 from tests.support.tenants import (
@@ -60,3 +63,21 @@ def test_registration_keeps_a_chosen_mailbox(scene: Scene) -> None:
 def test_outsider_gets_the_address_of_the_full_name(scene: Scene) -> None:
     scene.grant(*tenant_lines("shop"), "boss may manage $agents.>")
     assert register(scene, scene.connect(BOSS_KEY), name="shop.tax-advisor") == address_of("shop.tax-advisor")
+
+
+def test_leases_stay_in_their_tenant_and_go_with_it(scene: Scene) -> None:
+    scene.grant(*tenant_lines("shop", "bank"), "boss may manage $access")
+    shop, bank, lease = enter(scene, "shop"), enter(scene, "bank"), "a" * 16
+    register(scene, shop, name="clerk", instance="one", heartbeat=10)
+    assert shop.request("$mq9.AI.AGENT.REPORT", {"name": "clerk", "instance": "one"}, header_block(lease=lease))["leased"]
+
+    def count(client: NatsClient) -> Any:
+        client.publish("$mq9.AI.AGENT.KEEPALIVE", {"lease": lease}, client.inbox)
+        scene.host.advance(1)
+        return json.loads(client.take()[0].payload)["agents"]
+
+    assert (count(shop), count(bank)) == (1, 0)
+    boss = scene.connect(BOSS_KEY)
+    for slot in range(SLOTS):
+        good(call(boss, f"TENANT.STATE.{slot}", name="shop", remove=True))
+    assert (count(shop), stored(scene.host)) == (0, [])
