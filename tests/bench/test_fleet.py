@@ -1,0 +1,24 @@
+"""The benchmark of a fleet runs through all its phases. No figure is asserted."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+HAS_ETCD = shutil.which("etcd") is not None
+
+
+@pytest.mark.slow
+@pytest.mark.real_cluster
+def test_all_phases_are_measured():
+    sizes = ["--agents", "6", "--per-client", "3", "--seconds", "0.1"]
+    command = [sys.executable, "-m", "bench.fleet", *sizes, *([] if HAS_ETCD else ["--only", "mq9"])]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-2000:]
+    assert done.stdout.count("6 agents online") == 2
+    for phase in ("start", "all reconnect", "all crash and restart", "a broker is killed"):
+        assert f"  {phase}: " in done.stdout
+    assert ("0 leases expired" in done.stdout) == HAS_ETCD
