@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import lru_cache, partial
 
 import msgspec
 
@@ -187,12 +187,18 @@ def unpack_share(reply: wire.Discovered) -> ShardRanking:
 
 def pack_slots(slots: Iterable[int]) -> bytes:
     """A set of slots, one bit each."""
+    return _packed(tuple(slots))
+
+
+@lru_cache(maxsize=4)  # nearly every reply has the same slots
+def _packed(slots: tuple[int, ...]) -> bytes:
     bits = 0
     for slot in slots:
         bits |= 1 << slot
     return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
 
+@lru_cache(maxsize=64)
 def unpack_slots(packed: bytes) -> frozenset[int]:
     """The inverse."""
     bits = int.from_bytes(packed, "little")
