@@ -200,7 +200,7 @@ class Deadlines(Generic[Item]):
     """
 
     def __init__(self, deadline_ms: Callable[[Item], int]) -> None:
-        self._deadline_ms = deadline_ms
+        self._deadline_ms: Callable[[Item], int] = deadline_ms
         self._heap: list[tuple[int, int, Item]] = []
         self._queued: dict[Item, int] = {}  # the valid entry of each item
         self._sequence = count()
