@@ -47,6 +47,7 @@ from broker_node.registry.rows import (
     Claim,
     Loaded,
     OnDamaged,
+    is_heartbeat,
     is_repeated,
     load,
     make_registration,
@@ -317,8 +318,7 @@ class Registry:
         is_primary = self.instances.register(change, registration, current, client.presence)
         if is_back:
             self.held.stage_release(commit.batch, agent.key)
-        is_renewal = current is not None and current.body == registration.body and registration.ttl_s
-        if registration.heartbeat_s or is_renewal or agent.pulse is not None:
+        if agent.pulse is not None or is_heartbeat(registration, current):
             self._beat(change._replace(staged=registration), body, client, registration.heartbeat_s, registration.owner_hash)
         if is_primary:
             agent.presence = client.presence

@@ -209,6 +209,11 @@ def make_registration(
     )
 
 
+def is_heartbeat(new: Registration, current: Registration | None) -> bool:
+    """Whether a REGISTER shows that the agent runs: it announces heartbeats, or only renews its `ttl`."""
+    return bool(new.heartbeat_s or (new.ttl_s and current is not None and current.body == new.body))
+
+
 def is_repeated(new: Registration, stored: Registration | None) -> bool:
     """Whether only the time of a REGISTER is new."""
     if stored is None or name_order(new) != name_order(stored):

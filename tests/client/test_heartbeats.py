@@ -61,7 +61,7 @@ async def scripted() -> AsyncIterator[Scripted]:
         yield Scripted(server, client)
 
 
-async def test_one_keepalive_renews_all_agents_until_the_broker_counts_fewer(scripted: Scripted) -> None:
+async def test_agents_report_only_if_the_broker_counts_fewer(scripted: Scripted) -> None:
     for name in ("ada", "bob"):
         await scripted.start(name)
     assert await scripted.beat(b'{"error":"","agents":2}') == ["KEEPALIVE"]

@@ -124,7 +124,7 @@ def test_lease_keeps_its_agents_online_without_a_write(scene: Scene) -> None:
 
 
 @pytest.mark.slow
-def test_keepalive_costs_the_same_for_any_number_of_agents_and_a_return_takes_turns(server: InProcessBroker) -> None:
+def test_only_the_first_keepalive_visits_the_agents_in_turns(server: InProcessBroker) -> None:
     program = Program(server)
     for number in range(600):
         program.client.publish(
@@ -311,7 +311,7 @@ def test_leases_follow_their_shards(cluster: InProcessCluster) -> None:
     assert not any(each.broker.registry.liveness.leases for each in cluster.brokers.values())
 
 
-def test_keepalives_share_requests_and_a_silent_leader_delays_no_reply(cluster: InProcessCluster) -> None:
+def test_batch_of_keepalives_does_not_wait_for_a_silent_leader(cluster: InProcessCluster) -> None:
     host = cluster["c"]
     clients, forwarded = [host.client() for _ in range(20)], host.router.forwarder.forwarded
     link = host.link("a")
@@ -389,7 +389,7 @@ def test_repeated_request_needs_no_commit(broker: RegistryBroker, model: WordMod
     assert broker.names(status="any") == []
 
 
-def test_repeated_registration_of_an_older_instance_writes_nothing(broker: RegistryBroker) -> None:
+def test_repeated_card_of_an_older_instance_writes_nothing(broker: RegistryBroker) -> None:
     for instance in ("old", "new", "old", "new"):
         broker.register("ada", instance=instance, heartbeat=10)
     for instance in ("old", "new"):
