@@ -109,7 +109,7 @@ class Erasure:
         """Returns their ids."""
         head, writer = task.head, self._writer
         events = self._store.read_events(mailbox, task.id, 0, head.generation, TASK_EVENTS_MAX, FETCH_BYTES_MAX)
-        if len(events) < head.generation - head.opening.generation:
+        if head.has_spare_input or len(events) < head.generation - head.opening.generation:
             begin_sweep(mailbox, copies, self._clock.wall_ms())
         places = {(event.tier, event.msg_id) for _, event in events if event.msg_id}
         places.update(filter(None, (head.first, head.input, *head.messages)))

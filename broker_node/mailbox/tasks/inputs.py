@@ -41,7 +41,7 @@ class Inputs:
 
     def _read(self, mailbox: Mailbox, task: Task, now_ms: int) -> Fetched | None:
         head = task.head
-        first = head.first or head.input if head.processed else next(iter(head.messages), None)
+        first = head.first_message
         if first is None and head.processed:  # an earlier release has written the head
             events = self._store.read_events(mailbox, task.id, 0, head.generation, TASK_MESSAGES_MAX, TASK_EVENT_BYTES_MAX)
             first = next(((event.tier, event.msg_id) for _, event in events if event.msg_id), None)

@@ -216,6 +216,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     held_key: tuple[str, bytes] | None = None  # group and digest: see key_holds.py
     erase_after: int | None = None  # it is being deleted, and its descendants behind this node do not know that yet
     earlier_cleanups: tuple[bytes, ...] = ()  # those before its retries
+    has_spare_input: bool = False  # its parent has sent the input again, and no event names that message
 
     def retire_cleanup(self) -> None:
         """The task runs again. Its clean-up task still has a copy of the input."""
@@ -231,6 +232,11 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     def is_continued_by(self, tier: int, msg_id: int) -> bool:
         """Whether the broker has stored this message after the latest wait."""
         return self.log is not None and self.log.continuation == (tier, msg_id)
+
+    @property
+    def first_message(self) -> tuple[int, int] | None:
+        """Tier and id of its input. None if it is delayed, and in some heads of an earlier release."""
+        return self.first or self.input if self.processed else next(iter(self.messages), None)
 
     @property
     def question_id(self) -> int:

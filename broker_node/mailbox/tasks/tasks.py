@@ -306,6 +306,8 @@ class Tasks:
         else:  # it need not start again, so its group only acknowledges the message
             for link in transfer.files:
                 self._objects.send_hold(mailbox.backend, mailbox.slot, link, -1)
+            child.head.has_spare_input = True
+            self.store.stage(mailbox, child, None)
             return
         if transfer.files or child is not None:
             self.add_files(mailbox, opening.task, transfer.files)

@@ -75,6 +75,21 @@ def test_delete_reaches_children_in_each_state(desk, fate):
     desk.check_nothing_stays()
 
 
+def test_delete_reaches_a_child_that_was_retried_with_its_parent(desk):
+    run = desk.start()
+    child = desk.child(run, "box", payload=SECRET)
+    for each in (child, run):
+        good(desk.update(each, "failed"))
+    desk.wait(1)
+    for each in (child, run):
+        good(desk.call("RETRY", each, "boss"))
+    runs = {each["task"]: each for each in desk.ready()}
+    good(desk.submit(runs[run["task"]], "box", payload=SECRET))
+    for each in (child, run):
+        good(desk.update(runs[each["task"]], "completed"))
+    erase(desk, run)
+
+
 def test_delete_reaches_the_previous_agent(desk):
     good(send(desk.boss, SECRET.encode(), alternatives="other", start_within=1, session="talk", msg_id="moved"))
     desk.wait(2)
