@@ -193,6 +193,7 @@ TASK_SEARCH_CHUNKS: Final = 64  # the same for TASK.COUNT and TASK.BULK, which m
 INPUT_PREVIEW_CHARS: Final = 120  #: of the input of a task in a list: one line
 ERROR_GROUPS_MAX: Final = 50  #: the largest groups of failed tasks that TASK.COUNT reports
 BULK_BATCH_TASKS: Final = 200  # that one TASK.BULK changes
+BULK_QUEUE_TASKS: Final = 2000  # that the cursor of an ordered TASK.BULK carries, in about 110 KiB
 BULK_FAILURES_SHOWN: Final = 20  #: tasks for which a bulk operation says why it has failed; it counts the others
 RUNNING_STEPS_MAX: Final = 16  #: names that a task shows as its running steps
 TASK_FIND_MAILBOXES: Final = 20  # whose tasks one TASK.FIND reads; each can need a request to another broker

@@ -2,13 +2,16 @@
 
 The first requests count, and each later one changes a batch. So the client has the start time before anything changes, and
 a repeated request finds only what is left of its batch.
+
+With `key_limit`, retries must enter the mailbox in the order of submission, which no index has. A walk through all matches then
+collects the oldest ones in the cursor, and the next walk begins when they are done.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
@@ -19,18 +22,19 @@ from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.handlers.task_delete import delete
 from broker_node.commands.handlers.task_retry import retry
 from broker_node.commands.request import Permission, Request
-from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch
+from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, check_times
 from broker_node.mailbox.tasks.task_store import Task
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.features import TASK_LABELS
-from mq9.limits import BULK_BATCH_TASKS, BULK_FAILURES_SHOWN, TASK_SEARCH_CHUNKS
+from mq9.limits import BULK_BATCH_TASKS, BULK_FAILURES_SHOWN, BULK_QUEUE_TASKS, TASK_SEARCH_CHUNKS
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
-from mq9.protocol.requests import Count, TaskBulkRequest, decode, tag_list
+from mq9.protocol.requests import Count, TaskBulkRequest, decode
 from mq9.protocol.task_states import ENDED, UNFINISHED, TaskState
 
 _ROWS_PER_CHANGE: Final = 40
 _BATCHES_PER_S: Final = 10  # with a rate limit
+_PAYLOAD_BYTES_PER_TURN: Final = 256  # so the queue takes about a quarter of a request
 
 
 class _Action(NamedTuple):
@@ -49,6 +53,23 @@ _ACTIONS: Final = {
 }
 
 
+class _Turn(NamedTuple):
+    """The place of a task in the order of submission."""
+
+    created_ms: Count
+    msg_id: Count
+    task: Annotated[bytes, msgspec.Meta(max_length=64)]
+
+
+class _Queue(msgspec.Struct, array_like=True):
+    """The next tasks of an ordered operation."""
+
+    turns: list[_Turn] = []  # the oldest first
+    last: _Turn = _Turn(0, 0, b"")  # the end of the previous queue
+    is_filled: bool = False  # the walk has ended
+    has_overflowed: bool = False  # so another walk must follow
+
+
 class _Cursor(msgspec.Struct, array_like=True):
     """The state of an operation."""
 
@@ -59,6 +80,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     done: Count = 0
     failed: Count = 0
     failures: list[dict[str, str]] = []
+    queue: _Queue | None = None  # None: the order does not matter
 
 
 class _Given(msgspec.Struct):
@@ -91,10 +113,23 @@ def _check(body: TaskBulkRequest, given: dict[str, Any]) -> None:
         raise error("INVALID_REQUEST", reason="a bulk operation needs at least one filter")
     for name, value in given.items():
         is_empty = value == [] or any(not str(each).strip() for each in (value if isinstance(value, list) else [value]))
-        if value is None or (is_empty and name != "error_group") or (name == "tags" and not tag_list(value)):
+        if value is None or is_empty:
             raise error("INVALID_REQUEST", reason=f"the filter {name} is empty")
+    check_times(body.filter)
     if body.from_step is not None and body.action != "retry":
         raise error("INVALID_REQUEST", reason="from_step needs the action retry")
+
+
+def _states_of(body: TaskBulkRequest) -> frozenset[TaskState]:
+    """Somebody has stopped a canceled task on purpose, so a retry must name its state or its id."""
+    states, wanted = _ACTIONS[body.action].states, body.filter
+    spares_canceled = body.action == "retry" and not (wanted.state or wanted.id or wanted.msg_id)
+    return states - {TaskState.CANCELED} if spares_canceled else states
+
+
+def _turn_of(task: Task) -> _Turn:
+    _, msg_id = task.head.first_message or (0, 0)
+    return _Turn(task.head.created_ms, msg_id, task.id)
 
 
 class _Batch:
@@ -104,20 +139,24 @@ class _Batch:
         self._request, self._body = request, body
         self._tasks = request.partition.tasks
         self._action = _ACTIONS[body.action]
-        self._cursor = decode_cursor(body.after, _Cursor(request.partition.clock.wall_ms()))
+        is_ordered = body.action == "retry" and request.mailbox().definition.key_limit
+        first = _Cursor(request.partition.clock.wall_ms(), queue=_Queue() if is_ordered else None)
+        self._cursor = decode_cursor(body.after, first)
         self._search = TaskSearch(request.partition, request.mailbox(), body.filter, self._cursor.position)
-        self._search.states &= self._action.states
+        self._search.states &= _states_of(body)
         self._search.is_exhaustive = True
         self._search.needs_whole_id = True
         self._commits: list[Mq9Error | None] = []
 
     def run(self) -> Scan:
-        cursor, search, body = self._cursor, self._search, self._body
+        cursor, body = self._cursor, self._body
         done_before = cursor.done
-        yield from self._change_batch() if cursor.is_counted and not body.dry_run else self._count()
-        cursor.position, has_more = search.position, not search.has_ended
-        if search.has_ended and cursor.total and not (cursor.is_counted or body.dry_run):
-            cursor.position, cursor.is_counted, has_more = b"", True, True
+        if body.dry_run or not cursor.is_counted:
+            has_more = yield from self._count()
+        elif cursor.queue is not None:
+            has_more = yield from self._change_oldest(cursor.queue)
+        else:
+            has_more = yield from self._change_next()
         reply = success(
             total=cursor.total,
             done=cursor.done,
@@ -141,23 +180,57 @@ class _Batch:
             return not head.cleanup_of  # or a second operation would stop the compensation that the first one has caused
         return not (action == "retry" and head.moved_to)
 
-    def _select(self, limit: int | None) -> Generator[int, None, list[bytes]]:
-        found: list[bytes] = []
+    def _select(self, limit: int | None) -> Generator[int, None, list[_Turn]]:
+        """Continue the walk. At its end, the cursor is ready for another one."""
+        found: list[_Turn] = []
         for _ in range(TASK_SEARCH_CHUNKS):
             tasks = filter(self._is_selected, self._search.next_tasks(self._request.mailbox()))
-            found += [task.id for task in islice(tasks, limit and limit - len(found))]
+            found += map(_turn_of, islice(tasks, limit and limit - len(found)))
             yield CHUNK_ROWS
             if self._search.has_ended or len(found) == limit:
                 break
+        self._cursor.position = b"" if self._search.has_ended else self._search.position
         return found
 
-    def _count(self) -> Scan:
-        self._cursor.total += len((yield from self._select(None)))
+    # The next three functions return whether another request must follow.
 
-    def _change_batch(self) -> Scan:
-        rate, cursor = self._body.rate, self._cursor
-        limit = min(max(int(rate / _BATCHES_PER_S), 1), BULK_BATCH_TASKS) if rate else BULK_BATCH_TASKS
-        for task_id in (yield from self._select(limit)):
+    def _count(self) -> Generator[int, None, bool]:
+        cursor = self._cursor
+        cursor.total += len((yield from self._select(None)))
+        cursor.is_counted = self._search.has_ended
+        return not cursor.is_counted or (cursor.total > 0 and not self._body.dry_run)
+
+    def _change_next(self) -> Generator[int, None, bool]:
+        yield from self._change_all((yield from self._select(self._batch_size())))
+        return not self._search.has_ended
+
+    def _change_oldest(self, queue: _Queue) -> Generator[int, None, bool]:
+        if not queue.is_filled:
+            yield from self._fill(queue)
+        if not queue.is_filled:
+            return True
+        size = self._batch_size()
+        batch, queue.turns = queue.turns[:size], queue.turns[size:]
+        yield from self._change_all(batch)
+        if batch and queue.has_overflowed and not queue.turns:
+            self._cursor.queue = _Queue(last=batch[-1])
+            return True
+        return bool(queue.turns)
+
+    def _fill(self, queue: _Queue) -> Scan:
+        capacity = min(self._request.broker.settings.max_payload // _PAYLOAD_BYTES_PER_TURN + 1, BULK_QUEUE_TASKS)
+        found = [turn for turn in (yield from self._select(None)) if turn > queue.last]
+        turns = sorted(queue.turns + found)
+        queue.turns, queue.is_filled = turns[:capacity], self._search.has_ended
+        queue.has_overflowed |= len(turns) > capacity
+
+    def _batch_size(self) -> int:
+        rate = self._body.rate
+        return min(max(int(rate / _BATCHES_PER_S), 1), BULK_BATCH_TASKS) if rate else BULK_BATCH_TASKS
+
+    def _change_all(self, batch: list[_Turn]) -> Scan:
+        cursor = self._cursor
+        for *_, task_id in batch:
             yield _ROWS_PER_CHANGE
             mailbox = self._request.mailbox()
             task = self._tasks.store.find(mailbox, task_id)  # it may have changed since the search

@@ -10,7 +10,7 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.request import Request
-from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, error_group
+from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, check_times, error_group
 from mq9.limits import ERROR_GROUPS_MAX, TASK_SEARCH_CHUNKS
 from mq9.protocol.replies import success
 from mq9.protocol.requests import Count, TaskCountRequest, decode
@@ -32,7 +32,10 @@ def handle(request: Request) -> None:
     """Reply: `{error, total, states, errors, next?}`. The sums include those of the earlier replies."""
     body, mailbox = decode(_decoder, request.payload), request.mailbox()
     cursor = decode_cursor(body.after, _Cursor())
+    check_times(body.filter)
     search = TaskSearch(request.partition, mailbox, body.filter, cursor.position)
+    # A working task can change and still match. With a time filter, the walk by time of change is much shorter.
+    search.is_exhaustive = TaskState.WORKING in search.states and not (body.filter.since or body.filter.until)
     request.partition.run_scan(request, mailbox, _count(request, search, cursor))
 
 

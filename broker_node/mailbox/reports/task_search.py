@@ -19,7 +19,7 @@ from typing import Final
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.waiting import CODES, Partition, Reasons, key_of
-from broker_node.mailbox.tasks.labels import TAG_TIME_BYTES, identity_prefix, read_identity, tag_prefix
+from broker_node.mailbox.tasks.labels import TAG_TIME_BYTES, bare, identity_prefix, read_identity, tag_prefix
 from broker_node.mailbox.tasks.task_store import Labels, Task, task_ids
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, task_order_key, unpack_task_order_key
@@ -38,7 +38,10 @@ _LAST: Final = b"\xff" * 9  # after each position
 _GROUP_CHARS: Final = 200
 _OPEN: Final = "open"
 _NO_LABELS: Final = Labels(b"", b"")
-_WORDS: Final = re.compile(r"(?i)((?:http|status|code|errno|error)\W{1,3}\d{1,3}\b)|[\w@-]++(?:\.[\w@-]++)*+")
+_NO_REASON: Final = "(no reason)"  # clients omit an empty filter, which would select all errors
+_TIME_MIN_MS: Final = 10**12  # the year 2001; a smaller number is meant as a duration
+_STATUS: Final = r"[a-z_]{0,32}(?:http(?:/[\d.]{1,3})?|status|code|errno|error)\W{1,3}\d{1,3}\b"
+_WORDS: Final = re.compile(rf"(?i)({_STATUS})|[\w@-]++(?:\.[\w@-]++)*+")
 _is_variable: Final = re.compile(r"[\d@]").search
 
 Row = tuple[bytes, bytes]  # a position, and a task that can match; empty: none
@@ -63,7 +66,24 @@ def error_group(reason: str) -> str:
         stays = word[1] or word[0].endswith(("Error", "Exception")) or not _is_variable(word[0])
         return word[0] if stays else "*"
 
-    return _WORDS.sub(masked, reason.strip().partition("\n")[0])[:_GROUP_CHARS].strip()
+    return _WORDS.sub(masked, reason.strip().partition("\n")[0])[:_GROUP_CHARS].strip() or _NO_REASON
+
+
+def check_times(wanted: TaskFilter) -> None:
+    """Raise INVALID_REQUEST for times that would select all tasks, or none, by mistake. TASK.LIST has always accepted them."""
+    for name, moment in (("since", wanted.since), ("until", wanted.until)):
+        if moment and milliseconds_since(moment) < _TIME_MIN_MS:
+            raise error("INVALID_REQUEST", reason=f"{name} must be a Unix time, not a duration")
+    if wanted.since and wanted.until and milliseconds_since(wanted.since) > milliseconds_since(wanted.until):
+        raise error("INVALID_REQUEST", reason="since is later than until")
+
+
+def _parse_tags(tags: list[str] | str | None) -> frozenset[bytes]:
+    """An empty variable in a script must not select more tasks."""
+    given = [tags] if isinstance(tags, str) else tags or []
+    if not all(map(tag_list, given)):
+        raise error("INVALID_REQUEST", reason="the filter tags has an empty tag")
+    return frozenset(map(bare, tag_list(given)))
 
 
 class TaskSearch:
@@ -78,8 +98,8 @@ class TaskSearch:
         self.needs_whole_id = False  # the msg_id 17 is also the beginning of the ids of other tasks
         self._partition, self._wanted = partition, wanted
         self._id = (wanted.id or "").strip().encode()
-        self._msg_id = None if wanted.msg_id is None else wanted.msg_id.strip().encode()
-        self._tags = frozenset(tag_list(wanted.tags))
+        self._msg_id = None if wanted.msg_id is None else bare(wanted.msg_id.strip().encode())
+        self._tags = _parse_tags(wanted.tags)
         self._error = (wanted.error or "").strip().casefold()
         self._since_ms, self._until_ms = self._time(wanted.since, 0), self._time(wanted.until, 1 << 62)
         if wanted.waiting:
@@ -128,8 +148,13 @@ class TaskSearch:
 
     def _has_labels(self, task: Task) -> bool:
         labels = task.head.labels or _NO_LABELS
-        has_id = self._id in (b"", task.id, labels.msg_id) or (not self.needs_whole_id and task.id.startswith(self._id))
-        return has_id and self._msg_id in (None, labels.msg_id) and self._tags.issubset(labels.tag_list)
+        if self._tags and not self._tags.issubset(map(bare, labels.tag_list)):
+            return False
+        if self._msg_id is not None and self._msg_id != bare(labels.msg_id):
+            return False
+        if not self._id or (not self.needs_whole_id and task.id.startswith(self._id)):
+            return True
+        return self._id == task.id or (bool(labels.msg_id) and bare(self._id) == bare(labels.msg_id))
 
     def _has_error(self, reason: str) -> bool:
         group = self._wanted.error_group

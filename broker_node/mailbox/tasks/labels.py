@@ -32,6 +32,7 @@ _USER_BYTES: Final = len(owner_of_ids(""))
 _ROW_BYTES: Final = 64  # of each label, about
 _WINDOW_MS: Final = TASK_DEDUP_WINDOW_S * 1000
 _STEP, _IDENTITY, _TAG = Table.STEP, bytes((StepRow.IDENTITY,)), bytes((StepRow.TAG,))
+_INVISIBLE: Final = "\N{BYTE ORDER MARK}\N{ZERO WIDTH SPACE}"  # but no white space for `str.strip`
 _is_generated: Final = re.compile(rb"[12][0-9a-f]{22}0[0-9a-f]{7}").fullmatch  # a time, a random number and a counter
 
 
@@ -53,6 +54,14 @@ def is_chosen(idempotency_id: bytes) -> bool:
     return bool(idempotency_id) and not _is_generated(without_owner(idempotency_id))
 
 
+def bare(label: bytes) -> bytes:
+    """The form in which labels are compared. Spreadsheets and web pages add invisible characters around an id."""
+    if label.isascii():
+        return label
+    text = label.decode(errors="surrogateescape")
+    return text.strip().strip(_INVISIBLE).strip().encode(errors="surrogateescape")
+
+
 def id_in_header(opening: TaskOpening, header: bytes) -> bytes:
     """The idempotency id of a stored first message, with its owner."""
     msg_id, author = value(header, "mq9-msg-id"), opening.author
@@ -69,7 +78,7 @@ def identity_prefix(mailbox: Mailbox, msg_id: bytes) -> bytes:
 
 def tag_prefix(mailbox: Mailbox, tag: bytes) -> bytes:
     """What the rows of a tag begin with. The newest task is first."""
-    return pack_u64(mailbox.id) + _TAG + blake2b(tag, digest_size=16).digest()
+    return pack_u64(mailbox.id) + _TAG + blake2b(bare(tag), digest_size=16).digest()
 
 
 def freed_tag(parent: bytes) -> bytes:
@@ -81,7 +90,7 @@ def freed_tag(parent: bytes) -> bytes:
 def _identity_key(mailbox: int, idempotency_id: bytes) -> bytes:
     msg_id = without_owner(idempotency_id)
     user = idempotency_id.removesuffix(msg_id).ljust(_USER_BYTES, b"\0")
-    return pack_u64(mailbox) + _IDENTITY + blake2b(msg_id, digest_size=16).digest() + user
+    return pack_u64(mailbox) + _IDENTITY + blake2b(bare(msg_id), digest_size=16).digest() + user
 
 
 def _tag_keys(mailbox: Mailbox, task: Task, labels: Labels) -> list[bytes]:

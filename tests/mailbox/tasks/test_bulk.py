@@ -7,6 +7,7 @@ import pytest
 
 from broker_node.mailbox.reports.task_search import error_group
 from tests.mailbox.scenes import good
+from tests.mailbox.tasks.desk import Desk
 from tests.mailbox.tasks.test_tasks import send
 from tests.mailbox.tasks.test_versions import MISMATCH, V1, begin, report
 
@@ -61,6 +62,18 @@ def test_error_groups_ignore_ids_but_not_status_codes():
     )
 
 
+@pytest.mark.parametrize("reason", ["status_code: 503, model: x", "HTTPError: 503 for url", "HTTP/1.1 503", '{"statusCode":503}'])
+def test_error_groups_keep_each_spelling_of_a_status(reason):
+    assert error_group(reason) == reason
+
+
+def test_tasks_without_a_reason_have_a_group_that_is_not_empty(desk):
+    failed(desk, 1)
+    failed(desk, 2, "")
+    [count] = replies(desk, "COUNT", filter={})
+    assert bulk(desk, "retry", {"error_group": count["errors"][0]["group"]}) == (2, 2, 0)
+
+
 def test_list_shows_the_start_of_the_input(desk):
     for payload, preview in ((b'{"a":\r\n 1}', '{"a": 1}'), ("€".encode() * 999, "€" * 119 + "…"), (b"\xff\0", None)):
         [page] = replies(desk, "LIST", id=send(desk.eve, payload)["task"], why=True)
@@ -99,6 +112,36 @@ def test_each_task_is_retried_once_although_replies_get_lost(desk, wanted):
             good(desk.update(run, "failed", reason="the bank is still down"))
         desk.restart()
     assert retried == {(run["task"], 2): 1 for run in runs}
+
+
+@pytest.mark.parametrize("wanted", [{"state": "canceled"}, {"state": "canceled", "tags": "shop"}], ids=["scan", "index"])
+def test_retry_keeps_the_order_of_a_fair_key(wanted):
+    with Desk(max_payload=1024) as desk:  # the cursor holds five tasks
+        good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1}))
+        tasks = [good(send(desk.eve, fair_key="ann", tags="shop"))["task"] for _ in range(12)]
+        assert bulk(desk, "cancel", {"state": "open"}) == (12, 12, 0)
+        desk.wait(1)
+        assert bulk(desk, "retry", wanted, rate=20) == (12, 12, 0)
+        for task in tasks:
+            run = desk.take()
+            assert run["task"] == task
+            good(desk.update(run, "completed"))
+
+
+def test_ordered_retry_passes_tasks_that_it_cannot_change():
+    with Desk(max_payload=1024) as desk:
+        good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1}))
+        for _ in range(2):
+            good(desk.update(desk.start(), "failed"))
+        failed(desk, 5)
+        assert bulk(desk, "retry", {"state": "failed"}, from_step="ship") == (7, 5, 2)
+
+
+def test_retry_spares_canceled_tasks_unless_it_names_them(desk):
+    failed(desk, 1)
+    good(desk.call("CANCEL", desk.start(tags="shop", msg_id="order-1")))
+    filters = ({"tags": "shop"}, {"since": 0}, {"state": ["failed", "canceled"]}, {"msg_id": "order-1"})
+    assert [bulk(desk, "retry", each, dry_run=True)[0] for each in filters] == [1, 1, 2, 1]
 
 
 def test_cancel_finds_tasks_that_change_but_no_newer_ones(desk):
@@ -150,6 +193,26 @@ def test_sums_continue_across_requests(desk):
     first, last = replies(desk, "COUNT", filter={"waiting": "no_worker"})
     assert (first["total"] < 1100, last["states"]) == (True, {"submitted": 1100})
     assert bulk(desk, "cancel", {"waiting": "no_worker"}) == (1100, 1100, 0)
+
+
+@pytest.mark.slow
+def test_total_includes_tasks_that_change_between_requests():
+    with Desk() as desk:
+        run = desk.start(fair_key="ann")
+        desk.wait(1)
+        for _ in range(1030):
+            good(send(desk.eve, fair_key="ann"))
+        for last in replies(desk, "COUNT", filter={"key": "ann"}):  # noqa: B007  # the last one has the total
+            desk.wait(1)
+            good(desk.update(run, "working", event="progress"))
+        assert last["total"] == 1031
+
+
+def test_mistaken_filter_is_an_error_and_no_total(desk):
+    for wanted in ({"tags": [""]}, {"tags": " "}, {"since": 3600}, {"until": 86_400}, {"since": 2e9, "until": 1.9e9}):
+        assert desk.boss.command("TASK.COUNT.box", {"filter": wanted})["code"] == "INVALID_REQUEST"
+        assert desk.boss.command("TASK.BULK.box", {"action": "delete", "filter": wanted})["code"] == "INVALID_REQUEST"
+    assert desk.boss.command("TASK.LIST.box", {"tags": ["shop", ""]})["code"] == "INVALID_REQUEST"
 
 
 def test_missing_order_selects_no_other_task(desk):

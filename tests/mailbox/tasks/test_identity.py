@@ -148,6 +148,14 @@ def test_pasted_id_finds_its_task(desk):
     assert desk.status(named(" order-7\N{NO-BREAK SPACE}"))["task"] == run["task"]
 
 
+@pytest.mark.parametrize("pasted", ["\N{BYTE ORDER MARK}4007", "4007\N{NO-BREAK SPACE}"], ids=["bom", "space"])
+def test_id_from_a_spreadsheet_is_the_same_id(desk, pasted):
+    task = good(send(desk.eve, msg_id=pasted, tags=pasted))["task"]
+    for each in ("4007", pasted):
+        assert send(desk.eve, msg_id=each)["task"] == desk.status(named(each))["task"] == task
+        assert listed(desk, msg_id=each) == listed(desk, id=each) == listed(desk, tags=each) == [task]
+
+
 def test_task_with_the_id_of_a_message_is_refused(desk):
     good(desk.eve.send("box", b"a note", msg_id="order-7"))
     assert "a message without a task" in send(desk.eve, msg_id="order-7")["error"]
