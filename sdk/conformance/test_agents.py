@@ -111,6 +111,9 @@ async def test_access_control(sdk: Driver, start_server: MakeServer, tmp_path: P
                 await planner.fetch(agent.address)
             assert (await worker.receive(agent.address)).payload == b"one"
             await agent.close()
+        task = await planner.submit("payments", "two", msg_id="order-1")
+        owner = await sdk.connect(server.url, user="worker", password="a long password")  # it has only the agent key
+        assert (await owner.find_task("payments", "order-1")).id == task.id
 
 
 async def test_two_programs_with_one_name(sdk: Driver, shared_server: ServerProcess, name: str, tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ ORDER = "order/4007 *.>%é"  # a subject cannot contain it
 
 
 async def test_id_of_the_caller(clocked: MemoryServer, client: Any) -> None:
-    """S41: the id finds an open task after the deduplication window. A deleted task is gone."""
+    """S41: the id finds an open task after the deduplication window. A deleted task is gone. An id can equal that of a task."""
     box = await new_box(client)
     task = await client.submit(box, "a lamp", msg_id=ORDER, tags=["eu"])
     clocked.advance(3 * DAY_S)
@@ -34,6 +34,10 @@ async def test_id_of_the_caller(clocked: MemoryServer, client: Any) -> None:
     with pytest.raises(DriverError, match="NotFound"):
         await client.find_task(box, ORDER)
     assert await client.query(box) == []
+
+    name = (await client.submit(box, "a chair")).id.rpartition("/")[2]
+    follow_up = await client.submit(box, "a cushion", msg_id=name)
+    assert (await client.find_task(box, name)).id == follow_up.id
 
 
 @pytest.mark.parametrize("seal", [{}, {"seal_for": "translator"}], ids=["plain", "sealed"])

@@ -86,12 +86,15 @@ func (c *Client) SignalOrSubmit(ctx context.Context, mailAddress string, payload
 	return c.submitted(reply, options.SealFor)
 }
 
-// subjectToken percent-encodes a MsgID.
+const taskIDBytes = 26
+
+// subjectToken percent-encodes a MsgID. It can equal the ID of another task, which the broker prefers unless a byte is escaped.
 func subjectToken(msgID string) string {
 	var token strings.Builder
-	for _, char := range []byte(msgID) {
+	for index, char := range []byte(msgID) {
 		isAlphanumeric := char < unicode.MaxASCII && unicode.In(rune(char), unicode.Letter, unicode.Digit)
-		if isAlphanumeric || char == '_' || char == '-' {
+		beginsTaskID := index == 0 && len(msgID) == taskIDBytes
+		if (isAlphanumeric || char == '_' || char == '-') && !beginsTaskID {
 			token.WriteByte(char)
 		} else {
 			fmt.Fprintf(&token, "%%%02X", char)

@@ -158,6 +158,9 @@ type BulkFailure struct {
 // TaskBulk applies "retry", "cancel", "resume" or "delete" to all matching tasks. An interrupted call can be repeated: it then
 // finds the tasks that are left. If the context has no deadline, each request has the Timeout of the client.
 func (c *Client) TaskBulk(ctx context.Context, mailAddress, action string, options BulkOptions) (*BulkResult, error) {
+	if options.Tags != nil && len(options.Tags) == 0 {
+		return nil, invalidRequest("the filter Tags is empty; without it, more tasks would match")
+	}
 	body := fields{
 		"action": action, "dry_run": optional(options.DryRun), "rate": optional(options.Rate),
 		"from_step": setting(options.FromStep), "reason": optional(shortReason(options.Reason)),

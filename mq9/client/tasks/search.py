@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
+from datetime import datetime
+from functools import partial
 from typing import Any, Final, Literal, Unpack
 
 import msgspec
 
 from mq9.client.data.sealing import new_id
+from mq9.client.data.times import moment_s
 from mq9.client.data.wire import TaskFilters, TaskSelection, check_options
+from mq9.client.requests.agent_addresses import open_with_key
 from mq9.client.requests.commands import CommandClient
 from mq9.client.tasks.status import TaskPage, task_status
 from mq9.client.tasks.task import Task, submitted_task
-from mq9.errors import error
+from mq9.errors import NotFound, error
 from mq9.protocol.address import public_address
 from mq9.protocol.task_names import quote_msg_id
 
 _NEWER_FILTERS: Final = ("msg_id", "tags", "waiting", "error", "error_group")  # a broker before release 0.7 ignores them
+_TASK_ID_CHARS: Final = 26
 
 BulkAction = Literal["retry", "cancel", "resume", "delete"]
 
@@ -74,7 +79,13 @@ class SearchCommands(CommandClient):
         if not msg_id:
             raise error("INVALID_REQUEST", reason="msg_id is empty")
         msg_id = str(msg_id)  # order numbers and UUIDs
-        reply = await self.command("TASK.GET", mail_address, quote_msg_id(msg_id), fields={"limit": 0}, timeout_s=timeout_s)
+        get = partial(self.command, "TASK.GET", mail_address, _token(msg_id), fields={"limit": 0}, timeout_s=timeout_s)
+        try:
+            reply = await get()
+        except NotFound as failure:  # the owner of the mailbox finds the tasks of all users
+            if failure.code != "TASK_NOT_FOUND" or not await open_with_key(self, self.channel.destination(mail_address)):
+                raise
+            reply = await get()
         return submitted_task(self, self.channel.destination(mail_address), reply["task"], seal_for, new_id(msg_id))
 
     async def task_list(self, mail_address: str, *, timeout_s: float | None = None, **filters: Unpack[TaskFilters]) -> TaskPage:
@@ -140,5 +151,12 @@ class SearchCommands(CommandClient):
         return f"{public_address(self.channel.complete_address(address))}/{task}"
 
 
+def _token(msg_id: str) -> str:
+    """A msg_id can equal the id of another task, which the broker prefers unless a character is escaped."""
+    token = quote_msg_id(msg_id)
+    return f"%{ord(token[0]):02X}{token[1:]}" if len(token) == _TASK_ID_CHARS and token.isalnum() else token
+
+
 def _given(filters: Mapping[str, object]) -> dict[str, object]:
-    return {name: value for name, value in filters.items() if value is not None}
+    times = {name: moment_s(name, value) for name, value in filters.items() if isinstance(value, datetime)}
+    return {name: value for name, value in filters.items() if value is not None} | times

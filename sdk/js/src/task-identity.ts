@@ -1,7 +1,7 @@
 /** Finds and signals a task by the `msgId` of its caller. docs/design/tasks.md#search has the rules. */
 
 import type { CommandClient } from "./commands.js";
-import { invalidRequest } from "./errors.js";
+import { invalidRequest, isError } from "./errors.js";
 import type { CallOptions } from "./retry.js";
 import { checkSealOptions, newId } from "./sealing.js";
 import { signalFields, submitted, type Task } from "./task.js";
@@ -27,7 +27,12 @@ export interface SignalOrSubmitOptions extends SendOptions {
 export async function findTask(client: CommandClient, address: string, msgId: string, options: FindOptions): Promise<Task> {
   checkMsgId(msgId, "findTask");
   checkSealOptions(options, "sealFor");
-  const { task } = await client.command("TASK.GET", [address, subjectToken(msgId)], { limit: 0 }, options);
+  const get = () => client.command("TASK.GET", [address, subjectToken(msgId)], { limit: 0 }, options);
+  const { task } = await get().catch(async (failure) => {
+    // The owner of the mailbox finds the tasks of all users.
+    if (!isError(failure, "TASK_NOT_FOUND") || !(await client.openWithKey(client.names.known(address)))) throw failure;
+    return get();
+  });
   return submitted(client, client.names.known(address), { task, sealed_id: newId(msgId) }, options.sealFor);
 }
 
@@ -47,7 +52,8 @@ function checkMsgId(msgId: unknown, call: string): void {
   if (typeof msgId !== "string" || !msgId) throw invalidRequest(`\`${call}\` needs the \`msgId\` of the task, as a text`);
 }
 
+/** A msgId can equal the id of another task, which the broker prefers unless a character is escaped. */
 function subjectToken(msgId: string): string {
   const escaped = (byte: number) => `%${byte.toString(16).toUpperCase().padStart(2, "0")}`;
-  return msgId.replace(/[^\w-]+/g, (text) => Array.from(new TextEncoder().encode(text), escaped).join(""));
+  return msgId.replace(/[^\w-]+|^\w(?=\w{25}$)/g, (text) => Array.from(new TextEncoder().encode(text), escaped).join(""));
 }

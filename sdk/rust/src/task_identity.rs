@@ -13,6 +13,17 @@ use crate::task::Task;
 
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-'); // in a subject
 
+const TASK_ID_BYTES: usize = 26;
+
+/// A `msg_id` can equal the id of another task, which the broker prefers unless a character is escaped.
+fn subject_token(msg_id: &str) -> String {
+    let token = utf8_percent_encode(msg_id, ENCODED).to_string();
+    if token.len() == TASK_ID_BYTES && !token.contains('%') {
+        return format!("%{:02X}{}", token.as_bytes()[0], &token[1..]);
+    }
+    token
+}
+
 impl Client {
     /// The task that was submitted with this `msg_id`. The error is `NotFound` unless this user has submitted it, or may read
     /// the mailbox.
@@ -22,7 +33,7 @@ impl Client {
             if msg_id.is_empty() {
                 return Err(Error::invalid_request("`find_task` needs the `msg_id` of the task"));
             }
-            let tokens = [&*to, &utf8_percent_encode(&msg_id, ENCODED).to_string()];
+            let tokens = [&*to, &subject_token(&msg_id)];
             let get = || client.call("TASK.GET", &tokens, json!({"limit": 0}));
             let reply = match get().await {
                 // The owner finds the tasks of all users.

@@ -133,8 +133,7 @@ public sealed partial class Mq9Client
         string mailAddress, string msgId, string? sealFor = null, CancellationToken cancellationToken = default)
     {
         var token = AsToken(Wire.Optional(msgId) ?? throw Errors.InvalidRequest("FindTaskAsync needs a msgId"));
-        var command = new Command("TASK.GET", new() { ["limit"] = 0 }, mailAddress, token);
-        var reply = await CallAsync(command, WireJson.Default.TaskReply, cancellationToken).ConfigureAwait(false);
+        var reply = await GetAsOwnerIfNeededAsync(mailAddress, token, cancellationToken).ConfigureAwait(false);
         var first = Outgoing.To(KnownAddress(mailAddress), null, new() { MsgId = msgId, SealFor = sealFor });
         return Submitted(first, reply.Task, selected: null);
     }
@@ -172,6 +171,10 @@ public sealed partial class Mq9Client
         string mailAddress, BulkAction action, TaskFilter filter, BulkOptions? options = null,
         CancellationToken cancellationToken = default)
     {
+        if (filter is { Tags: [] })
+        {
+            throw Errors.InvalidRequest("the filter Tags is empty; without it, more tasks would match");
+        }
         options ??= new();
         var body = new JsonObject
         {
@@ -189,8 +192,35 @@ public sealed partial class Mq9Client
         BulkResult ResultOf(ScanReply reply) => reply.ToResult(Wire.PublicAddress(KnownAddress(mailAddress)));
     }
 
-    private static string AsToken(string msgId) => string.Concat(Encoding.UTF8.GetBytes(msgId).Select(
-        each => char.IsAsciiLetterOrDigit((char)each) || (char)each is '_' or '-' ? $"{(char)each}" : $"%{each:X2}"));
+    /// <summary>The owner of the mailbox finds the tasks of all users.</summary>
+    private async Task<TaskReply> GetAsOwnerIfNeededAsync(string mailAddress, string token, CancellationToken cancellation)
+    {
+        try
+        {
+            return await GetAsync().ConfigureAwait(false);
+        }
+        catch (NotFoundException failure) when (failure.Code == "TASK_NOT_FOUND")
+        {
+            if (!await OpenWithKeyAsync(KnownAddress(mailAddress), cancellation).ConfigureAwait(false))
+            {
+                throw;
+            }
+            return await GetAsync().ConfigureAwait(false);
+        }
+
+        Task<TaskReply> GetAsync() =>
+            CallAsync(new("TASK.GET", new() { ["limit"] = 0 }, mailAddress, token), WireJson.Default.TaskReply, cancellation);
+    }
+
+    /// <summary>A msgId can equal the id of another task, which the broker prefers unless a character is escaped.</summary>
+    private static string AsToken(string msgId)
+    {
+        const int TaskIdChars = 26;
+        return string.Concat(Encoding.UTF8.GetBytes(msgId).Select(
+            (each, index) => IsPlain((char)each) && (index > 0 || msgId.Length != TaskIdChars) ? $"{(char)each}" : $"%{each:X2}"));
+
+        static bool IsPlain(char each) => char.IsAsciiLetterOrDigit(each) || each is '_' or '-';
+    }
 
     /// <summary>Returns the last reply.</summary>
     private async Task<ScanReply> ScanAsync(

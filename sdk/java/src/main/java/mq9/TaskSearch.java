@@ -12,6 +12,8 @@ record TaskSearch(Commands client, String mailAddress) {
     /** An older broker would ignore these filters. */
     private static final List<String> NEW_FILTERS = List.of("msg_id", "tags", "waiting", "error", "error_group");
 
+    private static final int TASK_ID_CHARS = 26;
+
     static Mq9Exception tooOld(String ability) {
         return new Mq9Exception.RequestError("UNKNOWN_COMMAND", "the broker cannot " + ability + ": upgrade it");
     }
@@ -21,17 +23,31 @@ record TaskSearch(Commands client, String mailAddress) {
         if (msgId == null || msgId.isEmpty()) {
             throw Mq9Exception.invalidRequest("`findTask` needs a `msgId`");
         }
-        Fields reply = client.call("TASK.GET", Map.of("limit", 0), mailAddress, asToken(msgId));
+        Fields reply = get(asToken(msgId));
         String address = client.names.known(mailAddress);
         SendOptions options = new SendOptions().msgId(msgId);
         Head head = sealFor == null ? null : Head.ofMessage(address, options.sealFor(sealFor));
         return client.submitted(address, reply, options, head);
     }
 
+    /** The owner of the mailbox finds the tasks of all users. */
+    private Fields get(String token) {
+        try {
+            return client.call("TASK.GET", Map.of("limit", 0), mailAddress, token);
+        } catch (Mq9Exception.NotFound failure) {
+            if (!failure.code().equals("TASK_NOT_FOUND") || !client.opensWithKey(client.names.known(mailAddress))) {
+                throw failure;
+            }
+            return client.call("TASK.GET", Map.of("limit", 0), mailAddress, token);
+        }
+    }
+
+    /** A msgId can equal the id of another task, which the broker prefers unless a character is escaped. */
     private static String asToken(String msgId) {
         StringBuilder token = new StringBuilder();
         for (byte each : Bytes.utf8(msgId)) {
-            if (each > 0 && (Character.isLetterOrDigit(each) || each == '_' || each == '-')) {
+            boolean beginsTaskId = token.isEmpty() && msgId.length() == TASK_ID_CHARS;
+            if (!beginsTaskId && each > 0 && (Character.isLetterOrDigit(each) || each == '_' || each == '-')) {
                 token.append((char) each);
             } else {
                 token.append('%').append(HexFormat.of().withUpperCase().toHexDigits(each));
