@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
-from mq9.cli import output
+from mq9.cli import arguments, output
 from mq9.cli.bulk import Bulk
 from mq9.cli.command import command
 from mq9.cli.mailbox import rate as parse_rate
@@ -34,13 +34,22 @@ Targets = Annotated[
 ]
 
 
+def _time(text: str) -> float:
+    """`rm --until 6M` must not delete all tasks that are older than six minutes."""
+    if str(text).strip().endswith("M"):
+        raise click.BadParameter(f"{text!r} is ambiguous; use m for minutes, and d or w instead of months")
+    return arguments.time(text)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairSession(SearchSession):
     """The options of a command that changes tasks."""
 
-    dry_run: Annotated[bool, option(help="With filters: only count the tasks.")] = False
-    rate: Annotated[float | None, option(type=parse_rate, help="With filters: at most 5 (tasks per second), 30/m.")] = None
-    yes: Annotated[bool, option("--yes", "-y", help="With filters: do not ask for confirmation on a terminal.")] = False
+    since: Annotated[float | None, option(type=_time, help="Only tasks last changed after this time, such as 15m (ago).")] = None
+    until: Annotated[float | None, option(type=_time, help="Only tasks last changed before this time.")] = None
+    dry_run: Annotated[bool, option(help="With filters: count the matching tasks, and change nothing.")] = False
+    rate: Annotated[float | None, option(type=parse_rate, help="With filters: tasks per second, or a rate such as 30/m.")] = None
+    yes: Annotated[bool, option("--yes", "-y", help="With filters: skip the confirmation prompt.")] = False
 
 
 @command(app, "retry")
@@ -48,19 +57,22 @@ async def retry(
     session: RepairSession,
     task_id: Targets = (),
     from_step: Annotated[
-        str | None, option(metavar="NAME", help='Also run this step and all later ones again; with "", all steps.')
+        str | None, option(metavar="NAME", help='Rerun this step and all later ones; "" reruns all steps.')
     ] = None,
     from_number: Annotated[
-        int | None, option(type=click.IntRange(1), help="The same for the step with this number in `mq9 task show`.")
+        int | None, option(type=click.IntRange(1), help="Like --from-step, with a step number from `mq9 task show`.")
     ] = None,
     wait: Wait = False,
 ) -> None:
-    """Run failed, rejected or canceled tasks again, with the same id, input and steps."""
+    """Retry failed, rejected or canceled tasks, keeping their id, input and finished steps.
+
+    Filters select canceled tasks only with --state canceled or --msg-id.
+    """
     if from_number and from_step is not None:
         raise click.UsageError("use either --from-step or --from-number")
     if session.filters():
         if wait or from_number:
-            raise click.UsageError("--wait and --from-number need the ids of tasks, and no filters")
+            raise click.UsageError("--wait and --from-number require task ids, and cannot be used with filters")
         await _change_matching(session, task_id, "retry", from_step=from_step)
     else:
         await _change_named(session, task_id, "retry", lambda task: _retry(task, from_number or from_step), wait=wait)
@@ -70,13 +82,13 @@ async def _retry(task: Task, from_step: str | int | None) -> None:
     try:
         await task.retry(from_step=from_step)
     except TaskChanged as failure:
-        failure.add_note("The task has not ended; `mq9 task show` says why.")
+        failure.add_note("The task is still open; see `mq9 task show`.")
         raise
 
 
 @command(app, "cancel")
 async def cancel(
-    session: RepairSession, task_id: Targets = (), reason: Annotated[str, option(help="A text for the caller.")] = ""
+    session: RepairSession, task_id: Targets = (), reason: Annotated[str, option(help="The reason that the caller sees.")] = ""
 ) -> None:
     """Cancel tasks. Their workers stop within a second."""
     if session.filters():
@@ -87,7 +99,7 @@ async def cancel(
 
 @command(app, "resume")
 async def resume(session: RepairSession, task_id: Targets = ()) -> None:
-    """Let all worker versions try paused tasks again."""
+    """Resume paused tasks, so that any worker version can try them."""
     if session.filters():
         await _change_matching(session, task_id, "resume")
     else:
@@ -101,7 +113,7 @@ async def _resume(task: Task) -> None:
 
 @command(app, "rm")
 async def rm(session: RepairSession, task_id: Targets = ()) -> None:
-    """Delete tasks that have ended, with their inputs, steps, files, subtasks, dead letters and copies in conversations."""
+    """Delete finished tasks with their inputs, steps, files, subtasks, dead letters and conversation copies."""
     if session.filters():
         await _change_matching(session, task_id, "delete")
     else:
@@ -117,9 +129,9 @@ async def _change_named(
     wait: bool = False,
 ) -> None:
     if not ids:
-        raise click.UsageError("name tasks, or select them with filters such as --state and --tag")
+        raise click.UsageError("give task ids, or select tasks with filters such as --state and --tag")
     if session.dry_run or session.rate:
-        raise click.UsageError("--dry-run and --rate need filters, such as --state and --tag")
+        raise click.UsageError("--dry-run and --rate require filters, such as --state and --tag")
     bulk = Bulk(as_json=session.json, is_single=len(ids) == 1)
     async with session.open(ids[0].partition("/")[0] if session.agent or action == "delete" else None) as client:
         for each in dict.fromkeys(ids):
@@ -134,18 +146,20 @@ async def _change_named(
 
 async def _change_matching(session: RepairSession, targets: tuple[str, ...], action: BulkAction, **options: Any) -> None:
     if len(targets) > 1:
-        raise click.UsageError("with filters, name one mailbox or none")
+        raise click.UsageError("with filters, give at most one mailbox")
     address, participle = next(iter(targets), None), _PARTICIPLES[action]
     options |= session.filters()
     async with session.open(address) as client:
         addresses = [each async for each in addresses_of(client, address, session.state)]
+        if action == "retry":
+            await _note_canceled(client, address, session.filters())
         if session.dry_run:
             total = await _count(client, addresses, action, options)
-            output.result({"total": total}, f"{total} tasks would be {participle}", as_json=session.json)
+            output.result({"total": total}, f"{_tasks(total)} would be {participle}", as_json=session.json)
             return
         must_ask = sys.stdin.isatty() and sys.stdout.isatty() and not session.yes
         if must_ask and (total := await _count(client, addresses, action, options)):
-            click.confirm(f"{action.capitalize()} {total} tasks?", abort=True)
+            click.confirm(f"{action.capitalize()} {_tasks(total)}?", abort=True)
         options["rate"] = session.rate or None
         results = [await client.task_bulk(each, action, on_progress=_Progress(each), **options) for each in addresses]
     _report(results, participle, as_json=session.json)
@@ -155,6 +169,18 @@ async def _count(client: Client, addresses: list[str], action: BulkAction, optio
     return sum([(await client.task_bulk(each, action, dry_run=True, **options)).total for each in addresses])
 
 
+async def _note_canceled(client: Client, address: str | None, filters: dict[str, Any]) -> None:
+    if filters.keys() & {"state", "msg_id"}:
+        return
+    addresses = [each async for each in addresses_of(client, address, ["canceled"])]
+    if total := await _count(client, addresses, "retry", filters | {"state": "canceled"}):
+        output.note(f"skipping {_tasks(total)} in the state canceled; use --state canceled to retry those")
+
+
+def _tasks(count: int) -> str:
+    return "1 task" if count == 1 else f"{count} tasks"
+
+
 def _report(results: list[BulkResult], participle: str, *, as_json: bool) -> None:
     bulk = Bulk(as_json=as_json)
     for result in results:
@@ -162,11 +188,11 @@ def _report(results: list[BulkResult], participle: str, *, as_json: bool) -> Non
             bulk.fail(failure.task, from_reply(failure.code, failure.error))
     total, done = sum(each.total for each in results), sum(each.done for each in results)
     fields = {"total": total, "done": done, "not_done": sum(each.failed for each in results)}
-    bulk.finish(fields, f"{done} of {total} tasks {participle}")
+    bulk.finish(fields, f"{done} of {_tasks(total)} {participle}")
 
 
 class _Progress:
-    """Prints how far a long operation is."""
+    """Prints the progress of a long operation."""
 
     def __init__(self, address: str) -> None:
         self._address = address.partition("~")[0]

@@ -25,32 +25,41 @@ app = click.Group()
 class SearchSession(MailboxSession):
     """The options of a command that selects tasks."""
 
-    state: Annotated[
-        tuple[str, ...], option(help="Only tasks in this state, such as failed, or input-required: these wait for an answer.")
-    ] = ()
-    msg_id: Annotated[str | None, option(help="Only tasks that were submitted with this id.")] = None
+    state: Annotated[tuple[str, ...], option(help="Only tasks in this state, such as failed or open; can be repeated.")] = ()
+    msg_id: Annotated[tuple[str, ...], option(help="Only tasks submitted with this id.")] = ()
     tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Only tasks with this tag; can be repeated.")] = ()
-    waiting: Annotated[str | None, option(metavar="CODE", help="Only tasks that wait for this, such as signal or paused.")] = None
-    error: Annotated[str | None, option(help="Only tasks whose reason contains this text.")] = None
-    error_group: Annotated[str | None, option(help="Only tasks with this error of `mq9 task count`.")] = None
-    since: Annotated[float | None, option(type=arguments.time, help="Last change after this time, such as 15m (ago).")] = None
-    until: Annotated[float | None, option(type=arguments.time, help="Last change before this time.")] = None
+    waiting: Annotated[
+        tuple[str, ...], option(metavar="CODE", help="Only tasks with this waiting reason, such as signal or paused.")
+    ] = ()
+    error: Annotated[tuple[str, ...], option(help="Only tasks whose error contains this text.")] = ()
+    error_group: Annotated[tuple[str, ...], option(help="Only tasks in this error group from `mq9 task count`.")] = ()
+    since: Annotated[
+        float | None, option(type=arguments.time, help="Only tasks last changed after this time, such as 15m (ago).")
+    ] = None
+    until: Annotated[float | None, option(type=arguments.time, help="Only tasks last changed before this time.")] = None
     fair_key: Annotated[str | None, option("--fair-key", "--key", help="Only tasks with this fair key.")] = None
 
     def filters(self) -> dict[str, Any]:
         """Those that are given, with their names in the client."""
         filters = {
             "state": list(self.state) or None,
-            "msg_id": self.msg_id,
+            "msg_id": _single("--msg-id", self.msg_id),
             "tags": [each for tags in self.tag for each in tags.split(",")] or None,
-            "waiting": self.waiting,
-            "error": self.error,
-            "error_group": self.error_group,
+            "waiting": _single("--waiting", self.waiting),
+            "error": _single("--error", self.error),
+            "error_group": _single("--error-group", self.error_group),
             "since": self.since,
             "until": self.until,
             "key": self.fair_key,
         }
         return {name: value for name, value in filters.items() if value is not None}
+
+
+def _single(name: str, values: tuple[str, ...]) -> str | None:
+    """Otherwise click would use the last value, and ignore the others."""
+    if len(values) > 1:
+        raise click.UsageError(f"{name} cannot be repeated; run the command once for each value")
+    return next(iter(values), None)
 
 
 async def addresses_of(client: Client, address: str | None, states: Sequence[str], agent: str = "") -> AsyncIterator[str]:
@@ -65,7 +74,7 @@ async def addresses_of(client: Client, address: str | None, states: Sequence[str
 
 @command(app, "count")
 async def count(session: SearchSession, address: AddressOrAll = None) -> None:
-    """Count tasks by their state, and failed ones by their error."""
+    """Count tasks by state, and failed ones by error."""
     states: Counter[str] = Counter()
     errors: Counter[str] = Counter()
     async with session.open(address) as client:

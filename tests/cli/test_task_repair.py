@@ -30,9 +30,16 @@ def test_filters_select_the_tasks_of_a_command(cli: Cli, box: str) -> None:
     assert cli("task", "cancel", box, "--tag", "").code != 0
     assert cli.ok("task", "cancel", box, "--tag", "eu", "--reason", "a recall").out == "2 of 2 tasks canceled\n"
     assert cli.ok("task", "count", box, "--json").json["states"] == {"canceled": 2, "submitted": 1}
-    assert cli.ok("task", "retry", box, "--error", "Recall", "--rate", "1000", "--json").json["done"] == 2
+    assert "skipping 2 tasks" in cli.ok("task", "retry", box, "--tag", "eu").err
+    retry = ("task", "retry", box, "--state", "canceled", "--error", "Recall")
+    assert cli.ok(*retry, "--rate", "1000", "--json").json["done"] == 2
     refused = cli("task", "rm", box, "--tag", "us")
     assert (refused.code != 0, "cancel it first" in refused.err) == (True, True)
+
+
+def test_ambiguous_filters_delete_nothing(cli: Cli, box: str) -> None:
+    assert "cannot be repeated" in cli("task", "rm", box, "--msg-id", "a", "--msg-id", "b").err
+    assert "ambiguous" in cli("task", "rm", box, "--until", "6M").err
 
 
 def test_update_keeps_hold_key_unless_it_names_it(cli: Cli, box: str) -> None:
