@@ -189,7 +189,7 @@ def test_person_logs_in_and_answers_an_agent(chromium: Browser, server: ServerPr
     chromium.wait_for(_click("Answer"))
     chromium.wait_for(_text_has("Which year?"))
     chromium.wait_for(_click(task[:8]))
-    chromium.wait_for(_text_has("What happened"))
+    chromium.wait_for(_text_has("Events"))
     chromium.run(_click("Answer"))
     chromium.run(_fill("answer", "2024"))
     chromium.run(_click("Send the answer", "dialog"))
@@ -380,7 +380,7 @@ def test_person_answers_tasks_of_several_mailboxes(chromium: Browser, server: Se
     chromium.run(_select(f"task {tasks['broken']}"))
     chromium.run(_click("Delete", ".selection"))
     chromium.run(_confirm())
-    chromium.wait_for(_text_has("No task has failed"))
+    chromium.wait_for(_text_has("No failed tasks"))
     chromium.run("location.hash = '#//600'")
     chromium.wait_for("document.querySelector('svg .line').getAttribute('d') && document.querySelector('.times span')")
     assert not [entry for entry in chromium.log if "Content Security Policy" in entry or "exceptionThrown" in entry]

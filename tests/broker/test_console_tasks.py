@@ -97,13 +97,13 @@ def test_page_explains_a_failure_and_runs_the_task_again(
     reference = {"id": file, "mailbox": BOX, "size": len(content), "parts": 2, "sha256": hashlib.sha256(content).hexdigest()}
     task = _submit(boss, {"note": MARKUP, "order": 2**53 + 1, "scan": {"$object": reference}}, mq9_files=f"{file} 2 {BOX}")
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")
-    _see(tab, "Why it waits", MARKUP, "9007199254740993")
+    _see(tab, "Why it is waiting", MARKUP, "9007199254740993")
     message = _take(boss)
     _command(boss, f"TASK.EMIT.{BOX}.{task}", {"fence": message["fence"], "number": 1, "parts": ["I read ", MARKUP]})
     _see(tab, f"I read {MARKUP}")
     failure = {"outcome": "dead", "reason": "no stock", "traceback": f"line 12 {MARKUP}"}
     _command(boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], **failure})
-    _see(tab, "Why it has failed", "no stock", "host:7", f"line 12 {MARKUP}", "Dead letter")
+    _see(tab, "Why it failed", "no stock", "host:7", f"line 12 {MARKUP}", "Dead letter")
     assert tab.run("!document.querySelector('main img')")
     assert tab.download(_click("Download scan"), tmp_path) == content
     _log_in(tab, server, "boss", "")
@@ -112,8 +112,8 @@ def test_page_explains_a_failure_and_runs_the_task_again(
     _log_in(tab, server, "rita", f"task/{BOX}/{task}")
     _see(tab, "no stock", "Attempt 1")
     assert not tab.run(_text_has("Traceback"))
-    tab.run(f"{_click('Run again')}; {_confirm()}")
-    _see(tab, "Why it waits")
+    tab.run(f"{_click('Retry')}; {_confirm()}")
+    _see(tab, "Why it is waiting")
     _update(boss, _take(boss), "completed", result={"sent": True})
     _see(tab, '"sent": true', "Attempt 2")
 
@@ -153,7 +153,7 @@ def test_sealed_task_shows_no_content_and_takes_no_answer(tab: Browser, boss: Ra
         event={"$sealed": "CIPHER"},
         steps=[{"kind": "step", "name": "CIPHER", "value": {"$sealed": "CIPHER"}}],
     )
-    for page, text in ((f"task/{BOX}/{task}", "Steps"), ("tasks", "Tasks of all")):
+    for page, text in ((f"task/{BOX}/{task}", "Steps"), ("tasks", "Tasks in all")):
         tab.run(f"location.hash = '#/{page}'")
         _see(tab, text, "Sealed: only the caller")
         assert not tab.run(f"{_text_has('CIPHER')} || {_click('Answer')} || {_click('Send a signal')}")
@@ -161,13 +161,13 @@ def test_sealed_task_shows_no_content_and_takes_no_answer(tab: Browser, boss: Ra
 
 def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClient) -> None:
     _command(boss, "MAILBOX.CREATE", {"name": "other"})
-    other = _command(boss, "MSG.SEND.other", b"x", mq9_task="new", mq9_msg_id="orders/820982911946")["task"]
+    other = _command(boss, "MSG.SEND.other", b"x", mq9_task="new", mq9_msg_id="users/annabellesmith")["task"]
     first, second = _submit(boss, mq9_fair_key="a&b/c"), _submit(boss)
     tab.run("location.hash = '#/tasks'")
-    _see(tab, "No task waits")
+    _see(tab, "No tasks need")
     for name, value, expected in (
         ("id", f"{BOX}/{second[:12]}", [second]),
-        ("id", "orders/820982911946", [other]),
+        ("id", "users/annabellesmith", [other]),
         ("until", "2020-01-01T00:00", []),
         ("key", "a&b/c", [first]),
         ("since", "2200-01-01T00:00", []),
@@ -180,6 +180,17 @@ def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClie
         tab.run("document.querySelector('.filters form').requestSubmit()")
         shown = "[...document.querySelectorAll('.selectable a')].map(each => each.hash.split('/').at(-1)).sort().join()"
         tab.wait_for(f"document.querySelector('.filters') && {shown} === {json.dumps(','.join(sorted(expected)))}")
+
+
+def test_retry_of_all_failed_tasks_spares_canceled_ones(tab: Browser, boss: RawClient) -> None:
+    failed, canceled = _submit(boss), _submit(boss)
+    _update(boss, _take(boss), "failed", reason=MARKUP)
+    _command(boss, f"TASK.CANCEL.{BOX}.{canceled}", {})
+    tab.run(f"location.hash = '#/tasks/{BOX}'")
+    tab.wait_for(_click("Retry all failed"))
+    tab.wait_for("document.querySelector('dialog[open] h2').innerText === 'Retry 1 task' && !document.querySelector('main img')")
+    tab.run(_confirm())
+    assert _take(boss)["task"] == failed
 
 
 def _step_lines(tab: Browser) -> list[str]:
@@ -209,12 +220,12 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
 
     _update(boss, _take(boss), "failed", reason="no stamps")
     _see(tab, "no stamps", "[350]")
-    tab.run(f"{_click('Run again')}; {_fill('from_step', '3')}; {_confirm()}")
+    tab.run(f"{_click('Retry')}; {_fill('from_step', '3')}; {_confirm()}")
     tab.wait_for("document.querySelectorAll('.steps li').length === 3")  # with the signal
     _update(boss, _take(boss), "failed", steps=[{"kind": "cleanup", "name": "shred"}])
-    _see(tab, "registers compensation", "Clean-up")
+    _see(tab, "registers compensation", "Compensation task")
     tab.run(_click("…", ".facts"))
-    _see(tab, "Clean-up of")
+    _see(tab, "Compensates")
 
     cleanup = _take(boss)
     _command(

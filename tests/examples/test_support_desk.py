@@ -154,18 +154,18 @@ def test_console_shows_five_causes_within_two_clicks(desk: Desk) -> None:
     desk.run_schedule()
 
     desk.explains(
-        "failed in triage", "the billing system is down", TASK_LINK, "Why it has failed", "↳ specialist", "Download bill.pdf"
+        "failed in triage", "the billing system is down", TASK_LINK, "Why it failed", "↳ specialist", "Download bill.pdf"
     )
     desk.explains("failed in specialist", "the billing system is down", TASK_LINK, "Attempt 2", "specialist.js:12")
     desk.explains("triage: another task holds the same fair key", "is in use", "See that task", "specialist asks", "a refund")
-    desk.explains("specialist: no worker", "no worker", TASK_LINK, "Why it waits", "a question")
+    desk.explains("specialist: no worker", "no worker", TASK_LINK, "Why it is waiting", "a question")
     desk.explains("digest: its webhook is failing", "cannot connect", "See the mailbox", f"{desk.url}/wake", "0 2 * * *")
     desk.wait_on("mailbox/triage", " && ".join(map(_text_has, ("1 at a time", "5 per second", "acme\t1\t1"))))
 
     access = _command(desk.boss, "ACCESS.GET")["document"]
     _command(desk.boss, "ACCESS.SET", {"previous": access, "document": access.replace(GRANT, "")})
     desk.wait_on("tasks/triage/failed", f"!document.querySelector('main tbody {TASK_LINK}').click()")
-    desk.tab.wait_for(f"{_text_has('Why it has failed')} && {_click('Run again')}")
+    desk.tab.wait_for(f"{_text_has('Why it failed')} && {_click('Retry')}")
     desk.tab.run(_confirm())
-    desk.tab.wait_for("/^Why it has failed.*may not/s.test(document.querySelector('.verdict').innerText)")
-    desk.explains("failed in triage", "desk may not send", TASK_LINK, "Why it has failed", "agents.py")
+    desk.tab.wait_for("/^Why it failed.*may not/s.test(document.querySelector('.verdict').innerText)")
+    desk.explains("failed in triage", "desk may not send", TASK_LINK, "Why it failed", "agents.py")

@@ -38,7 +38,7 @@ export async function task({ parts: [address, id], refresh, isShown }) {
     found.input && section("Input", messageValueView(found.input)),
     found.result !== undefined && section("Result", valueView(found.result, found.result_object || found.result_files)),
     section(
-      "What happened",
+      "Events",
       h(
         "ol.timeline",
         found.events.map(each => eventView(each, found)),
@@ -115,13 +115,13 @@ function withWaits({ tree: [own, ...others], attempts = [] }) {
 
 /** Where a task that runs again begins. The values are JSON for `from_step`. */
 function startField(found, steps) {
-  const label = ({ number, kind, name }) => `At #${number}: ${kind} ${isSealedTask(found) ? "" : name}`;
+  const label = ({ number, kind, name }) => `#${number}: ${kind} ${isSealedTask(found) ? "" : name}`;
   const options = [
-    ...(found.cleanup ? [] : [["Where it has stopped", "null"]]), // a clean-up has undone the steps
-    ["At the beginning", '""'],
+    ...(found.cleanup ? [] : [["Where it stopped", "null"]]), // the compensation has undone the steps
+    ["The beginning", '""'],
     ...steps.rows.map(row => [label(row), String(row.number)]),
   ];
-  return { label: "Begin", name: "from_step", kind: "select", options };
+  return { label: "Retry from", name: "from_step", kind: "select", options };
 }
 
 /** Its id changes with the signal that the task waits for, so that `Place` replaces it. */
@@ -130,16 +130,16 @@ function signalButton(address, { task, waiting }, refresh) {
   const [value, format] = answerFields([{}]);
   const fields = [
     { label: "Name", name: "name", value: awaited, required: true },
-    { ...value, label: "Value (true if it is empty)", rows: 3, required: false },
+    { ...value, label: "Value (default: true)", rows: 3, required: false },
     format,
   ];
   const send = async values => {
     const json = values.answer ? answerIn(values) : "true";
     await client.request(`TASK.SIGNAL.${address}.${task}`, `{"name":${JSON.stringify(values.name)},"value":${json}}`);
-    notify("The signal is sent.");
+    notify("Signal sent.");
     refresh();
   };
-  const text = "The task keeps the signal until it needs it.";
+  const text = "The signal is buffered until the task waits for it.";
   return set(askButton("Send a signal", text, "Send the signal", send, { fields }), { id: `signal-${awaited}` });
 }
 
@@ -149,7 +149,7 @@ function headView(address, found, steps, refresh) {
   const buttons = ACTIONS.filter(each => each.one && each.suitable(found)).map(({ one, text, participle, run, ...options }) => {
     const action = async values => {
       await run(address, found, values);
-      notify(`The task is ${participle}.`);
+      notify(`Task ${participle}.`);
       refresh();
     };
     const hasStart = options.canBeginAtStep && steps.rows.length > 0;
@@ -157,18 +157,18 @@ function headView(address, found, steps, refresh) {
   });
   if (isOpen(found) && !isSealedTask(found)) buttons.unshift(signalButton(address, found, refresh));
   return [
-    h("div.bar.heading", h("h1", "Task of ", agent || name, " ", stateBadge(found)), h("div.actions", buttons)),
+    h("div.bar.heading", h("h1", "Task in ", agent || name, " ", stateBadge(found)), h("div.actions", buttons)),
     facts([
-      ["Id of the caller", found.msg_id],
-      ["Id", found.task],
+      ["msg_id", found.msg_id],
+      ["Task id", found.task],
       ["Running step", !isSealedTask(found) && found.running?.join(", ")],
       ["Tags", found.tags?.map(tags => [link(tags, ["tasks", address, "all", new URLSearchParams({ tags })]), " "])],
       ["Mailbox", link(name, ["mailbox", address])],
-      ["Subtask of", parent && link(parent.mail_address, ["task", parent.mail_address, parent.task])],
-      ["Clean-up", cleanup && link(`${cleanup.slice(0, 8)}…`, ["task", address, cleanup])],
-      ["Clean-up of", cleanupOf && link(`${cleanupOf.slice(0, 8)}…`, ["task", address, cleanupOf])],
+      ["Parent task", parent && link(parent.mail_address, ["task", parent.mail_address, parent.task])],
+      ["Compensation task", cleanup && link(`${cleanup.slice(0, 8)}…`, ["task", address, cleanup])],
+      ["Compensates", cleanupOf && link(`${cleanupOf.slice(0, 8)}…`, ["task", address, cleanupOf])],
       ["Fair key", key && link(key, ["tasks", address, "all", new URLSearchParams({ key })])],
-      ["Models, with subtasks", found.usage && usageText(found.usage)],
+      ["Model usage, with subtasks", found.usage && usageText(found.usage)],
       ["Submitted", timeOf(found.created_ms)],
       ["Deadline", timeOf(found.deadline_ms)],
       ["Unread signals", found.unread_signals?.map(each => each.name).join(", ")],
@@ -181,13 +181,13 @@ function causeView(address, { state, reason, waiting }) {
   if (UNFINISHED.includes(state))
     return h(
       "section.verdict.bad",
-      h("h2", state === "failed" ? "Why it has failed" : `Why it was ${state}`),
+      h("h2", state === "failed" ? "Why it failed" : `Why it was ${state}`),
       h("p", reason || "No reason was given."),
     );
   if (!waiting || (waiting.code === "answer" && !waiting.repeated)) return null;
   if (waiting.code === "paused") return pauseView(waiting);
   const kind = isPlannedWait(waiting) ? "ok" : "warn";
-  return h(`section.verdict.${kind}`, h("h2", "Why it waits"), h("p", waitingView(address, waiting)));
+  return h(`section.verdict.${kind}`, h("h2", "Why it is waiting"), h("p", waitingView(address, waiting)));
 }
 
 function pauseView({ text, version, expected, actual }) {

@@ -10,10 +10,10 @@ import { isSealed } from "./values.js";
 // For each list: the text of its link, the states of its tasks, and the text if it is empty.
 const LISTS = {
   __proto__: null,
-  asking: ["Wait for a person", ASKING, "No task waits for a person."],
-  failed: ["Failed", ["failed"], "No task has failed."],
-  open: ["Open", ["open"], "All tasks have ended."],
-  all: ["All", ["open", ...ENDED], "There is no task."],
+  asking: ["Input required", ASKING, "No tasks need input."],
+  failed: ["Failed", ["failed"], "No failed tasks."],
+  open: ["Open", ["open"], "No open tasks."],
+  all: ["All", ["open", ...ENDED], "No tasks."],
 };
 const MAILBOXES_MAX = 1000; // whose tasks are in one list
 const PAGE = 50;
@@ -24,7 +24,7 @@ const FILTERS = {
   id: ["msg_id or task id", "search"],
   tags: ["Tags", "search"],
   error: ["Error contains", "search"],
-  waiting: ["Waits for (signal, paused, …)", "search"],
+  waiting: ["Waiting reason (signal, paused, …)", "search"],
   agent: ["Agent", "search"],
   key: ["Fair key", "search"],
   since: ["Changed after", "datetime-local"],
@@ -42,11 +42,11 @@ export const attemptOf = ({ attempt, failed_attempts: failed = 0 }) => attempt &
 export const ACTIONS = [
   {
     action: "retry",
-    verb: "Run again",
-    one: "Run again",
-    participle: "submitted again",
+    verb: "Retry",
+    one: "Retry",
+    participle: "retried",
     kind: "primary",
-    text: "A task starts again with its id and its input, and its dead letter is removed. Finished steps and subtasks do not run again.",
+    text: "A retried task keeps its id and input, and its dead letter is removed. Finished steps and subtasks are not repeated.",
     canBeginAtStep: true,
     suitable: each => !isOpen(each) && each.state !== "completed" && !each.moved_to,
     run: (address, { task, generation }, { from_step: start = "null" }) =>
@@ -57,17 +57,17 @@ export const ACTIONS = [
     verb: "Resume",
     one: "Resume",
     participle: "resumed",
-    text: "All worker versions may try the task again. If the code is unchanged, it pauses again.",
+    text: "Any worker version can try the task again. If the code is unchanged, it pauses again.",
     suitable: each => each.waiting?.code === "paused",
     run: (address, { task }) => client.request(`TASK.RESUME.${address}.${task}`),
   },
   {
     action: "cancel",
     verb: "Cancel",
-    one: "Cancel the task",
+    one: "Cancel task",
     participle: "canceled",
     kind: "dangerous",
-    text: "The agent stops, and so do the subtasks.",
+    text: "The worker stops, and open subtasks are canceled too.",
     fields: [{ label: "Reason", name: "reason" }],
     suitable: isOpen,
     run: (address, { task }, values) => client.request(`TASK.CANCEL.${address}.${task}`, values),
@@ -77,7 +77,7 @@ export const ACTIONS = [
     verb: "Delete",
     participle: "deleted",
     kind: "dangerous",
-    text: "This also deletes inputs, results, steps, files, subtasks, dead letters and copies in conversations. It cannot be undone.",
+    text: "This also deletes inputs, results, steps, files, subtasks, dead letters and conversation copies. It cannot be undone.",
     suitable: each => !isOpen(each),
     run: (address, { task }) => client.request(`TASK.DELETE.${address}.${task}`),
   },
@@ -89,34 +89,42 @@ export async function tasks({ state, parts: [address = "", wanted, query = "", s
   const [, states, empty] = LISTS[name];
   const limit = Number(shown) || PAGE;
   const { agent, ...filter } = { ...filtersIn(query), state: states };
-  const request = { ...filter, agent, why: true };
-  const [found, hint] = query && !address ? await search(request) : await latest(address, request, limit + 1, state);
+  const find = () => {
+    const request = { ...filter, agent, why: true };
+    return query && !address ? search(request) : latest(address, request, limit + 1, state);
+  };
+  let [found, hint] = await find();
+  if (!found.length && taskIn(filter.id)) {
+    filter.id = taskIn(filter.id);
+    [found, hint] = await find();
+  }
   found.sort((one, other) => other.updated_ms - one.updated_ms);
   const options = Object.entries(LISTS).map(([value, [text]]) => [text, ["tasks", address, value, query]]);
-  const addresses = address ? [address] : mailboxesWith(states, state, agent).then(([all]) => all);
+  const [addresses, mailboxHint] = address ? [[address]] : await mailboxesWith(states, state, agent);
   const groupLink = group => {
     const values = new URLSearchParams(query);
     values.set("error_group", group);
-    return link(group || "(no reason)", ["tasks", address, "failed", values]);
+    return link(group, ["tasks", address, "failed", values]);
   };
   return [
-    h("h1", "Tasks of ", address ? link(address.split("~")[0], ["mailbox", address]) : "all mailboxes"),
+    h("h1", "Tasks in ", address ? link(address.split("~")[0], ["mailbox", address]) : "all mailboxes"),
     choice("State", ["tasks", address, name, query], options),
     filterForm(address, query),
-    hint,
-    filter.error_group !== undefined && h("p.hint", "Only one error is shown. ", link("All errors", ["tasks", address, name])),
+    hint || mailboxHint, // the totals and their actions cover only `addresses`
+    filter.error_group !== undefined && h("p.hint", "Filtered by one error group. ", link("Show all errors", ["tasks", address, name])),
     found.length > 0 && totalsView({ addresses, filter, actions: ACTIONS, groupLink, refresh, isShown }),
-    await taskTable(found.slice(0, limit), !address, query ? "No task fits the search." : empty, refresh),
+    await taskTable(found.slice(0, limit), !address, query ? "No matching tasks." : empty, refresh),
     found.length > limit && link("Show more", ["tasks", address, name, query, 2 * limit], "button"),
   ];
 }
 
 function filtersIn(query) {
-  const { id, since, until, ...others } = Object.fromEntries(new URLSearchParams(query));
-  // Clients write the id of a task as ADDRESS/ID, and a msg_id can contain a slash too, often before a long number.
-  const task = id?.match(/\/(?!\d+$|[0-9a-f]{16,}$)([a-z0-9]{12,26})(?:\.[0-9a-f.]{49})?$/)?.[1];
-  return { ...others, id: task ?? id, since: since && Date.parse(since), until: until && Date.parse(until) };
+  const { since, until, ...others } = Object.fromEntries(new URLSearchParams(query));
+  return { ...others, since: since && Date.parse(since), until: until && Date.parse(until) };
 }
+
+/** Clients write the id of a task as ADDRESS/ID. A msg_id can contain a slash too, often before a long number. */
+const taskIn = id => id?.match(/\/(?!\d+$|[0-9a-f]{16,}$)([a-z0-9]{12,26})(?:\.[0-9a-f.]{49})?$/)?.[1];
 
 function filterForm(address, query) {
   const values = new URLSearchParams(query);
@@ -128,7 +136,7 @@ function filterForm(address, query) {
     const given = [...new FormData(event.target)].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
     location.hash = linkTo("tasks", address, "all", new URLSearchParams(given));
   };
-  const form = set(h("form", fields, h("button", "Find")), { onsubmit });
+  const form = set(h("form", fields, h("button", "Search")), { onsubmit });
   return set(h("details.filters", h("summary", "Search by id, tag, error, waiting reason, time, agent or key"), form), { open: Boolean(query) });
 }
 
@@ -136,8 +144,8 @@ function filterForm(address, query) {
 
 async function search(request) {
   const found = await collect("TASK.FIND", request, "tasks", FOUND_MAX).catch(unless("FORBIDDEN"));
-  if (!found) return [[], h("p.hint", "Only an operator searches all mailboxes. Open a mailbox to search its tasks.")];
-  return [found, found.length >= FOUND_MAX && h("p.hint", `The search has stopped after ${count(FOUND_MAX)} tasks.`)];
+  if (!found) return [[], h("p.hint", "Only operators can search all mailboxes. Open a mailbox to search its tasks.")];
+  return [found, found.length >= FOUND_MAX && h("p.hint", `The list is limited to ${count(FOUND_MAX)} tasks.`)];
 }
 
 async function latest(address, request, limit, state) {
@@ -154,12 +162,12 @@ async function latest(address, request, limit, state) {
 async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
   const all = await findMailboxes({ task_state: states }, MAILBOXES_MAX);
   const isCut =
-    all?.length === MAILBOXES_MAX && h("p.hint", `These are tasks of ${count(MAILBOXES_MAX)} mailboxes; there can be more.`);
+    all?.length === MAILBOXES_MAX && h("p.hint", `Only ${count(MAILBOXES_MAX)} mailboxes are included; there may be more.`);
   const isOfAgent = each => [each.agent, each.mail_address].some(name => name?.toLowerCase().includes(agent.toLowerCase()));
   if (all) return [all.filter(isOfAgent).map(each => each.mail_address), isCut];
   const reported = [questions, failed, stuck].flatMap(each => each?.mailboxes ?? []); // all that this user can know
   const addresses = new Set((await Promise.all(reported.map(addressOf))).filter(Boolean));
-  const hint = h("p.hint", "Only an operator sees the tasks of all mailboxes. Open a mailbox to see its tasks.");
+  const hint = h("p.hint", "Only operators can see the tasks in all mailboxes. Open a mailbox to see its tasks.");
   return [[...addresses], [hint, namesHint(reported)]];
 }
 
@@ -172,7 +180,7 @@ export function waitingView(address, { code, text, task }) {
 
 function explanation(task, refresh) {
   const { mail_address: address, question, waiting, reason } = task;
-  if (task.running) return `runs ${task.running.join(", ")}`;
+  if (task.running) return `running ${task.running.join(", ")}`;
   if (!question) return waiting ? waitingView(address, waiting) : (reason || "–").slice(0, 300);
   const hasChoices = question.choices?.length <= BUTTONS_MAX || question.type === "boolean";
   return [
@@ -205,14 +213,15 @@ async function taskTable(list, withMailbox, empty, refresh) {
   ]);
   const forAll = (chosen, participle, action) => async values => {
     const outcome = new Outcome();
-    await forEach(chosen, each => outcome.add(() => action(each.mail_address, each, values)));
+    const oldestFirst = chosen.toSorted((one, other) => one.created_ms - other.created_ms); // keeps the order of a fair key
+    await forEach(oldestFirst, each => outcome.add(() => action(each.mail_address, each, values)));
     refresh();
     outcome.report("task", participle);
   };
   const answerDialog = chosen => {
     const questions = chosen.map(each => each.question);
     const texts = [...Map.groupBy(questions, questionText)].map(([text, same]) => h("span", `${count(same.length)} × ${text}`));
-    const text = [texts.length > 1 && h("b", "The questions differ, and all get the same answer."), h("span.questions", texts)];
+    const text = [texts.length > 1 && h("b", "The questions differ, but all will get the same answer."), h("span.questions", texts)];
     const send = values => forAll(chosen, "answered", answerTask)(answerIn(values));
     return [`Answer ${plural(chosen.length, "task")}`, text, answerFields(questions), "Send the answer", send];
   };
@@ -221,9 +230,9 @@ async function taskTable(list, withMailbox, empty, refresh) {
     suitable: each => each.question && !isSealed(each.question.question),
   });
   for (const { verb, text, fields = [], participle, run, ...options } of ACTIONS) {
-    const title = chosen => verb.replace(/ |$/, ` ${plural(chosen.length, "task")}$&`); // "Run 2 tasks again"
+    const title = chosen => `${verb} ${plural(chosen.length, "task")}`;
     selection.action(verb, chosen => [title(chosen), text, fields, title(chosen), forAll(chosen, participle, run)], options);
   }
-  const columns = ["Task", "Input", withMailbox && "Mailbox", withKey && "Key", "State", "Question or reason", "#Attempts", "#Changed"];
+  const columns = ["Task", "Input", withMailbox && "Mailbox", withKey && "Fair key", "State", "Question or reason", "#Attempts", "#Changed"];
   return [selection.bar(), table(columns.filter(Boolean), rows, empty)];
 }

@@ -7,7 +7,7 @@ const TRANSIENT = ["UNAVAILABLE", "TIMEOUT", "CLOSED"];
 const TRIES_MAX = 60; // a failover takes some seconds
 const RETRY_MS = 1000;
 const GROUPS_SHOWN = 10;
-const RATE = { label: "Tasks per second (empty: no limit)", name: "rate", type: "number", min: 0.01, step: "any" };
+const RATE = { label: "Tasks per second (leave empty for no limit)", name: "rate", type: "number", min: 0.01, step: "any" };
 
 const pause = milliseconds => new Promise(resolve => setTimeout(resolve, milliseconds));
 const sum = numbers => numbers.reduce((all, each) => all + each, 0);
@@ -41,20 +41,19 @@ function merged(pairs) {
   return sums.sort(([, one], [, other]) => other - one);
 }
 
-/** It fills itself later, because a count reads all tasks. `search`: `addresses` (a promise), `filter`, `actions`, `groupLink`,
+/** It fills itself later, because a count reads all tasks. `search`: `addresses`, `filter`, `actions`, `groupLink`,
  * `refresh` and `isShown`. */
 export function totalsView(search) {
   const view = h("div.totals", h("p.hint", "Counting…"));
   totals(search).then(
     content => view.replaceChildren(h("div", content)),
-    failure => view.replaceChildren(h("p.hint", `There are no totals: ${failure.message}`)),
+    failure => view.replaceChildren(h("p.hint", `Totals are unavailable: ${failure.message}`)),
   );
   return view;
 }
 
 async function totals(search) {
-  const { filter, actions, groupLink, isShown } = search;
-  const all = await search.addresses;
+  const { addresses: all, filter, actions, groupLink, isShown } = search;
   const countIn = address => follow(`TASK.COUNT.${address}`, { filter }, { isWanted: isShown });
   const counts = await forEach(all, address => countIn(address).catch(unless("FORBIDDEN", "MAILBOX_NOT_FOUND")));
   const addresses = all.filter((_, index) => counts[index]?.total);
@@ -62,12 +61,18 @@ async function totals(search) {
   const errors = merged(counts.flatMap(each => each?.errors.map(({ group, count }) => [group, count]) ?? []));
   if (!states.length) return null;
   const forAll = (action, which, more) =>
-    button(action.verb.replace(/ |$/, ` ${which}$&`), () =>
+    button(`${action.verb} ${which}`, () =>
       confirm(action, { ...search, addresses, filter: { ...filter, ...more } }).catch(failure => notify(failure.message)),
       action.kind === "dangerous" ? action.kind : "",
     );
   const suitable = actions.filter(each => states.some(([state]) => each.suitable({ state, waiting: { code: filter.waiting } })));
   const retry = actions.find(each => each.action === "retry");
+  const has = wanted => states.some(([state]) => state === wanted);
+  // Somebody has stopped the canceled tasks on purpose, so they have their own button.
+  const retryButtons = [
+    (has("failed") || has("rejected")) && forAll(retry, "all failed", { state: ["failed", "rejected"].filter(has) }),
+    has("canceled") && forAll(retry, "all canceled", { state: "canceled" }),
+  ];
   const rows = errors
     .slice(0, GROUPS_SHOWN)
     .map(([group, number]) => [groupLink(group), count(number), forAll(retry, "these", { state: "failed", error_group: group })]);
@@ -76,10 +81,10 @@ async function totals(search) {
       "div.bar",
       h("b", plural(sum(states.map(([, number]) => number)), "task")),
       states.length > 1 && states.map(([state, number]) => h("span", count(number), " ", badge(state))),
-      suitable.map(action => forAll(action, "all")),
+      suitable.map(action => (action === retry ? retryButtons : forAll(action, "all"))),
     ),
     rows.length > 0 && table(["Error", "#Failed", "#Action"], rows),
-    errors.length > GROUPS_SHOWN && h("p.hint", "These are the most frequent errors."),
+    errors.length > GROUPS_SHOWN && h("p.hint", "Only the most frequent errors are shown."),
   ];
 }
 
@@ -87,7 +92,7 @@ async function totals(search) {
 async function confirm({ action, verb, text, participle, fields = [] }, { addresses, filter, refresh }) {
   const counts = await forEach(addresses, address => follow(`TASK.BULK.${address}`, { action, filter, dry_run: true }));
   const total = sum(counts.map(each => each.total));
-  const title = verb.replace(/ |$/, ` ${plural(total, "task")}$&`);
+  const title = `${verb} ${plural(total, "task")}`;
   const bar = set(h("progress"), { max: total || 1, value: 0, "aria-label": "Progress" });
   const label = h("span.hint");
   const isWanted = () => Boolean(bar.closest("dialog[open]"));
@@ -103,7 +108,7 @@ async function confirm({ action, verb, text, participle, fields = [] }, { addres
       const { done, failed, failures } = await follow(`TASK.BULK.${address}`, body, { isWanted, onReply });
       outcome.done += done;
       for (const each of failures) outcome.fail(each.error);
-      if (failed > failures.length) outcome.fail("for these or other reasons", failed - failures.length);
+      if (failed > failures.length) outcome.fail("further errors are not listed", failed - failures.length);
     }
     refresh();
     outcome.report("task", participle);

@@ -26,6 +26,6 @@ export function tracebackView(text) {
     runs.at(-1).lines.push(line);
   }
   const view = ({ isOwn, frames, lines }) =>
-    isOwn ? h("details", h("summary", `${plural(frames, "frame")} of mq9`), lines.join("\n")) : h("div", lines.join("\n"));
+    isOwn ? h("details", h("summary", plural(frames, "mq9 frame")), lines.join("\n")) : h("div", lines.join("\n"));
   return set(h("pre", runs.map(view)), { tabIndex: 0 });
 }
