@@ -7,7 +7,7 @@ from functools import partial
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
-from broker_node.commands.task_names import task_in
+from broker_node.commands.task_names import request_id_for, task_in
 from broker_node.mailbox.tasks.erasure import STEP_ROWS
 from mq9.errors import error
 from mq9.features import TASK_LABELS
@@ -15,8 +15,8 @@ from mq9.features import TASK_LABELS
 
 def handle(request: Request) -> None:
     """The body is ignored. Reply: `{error:""}`, once the deletion is durable. Other mailboxes follow in the background."""
-    id_in(request.argument)
-    partition, mailbox, request_id = request.partition, request.mailbox(), request.request_id()
+    request_id = request_id_for(request, b"delete", id_in(request.argument))
+    partition, mailbox = request.partition, request.mailbox()
     if request_id and partition.writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: request.finish(failure)):
         return
     task = task_in(request)

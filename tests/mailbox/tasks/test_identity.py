@@ -7,6 +7,7 @@ import pytest
 from mq9.client.data.wire import IdSource
 from mq9.features import TASK_LABELS
 from mq9.protocol.task_names import quote_msg_id
+from mq9.testing.broker import header_block
 from tests.mailbox.scenes import good
 from tests.mailbox.tasks.desk import Desk
 from tests.mailbox.tasks.test_tasks import send
@@ -154,6 +155,17 @@ def test_id_from_a_spreadsheet_is_the_same_id(desk, pasted):
     for each in ("4007", pasted):
         assert send(desk.eve, msg_id=each)["task"] == desk.status(named(each))["task"] == task
         assert listed(desk, msg_id=each) == listed(desk, id=each) == listed(desk, tags=each) == [task]
+
+
+def test_one_idempotency_key_serves_several_tasks_and_actions(desk):
+    runs, header = [desk.start() for _ in range(2)], header_block(msg_id="ticket-55")
+    for run in runs:
+        good(desk.update(run, "failed"))
+        good(desk.call("RETRY", run, "boss", header))
+        good(desk.update(desk.take(), "failed"))
+        for verb in ("RETRY", "DELETE", "DELETE"):  # the first and the last are repeats
+            good(desk.call(verb, run, "boss", header))
+    assert listed(desk) == []
 
 
 def test_task_with_the_id_of_a_message_is_refused(desk):
