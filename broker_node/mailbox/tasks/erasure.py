@@ -25,6 +25,7 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from mq9.errors import NotFound
 from mq9.limits import FETCH_BYTES_MAX, TASK_EVENTS_MAX
+from mq9.protocol.headers import value
 from mq9.protocol.task_states import TaskState
 
 STEP_ROWS: Final = 100  # the work of one step, about
@@ -52,6 +53,8 @@ class Erasure:
         elif note.until_ms:  # it has expired before its messages
             sweep = DropCopies(note.task, since_ms=note.since_ms - _MARGIN_MS, until_ms=note.until_ms + _MARGIN_MS)
             begin_sweep(mailbox, sweep, self._clock.wall_ms())
+            if address := mailbox.definition.dead_letter.encode():
+                self._send(mailbox, address, DropCopies(note.task, since_ms=sweep.since_ms, until_ms=note.until_ms + _SKEW_MS))
 
     def step(self, mailbox: Mailbox, task: Task) -> bool:
         """Begin or continue. Returns whether another step can follow at once."""
@@ -88,11 +91,11 @@ class Erasure:
     def _delete(self, mailbox: Mailbox, task: Task) -> None:
         head = task.head
         copies = DropCopies(task.id, since_ms=head.created_ms - _SKEW_MS)
-        msg_ids = self._delete_messages(mailbox, task, copies)
+        msg_ids, sessions = self._delete_messages(mailbox, task, copies)
         head.erase_after = head.erase_after or 0
         self._store.delete(mailbox, task, ignore_result)
         for cleanup in filter(None, (head.cleanup, *head.earlier_cleanups)):
-            self.on_note(mailbox, Erase(cleanup))
+            self.on_note(mailbox, Erase(cleanup, head.created_ms, self._clock.wall_ms()))
         self._drop_letters(mailbox, task, copies)
         for address in head.family.freed_in if head.family is not None else ():
             self._send(mailbox, address, DropCopies(task.id, are_subtasks=True))
@@ -100,25 +103,27 @@ class Erasure:
             return  # only its reference to the next agent is deleted
         if head.opening.moved_from:
             self._send(mailbox, head.opening.moved_from, Erase(task.id))
-        if head.opening.session:
-            msg_id = b"" if head.labels is None else head.labels.msg_id
-            note = DropCopies(task.id, since_ms=copies.since_ms, source=mailbox.address, original_ids=msg_ids, msg_id=msg_id)
-            self._send(mailbox, head.opening.session, note)
+        msg_id = b"" if head.labels is None else head.labels.msg_id
+        note = DropCopies(task.id, since_ms=copies.since_ms, source=mailbox.address, original_ids=msg_ids, msg_id=msg_id)
+        for session in filter(None, sorted({head.opening.session, *sessions})):
+            self._send(mailbox, session, note)
 
-    def _delete_messages(self, mailbox: Mailbox, task: Task, copies: DropCopies) -> tuple[int, ...]:
-        """Returns their ids."""
+    def _delete_messages(self, mailbox: Mailbox, task: Task, copies: DropCopies) -> tuple[tuple[int, ...], set[bytes]]:
+        """Returns their ids, and their sessions: a later message can have another one than its task."""
         head, writer = task.head, self._writer
         events = self._store.read_events(mailbox, task.id, 0, head.generation, TASK_EVENTS_MAX, FETCH_BYTES_MAX)
         if head.has_spare_input or len(events) < head.generation - head.opening.generation:
             begin_sweep(mailbox, copies, self._clock.wall_ms())
         places = {(event.tier, event.msg_id) for _, event in events if event.msg_id}
         places.update(filter(None, (head.first, head.input, *head.messages)))
+        sessions = set()
         for tier, msg_id in places:
             if (message := writer.fetcher.reader.read(mailbox, tier, msg_id, 0)) is not None:
+                sessions.add(value(message.header, "mq9-session"))
                 remember_task(writer.mailboxes, mailbox, msg_id, message.header, message.create_ms)
                 with suppress(NotFound):  # it has expired, or its removal is staged
                     writer.deleter.delete(mailbox, msg_id, ignore_result)
-        return tuple(msg_id for _, msg_id in places)
+        return tuple(msg_id for _, msg_id in places), sessions
 
     def _drop_letters(self, mailbox: Mailbox, task: Task, copies: DropCopies) -> None:
         """A task knows neither a letter that is on its way, nor those of other consumer groups."""

@@ -90,6 +90,26 @@ def test_delete_reaches_a_child_that_was_retried_with_its_parent(desk):
     erase(desk, run)
 
 
+def test_delete_reaches_the_input_and_letter_of_an_expired_cleanup(desk):
+    good(desk.boss.command("MAILBOX.UPDATE.box", {"task_keep": 100}))
+    run = desk.start(SECRET.encode())
+    good(desk.store(run, REFUND, state="failed"))
+    good(desk.ack(cleanup := desk.take(), "dead"))
+    good(desk.call("RETRY", run, from_step=""))
+    run = desk.take()
+    desk.wait(200)
+    assert desk.status(cleanup)["code"] == "TASK_NOT_FOUND"
+    good(desk.update(run, "completed"))
+    erase(desk, run)
+
+
+def test_delete_reaches_the_session_of_a_later_message(desk):
+    run = desk.start()
+    good(send(desk.boss, SECRET.encode(), task=run["task"], session="talk"))
+    good(desk.call("CANCEL", run))
+    erase(desk, run)
+
+
 def test_delete_reaches_the_previous_agent(desk):
     good(send(desk.boss, SECRET.encode(), alternatives="other", start_within=1, session="talk", msg_id="moved"))
     desk.wait(2)
