@@ -13,7 +13,7 @@ import msgspec
 from mq9.client.data.sealing import new_id
 from mq9.client.data.times import moment_s
 from mq9.client.data.wire import TaskFilters, TaskSelection, check_options
-from mq9.client.requests.agent_addresses import open_with_key
+from mq9.client.requests.agent_addresses import knows_agent
 from mq9.client.requests.commands import CommandClient
 from mq9.client.tasks.status import TaskPage, task_status
 from mq9.client.tasks.task import Task, submitted_task
@@ -79,13 +79,14 @@ class SearchCommands(CommandClient):
         if not msg_id:
             raise error("INVALID_REQUEST", reason="msg_id is empty")
         msg_id = str(msg_id)  # order numbers and UUIDs
-        get = partial(self.command, "TASK.GET", mail_address, _token(msg_id), fields={"limit": 0}, timeout_s=timeout_s)
+        get = partial(self.command, "TASK.GET", fields={"limit": 0}, timeout_s=timeout_s)
         try:
-            reply = await get()
+            reply = await get(mail_address, _token(msg_id))
         except NotFound as failure:  # the owner of the mailbox finds the tasks of all users
-            if failure.code != "TASK_NOT_FOUND" or not await open_with_key(self, self.channel.destination(mail_address)):
+            address = self.channel.destination(mail_address)  # of an agent's name
+            if failure.code != "TASK_NOT_FOUND" or not await knows_agent(self, address):
                 raise
-            reply = await get()
+            reply = await get(address, _token(msg_id))
         return submitted_task(self, self.channel.destination(mail_address), reply["task"], seal_for, new_id(msg_id))
 
     async def task_list(self, mail_address: str, *, timeout_s: float | None = None, **filters: Unpack[TaskFilters]) -> TaskPage:
