@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hashlib import blake2b
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
@@ -31,12 +30,6 @@ def task_in(request: Request) -> bytes:
     if not is_id:
         raise error("TASK_NOT_FOUND", task=msg_id.decode("utf-8", "replace"))
     return name
-
-
-def request_id_for(request: Request, action: bytes, task: bytes) -> bytes:
-    """The idempotency id of a request, which a caller may also use for other actions and tasks. Empty if it has none."""
-    request_id = request.request_id()
-    return request_id and b"\n".join((request_id, action, blake2b(task, digest_size=8).digest()))
 
 
 def _by_msg_id(request: Request, msg_id: bytes) -> bytes:

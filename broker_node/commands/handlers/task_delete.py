@@ -7,21 +7,29 @@ from functools import partial
 from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
-from broker_node.commands.task_names import request_id_for, task_in
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.tasks.erasure import STEP_ROWS
-from mq9.errors import error
+from mq9.errors import NotFound, error
 from mq9.features import TASK_LABELS
 
 
 def handle(request: Request) -> None:
     """The body is ignored. Reply: `{error:""}`, once the deletion is durable. Other mailboxes follow in the background."""
-    request_id = request_id_for(request, b"delete", id_in(request.argument))
-    partition, mailbox = request.partition, request.mailbox()
-    if request_id and partition.writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: request.finish(failure)):
+    id_in(request.argument)
+    partition, mailbox, request_id = request.partition, request.mailbox(), request.request_id()
+    may_be_repeat = request_id and not _exists(request)  # a caller can use one key for several tasks
+    if may_be_repeat and partition.writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: request.finish(failure)):
         return
     task = task_in(request)
     scan = delete(request, task, request.finish, request_id=request_id)
     partition.run_after_task(mailbox, task, partial(partition.run_scan, request, mailbox, scan), request.fail)
+
+
+def _exists(request: Request) -> bool:
+    try:
+        return request.partition.tasks.store.find(request.mailbox(), task_in(request)) is not None
+    except NotFound:
+        return False
 
 
 def delete(request: Request, task_id: bytes, done: Done, *, request_id: bytes = b"") -> Scan:
@@ -38,7 +46,7 @@ def delete(request: Request, task_id: bytes, done: Done, *, request_id: bytes = 
         return
     with mailbox.backend.commit.atomic():
         has_more = tasks.erasure.step(mailbox, task)
-        if request_id:
+        if request_id and partition.writer.ids.find(mailbox, request_id) is None:
             partition.writer.ids.stage(mailbox, request_id, 0, partition.clock.wall_ms() + partition.writer.dedup_window_ms)
     while has_more:
         yield STEP_ROWS

@@ -12,7 +12,7 @@ from broker_node.base.callbacks import Done
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_update import reply_with_state
 from broker_node.commands.request import Request
-from broker_node.commands.task_names import request_id_for, task_in
+from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.labels import check_rerun
 from broker_node.mailbox.tasks.ledger import evicted
@@ -93,7 +93,9 @@ def _commit(request: Request, task: bytes, body: TaskRetryRequest, start: _Start
     partition, mailbox = request.partition, request.mailbox()
     change = partial(_stage, request, mailbox, task, body, start)
     done = partial(reply_with_state, request, mailbox, task, [])
-    commit = partial(partition.sends.commit_with, mailbox, (), request_id_for(request, b"retry", task), change, done)
+    key = request.request_id()
+    request_id = key and b"%b\n%b" % (key, task)  # a caller can use one key for several tasks and actions
+    commit = partial(partition.sends.commit_with, mailbox, (), request_id, change, done)
     partition.run_when_visible(mailbox, commit, request.fail)
 
 

@@ -216,8 +216,8 @@ public sealed partial class Mq9Client
     private static string AsToken(string msgId)
     {
         const int TaskIdChars = 26;
-        return string.Concat(Encoding.UTF8.GetBytes(msgId).Select(
-            (each, index) => IsPlain((char)each) && (index > 0 || msgId.Length != TaskIdChars) ? $"{(char)each}" : $"%{each:X2}"));
+        return string.Concat(Encoding.UTF8.GetBytes(msgId).Select((each, index) =>
+            IsPlain((char)each) && (index > 0 || msgId.Length != TaskIdChars) ? $"{(char)each}" : $"%{each:X2}"));
 
         static bool IsPlain(char each) => char.IsAsciiLetterOrDigit(each) || each is '_' or '-';
     }
