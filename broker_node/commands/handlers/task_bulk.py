@@ -36,6 +36,8 @@ _ROWS_PER_CHANGE: Final = 40
 _BATCHES_PER_S: Final = 10  # with a rate limit
 _PAYLOAD_BYTES_PER_TURN: Final = 256  # so the queue takes about a quarter of a request
 
+_Part = Generator[int | NotLoaded, None, bool]  # a scan that returns whether another request must follow
+
 
 class _Action(NamedTuple):
     """What an action needs, and to which tasks it applies."""
@@ -192,19 +194,17 @@ class _Batch:
         self._cursor.position = b"" if self._search.has_ended else self._search.position
         return found
 
-    # The next three functions return whether another request must follow.
-
-    def _count(self) -> Generator[int, None, bool]:
+    def _count(self) -> _Part:
         cursor = self._cursor
         cursor.total += len((yield from self._select(None)))
         cursor.is_counted = self._search.has_ended
         return not cursor.is_counted or (cursor.total > 0 and not self._body.dry_run)
 
-    def _change_next(self) -> Generator[int, None, bool]:
+    def _change_next(self) -> _Part:
         yield from self._change_all((yield from self._select(self._batch_size())))
         return not self._search.has_ended
 
-    def _change_oldest(self, queue: _Queue) -> Generator[int, None, bool]:
+    def _change_oldest(self, queue: _Queue) -> _Part:
         if not queue.is_filled:
             yield from self._fill(queue)
         if not queue.is_filled:
