@@ -90,7 +90,7 @@ def test_delete_reaches_a_child_that_was_retried_with_its_parent(desk):
     erase(desk, run)
 
 
-def test_delete_reaches_the_input_and_letter_of_an_expired_cleanup(desk):
+def test_delete_reaches_an_expired_cleanup(desk):
     good(desk.boss.command("MAILBOX.UPDATE.box", {"task_keep": 100}))
     run = desk.start(SECRET.encode())
     good(desk.store(run, REFUND, state="failed"))
