@@ -12,7 +12,7 @@ from mq9.cli.arguments import Type, duration, read_payload, time, typed
 from mq9.cli.command import MailboxSession, command
 from mq9.cli.mailbox_search import AddressOrAll, mailboxes_having
 from mq9.cli.parameters import Verbs, argument, option
-from mq9.cli.send import Headers, Priority
+from mq9.cli.send import FairKey, Headers, Priority
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -40,6 +40,7 @@ async def set_(
     task: Annotated[bool, option(help="Each run submits a task.")] = False,
     priority: Priority = "normal",
     key: Annotated[str | None, option(help="Each message replaces the previous one with this key.")] = None,
+    fair_key: FairKey = None,
     ttl: Annotated[float, option(type=duration, help="Time to live of each message; 0: the mailbox's.")] = 0,
     tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")] = (),
     header_: Headers = (),
@@ -52,7 +53,7 @@ async def set_(
         raise click.UsageError("use exactly one of --cron, --every and --at")
     fields = {"name": name, "cron": cron, "every": every, "at": at and _moment(at, timezone), "timezone": timezone}
     headers = dict(header_) | ({"mq9-task": "new"} if task else {})
-    options: SendOptions = {"priority": priority, "key": key, "ttl_s": ttl, "tags": tag, "headers": headers}
+    options: SendOptions = {"priority": priority, "key": key, "fair_key": fair_key, "ttl_s": ttl, "tags": tag, "headers": headers}
     message = send_item(address, typed(read_payload(payload), type_), options)
     del message["to"]
     async with session.open(address) as client:

@@ -27,6 +27,13 @@ def test_person_sets_lists_pauses_and_removes(cli: Cli, box: str) -> None:
 
 
 @pytest.mark.slow
+def test_runs_get_the_fair_key(cli: Cli, box: str) -> None:
+    cli.ok("schedule", "set", box, "report", "--every", "1h", "--task", "--fair-key", "sales")
+    cli.ok("schedule", "run", box)
+    assert cli.ok("task", "count", box, "--fair-key", "sales", "--json").json["total"] == 1
+
+
+@pytest.mark.slow
 def test_mistakes(cli: Cli, box: str) -> None:
     mistakes = {
         ("set", box, "x"): (2, "exactly one of"),

@@ -58,7 +58,7 @@ from mq9.limits import (
     SCHEDULES_MAX,
     SCHEDULES_PER_MAILBOX_MAX,
 )
-from mq9.protocol.headers import with_lines
+from mq9.protocol.headers import value, with_lines
 from mq9.shares import share_of_one
 
 log = logging.getLogger("mq9.schedules")
@@ -406,9 +406,10 @@ class Schedules(PartitionPart):
             raise results[0]
 
     def _send(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int, done: ReplyDone) -> None:
-        offer = Offer(
-            RUN, mailbox, mailbox.address, header=message.header, reply=b"", payload=message.payload, author=message.author
-        )
+        header = message.header
+        if mailbox.definition.hold_key and not value(header, "mq9-fair-key"):  # without a key, its runs would overlap
+            header = with_lines(header, b"mq9-fair-key: %b\r\n" % name)
+        offer = Offer(RUN, mailbox, mailbox.address, header=header, reply=b"", payload=message.payload, author=message.author)
         offer.is_owner = message.is_owner
         new = admit(self._mailboxes, offer)
         header = with_lines(new.header, b"mq9-schedule: %b\r\nmq9-due: %d\r\nmq9-scheduled: true\r\n" % (name, due_ms))

@@ -35,9 +35,10 @@ def test_holder_continues_for_a_worker_with_tags(desk):
             desk.wait(1)
 
 
-def test_scheduled_runs_do_not_overlap(desk):
+@pytest.mark.parametrize("key", [{"mq9-fair-key": "sales"}, {}])
+def test_scheduled_runs_do_not_overlap(desk, key):
     good(desk.boss.command("MAILBOX.UPDATE.box", {"key_limit": 1, "hold_key": True}))
-    message = {"payload": "report", "headers": {"mq9-task": "new", "mq9-fair-key": "report"}}
+    message = {"payload": "report", "headers": {"mq9-task": "new"} | key}
     good(desk.boss.command("SCHEDULE.SET.box", {"name": "report", "every": 60, "message": message}))
     desk.wait(60)
     good(desk.ask(run := desk.take()))
