@@ -84,8 +84,9 @@ async def test_search_and_repair(client: Any) -> None:
         run = await worker.event("run")
         assert await run.step("draft") == texts[run.value]
         await run.finish(None)
-    with pytest.raises(DriverError, match="INVALID_REQUEST"):
-        await client.task_bulk(box, "delete")
+    for filters in ({}, {"state": ["failed"], "tags": []}):
+        with pytest.raises(DriverError, match="INVALID_REQUEST"):
+            await client.task_bulk(box, "delete", **filters)
     assert (await client.task_bulk(box, "delete", state=["failed"])).done == 1
     assert (await client.task_count(box)).total == 2
 

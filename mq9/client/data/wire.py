@@ -185,8 +185,8 @@ class TaskSelection(TypedDict, total=False):
 
     state: str | list[str] | None  # `open`: all that have not ended
     session: str | None
-    since: float | None  # this field and the next: of the latest change
-    until: float | None
+    since: Moment | None  # this field and the next: of the latest change
+    until: Moment | None
     id: str | None  # the beginning of a task id, or a msg_id
     key: str | None  # the fair key
     msg_id: str | None

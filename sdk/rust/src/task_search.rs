@@ -124,6 +124,9 @@ impl Client {
     ) -> ChangeTasks<Reply<BulkResult>> {
         let (client, address, action) = (self.clone(), mail_address.to_owned(), action.to_owned());
         ChangeTasks::call(move |mut options| async move {
+            if options.tags.as_ref().is_some_and(Vec::is_empty) {
+                return Err(Error::invalid_request("the filter `tags` is empty; without it, more tasks would match"));
+            }
             let filter = filter!(client, options);
             let fields = json!({
                 "action": action, "filter": filter, "dry_run": options.dry_run.filter(|is_dry| *is_dry), "rate": rate(options.rate)?,
