@@ -233,7 +233,23 @@ async def undo_after_a_join(task: mq9.RunningTask, shop: Shop) -> None:
         raise result
 
 
-@pytest.mark.parametrize("order", [undo_in_finally, undo_after_a_join])
+async def undo_in_a_branch(task: mq9.RunningTask, shop: Shop) -> None:
+    await asyncio.gather(undo_after_a_join(task, shop))
+
+
+async def undo_in_new_branches(task: mq9.RunningTask, shop: Shop) -> None:
+    async def undo() -> None:
+        await task.step("refund", shop.do, "refund")
+
+    try:
+        await asyncio.gather(task.step("ship", shop.do, "ship"))
+    except DeclinedError:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(undo())
+        raise
+
+
+@pytest.mark.parametrize("order", [undo_in_finally, undo_after_a_join, undo_in_a_branch, undo_in_new_branches])
 async def test_refunded_order_does_not_ship(order: Any) -> None:
     shop = Shop("ship")
     outcome = await simulate(lambda _, task: order(task, shop), attempts=3)
@@ -266,6 +282,25 @@ async def test_error_beside_other_branches_is_retried(form: str) -> None:
 
     assert (await simulate(function, attempts=2)).state == "completed"
     assert sorted(shop.done) == ["a1", "a2", "b1", "b2", "c1", "c2"]
+
+
+@pytest.mark.parametrize("batches", [["abc"], ["ab", "c"]], ids=["semaphore", "batches"])
+async def test_next_item_handles_no_error(batches: list[str]) -> None:
+    shop = Shop("a")
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        limit, results = asyncio.Semaphore(1), []
+
+        async def branch(item: str) -> None:
+            async with limit:
+                await asyncio.wait_for(task.step("do" if len(batches) > 1 else item, shop.do, item), 60)
+
+        for batch in batches:
+            results += await asyncio.gather(*map(branch, batch), return_exceptions=True)
+        for failure in filter(None, results):
+            raise failure
+
+    assert ((await simulate(function, attempts=2)).state, shop.done) == ("completed", list("bca"))
 
 
 async def test_next_job_of_a_pool_handles_no_error() -> None:

@@ -324,7 +324,7 @@ class Replay:
         later = (self._calls[index] for index in range(calls_before, len(self._calls)))
         if causes and call not in causes:
             return any(later)
-        reactions = (each for each in later if each.joins or each.follows is call)
+        reactions = (each for each in later if each.joins or each.follows is call or call in each.joined)
         return any(each in self._delivered or not causes for each in reactions)
 
 

@@ -41,6 +41,7 @@ class Call:
     optional: bool = False  # a replay may skip it
     follows: Call | None = None  # whose outcome its branch has received last, or whose error it handles
     joins: bool = False  # its branch has waited for other branches, and may have seen their errors
+    joined: frozenset[Call] = frozenset()  # the same, where the client knows whose errors these are
     shuffled: bool = False  # the order of a set can have given it the input of another item
     placed: bool = False  # it gets a `place`: its number among the calls with this name
     place: int = 0

@@ -26,6 +26,7 @@ from mq9.client.replay.reports import TYPE, summary
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.dispatcher import Dispatcher
 from mq9.client.runs.history import digest, input_json, traits_of
+from mq9.client.runs.joins import Joins
 from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.row_writer import RowWriter, Write
 from mq9.client.runs.step_store import StepStore
@@ -124,6 +125,7 @@ class Run:
         self.send_counts: Counter[tuple[str, ...]] = Counter()
         self.withdrawn: dict[tuple[str, str, str], Call] = {}  # an equal call continues each of them
         self._errors: dict[int, tuple[BaseException, Call]] = {}  # that calls have raised, by their `id`
+        self._joins = Joins()
         self._has_winner = False  # a branch has ended before others
         self._warned = {(row.name, row.key) for row in store.rows if row.kind == WARNING}
 
@@ -177,6 +179,7 @@ class Run:
             call.cause = record_of(branch.last).began.id
         if self._errors and (handled := branch.handles or sys.exception()):
             call.follows = next(iter(self.calls_behind(handled)), call.follows)
+        self._joins.on_call(call)
         if link.function_thread or not self.dispatcher.is_prompt:
             call.late_ms = self.age_ms(max(branch.since_s, self.dispatcher.stalled_s))  # or each stall would be longer
         return call
@@ -239,6 +242,7 @@ class Run:
 
     def on_raised(self, call: Call, failure: BaseException) -> None:
         self._errors[id(failure)] = failure, call
+        self._joins.on_error(call, self.link.function)
 
     def calls_behind(self, failure: BaseException, *, with_context: bool = True) -> list[Call]:
         """Those whose errors have caused this exception."""
@@ -247,6 +251,7 @@ class Run:
     def on_saved(self) -> None:
         """The replay has forgotten the calls so far."""
         self._errors.clear()
+        self._joins = Joins()
         self.withdrawn.clear()
 
     async def begin_new_work(self) -> None:

@@ -179,6 +179,34 @@ def is_raced(task: asyncio.Task[Any]) -> bool:
     return any(getattr(each, "__name__", "").endswith("_completion") for each, _ in getattr(task, "_callbacks", None) or ())
 
 
+def awaiters_of(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+    """The task that waits for this one, the task that waits for that one, and so on."""
+    future = _woken_by(task)
+    while future is not None:
+        if isinstance(future, asyncio.Task):
+            yield future
+        future = _woken_by(future)
+
+
+def _woken_by(future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+    """A task, or the future of `gather`, `wait`, `wait_for` or `shield`."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        owner = getattr(callback, "__self__", None)
+        variables = _variables_of(callback)
+        candidates = [owner, getattr(owner, "_parent_task", None), variables.get("outer"), variables.get("waiter")]
+        for each in (*candidates, *getattr(callback, "args", ())):
+            if asyncio.isfuture(each) and each is not future:
+                return each
+    return None
+
+
+def _variables_of(callback: Any) -> dict[str, Any]:
+    """Those in the closure of a function of asyncio."""
+    is_closure = getattr(callback, "__module__", "") == "asyncio.tasks" and getattr(callback, "__closure__", None)
+    cells = zip(callback.__code__.co_freevars, callback.__closure__, strict=True) if is_closure else ()
+    return {name: cell.cell_contents for name, cell in cells}
+
+
 def has_finished_rival(task: asyncio.Task[Any], waiter: asyncio.Task[Any]) -> bool:
     """Whether `waiter` is about to get this task from `wait`, in a set with others."""
     frames = (each for each in _frames_of(waiter.get_coro()) if (_package(each), each.f_code.co_name) == ("asyncio", "_wait"))
