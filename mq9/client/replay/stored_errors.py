@@ -1,57 +1,91 @@
-"""Turns an exception into JSON and back, for the replay of a handled error. It imports nothing, and unpickles nothing."""
+"""Turns an exception into JSON and back, for the replay of a handled error. It imports nothing, and unpickles nothing.
+
+A value in the exception comes back as it was, or else as a `StoredObject`, which raises when the function needs more than it has.
+"""
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from math import isfinite
+from pathlib import PurePath
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any, Final, cast
+from urllib.parse import urlsplit
 from uuid import UUID
 
 import msgspec
 
-_DEPTH_MAX: Final = 5
-_ITEMS_MAX: Final = 200
-_CHARS_MAX: Final = 32_000
-_VALUES: Final = (Enum, date, time, timedelta, Decimal, UUID, bytes, set, frozenset, msgspec.Struct)
-_PRIVATE: Final = ("request", "_request", "request_info", "obj", "exceptions")  # a request has credentials
-_OF_RESPONSE: Final = ("status_code", "status", "code", "reason", "reason_phrase", "text", "id", "name")
+_DEPTH_MAX: Final = 24
+_CHARS_MAX: Final = 256_000  # of all values together
+_ITEM_CHARS: Final = 8  # what each value costs beside its text
+_MESSAGE_CHARS_MAX: Final = 32_000
+_VALUES: Final = (Enum, date, time, timedelta, Decimal, UUID, bytes, msgspec.Struct)
+_COLLECTIONS: Final[dict[str, Any]] = {each.__name__: each for each in (set, frozenset, deque, Counter, OrderedDict)}
+_REQUESTS: Final = ("request", "_request", "request_info")  # they have credentials
+_SECRET: Final = re.compile(r"auth(?!or$)|cookie|credential|dsn|header|key(_|$)|passw|secret|token(?!s)", re.IGNORECASE)
+_OF_REQUEST: Final = ("method", "id", "name")
+_OF_RESPONSE: Final = (
+    *_OF_REQUEST, "status_code", "status", "code", "reason", "reason_phrase", "ok", "is_success", "is_error", "is_client_error",
+    "is_server_error", "text",
+)  # fmt: skip
+
+
+class NotStored(LookupError):
+    """A replay needs a part of an exception that the journal does not have. As for other bugs, the task pauses."""
 
 
 class StoredObject(SimpleNamespace):
-    """In a replayed exception, this stands for an object such as an HTTP response."""
+    """In a replayed exception, this stands for an object such as an HTTP response, or for a value that was too large."""
+
+    _kind = "object"
+    _omitted: Iterable[str] = ()  # the other attributes of the original
 
     def json(self) -> Any:
         return msgspec.json.decode(self.text)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in self._omitted:
+            raise self._not_stored(f"`{name}` of")
+        raise AttributeError(name)
+
+    def __eq__(self, other: object) -> bool:
+        if other is not self and other is not None:
+            raise self._not_stored("the value of")
+        return other is self
+
+    __hash__ = None  # type: ignore[assignment]  # as for each class with `__eq__`
+
+    def __repr__(self) -> str:
+        return f"<stored {self._kind}>"
+
+    def __str__(self) -> str:
+        if self._kind.startswith("builtins:"):
+            raise self._not_stored("the value of")
+        return repr(self)
+
+    def _not_stored(self, part: str) -> NotStored:
+        return NotStored(
+            f"a replayed exception lacks {part} its {self._kind}: catch it inside the step, and return what you need"
+        )
 
 
 class _Headers(dict[str, str]):
     def __missing__(self, name: str) -> str:
         return dict(self)[name.lower()]
 
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(str(name).lower())
+
     def get(self, name: str, default: Any = None) -> Any:
         return super().get(name.lower(), default)
-
-
-def stored_error(failure: BaseException, depth: int = 0) -> dict[str, Any]:
-    """The field `exception` of a row."""
-    kind, *bases = (_name_of(each) for each in type(failure).__mro__ if issubclass(each, Exception) or each is type(failure))
-    fields = {name: _stored(value, depth + 1) for name, value in _fields_of(failure) if name not in _PRIVATE}
-    return {"type": kind, "bases": bases, "message": _text(failure), "fields": fields}
-
-
-def restored_error(stored: dict[str, Any]) -> Exception:
-    """An exception of the stored class, or else of its nearest base class that is loaded."""
-    fields = {name: _restored(value) for name, value in stored.get("fields", {}).items()}
-    for kind in filter(None, map(_exception_class, [stored["type"], *stored.get("bases", ())])):
-        with suppress(Exception):  # the classes of a program can raise anything
-            return _with_message(kind, fields, stored["message"])
-    return Exception(stored["message"])
 
 
 def chain_of(failure: BaseException, *, with_context: bool) -> list[BaseException]:
@@ -65,18 +99,184 @@ def chain_of(failure: BaseException, *, with_context: bool) -> list[BaseExceptio
     return chain
 
 
-def _with_message(kind: type[Exception], fields: dict[str, Any], message: str) -> Exception:
-    failure = _instance(kind, fields)
-    if _text(failure) != message:
+# --- To JSON ----------------------------------------------------------------------------------------------------
+
+
+def stored_error(failure: BaseException) -> dict[str, Any]:
+    """The field `exception` of a row."""
+    return _Encoder().error(failure)
+
+
+class _Encoder:
+    """Makes each value a scalar, a list, or an object whose keys say what it is."""
+
+    def __init__(self) -> None:
+        self._room = _CHARS_MAX
+        self._path: list[int] = []  # the ids of the values around the present one
+        self._hides_secrets = False  # inside an object that is not plain data, and may be a client of a service
+
+    def error(self, failure: BaseException) -> dict[str, Any]:
+        kind, *bases = (_name_of(each) for each in type(failure).__mro__ if issubclass(each, Exception) or each is type(failure))
+        fields = {name: self._field(name, value) for name, value in sorted(_fields_of(failure), key=_is_large)}
+        fields = {name: fields[name] for name, _ in _fields_of(failure)}
+        stored = {"type": kind, "bases": bases, "message": _text(failure)[:_MESSAGE_CHARS_MAX], "fields": fields}
+        if hasattr(failure, "from_exception_data"):  # the ValidationError of pydantic
+            validation: Any = failure
+            stored["validation"] = self._value([validation.title, validation.errors(include_url=False)])
+        return stored
+
+    def _field(self, name: str, value: Any) -> Any:
+        is_plain = isinstance(value, str | int | None) or _is_of_program(type(value))
+        return self._outline(value, _OF_REQUEST) if name in _REQUESTS and not is_plain else self._value(value)
+
+    def _value(self, value: Any) -> Any:
+        if value is None or type(value) in (bool, int, float):
+            self._room -= _ITEM_CHARS
+            return value if type(value) is not float or isfinite(value) else {"float": str(value)}
+        size = _ITEM_CHARS + _size_of(value)
+        if size > self._room or len(self._path) == _DEPTH_MAX or id(value) in self._path:
+            return self._outline(value, ())
+        self._room -= size
+        self._path.append(id(value))
+        try:
+            return self._content(value)
+        except Exception:  # noqa: BLE001  # the classes of a program can raise anything
+            return self._outline(value, ())
+        finally:
+            self._path.pop()
+
+    def _content(self, value: Any) -> Any:  # one for each kind of value
+        kind = type(value)
+        if _is_value(kind):
+            json = value.model_dump_json() if hasattr(value, "model_dump_json") else msgspec.json.encode(value).decode()
+            return {"class": _name_of(kind), "json": json}
+        if isinstance(value, str):
+            return _text(str.__str__(value))
+        if isinstance(value, list):
+            return [self._value(each) for each in value]
+        if isinstance(value, tuple | set | frozenset | deque):
+            return {"tuple": [self._value(each) for each in value], "of": _name_of(kind)}
+        if isinstance(value, Mapping):
+            return {"dict": [[self._value(key), self._named(key, each)] for key, each in value.items()], "of": _name_of(kind)}
+        if isinstance(value, BaseException):
+            return {"error": self.error(value)}
+        if isinstance(value, PurePath):
+            return {"path": str(value), "of": _name_of(kind)}
+        if isinstance(value, type):
+            return {"type": _name_of(value)}
+        return self._instance(value) if is_dataclass(kind) or _is_of_program(kind) else self._outline(value, _OF_RESPONSE)
+
+    def _instance(self, value: Any) -> dict[str, Any]:
+        outer, self._hides_secrets = self._hides_secrets, self._hides_secrets or not is_dataclass(value)
+        fields = {name: self._named(name, each) for name, each in _attributes_of(value)}
+        self._hides_secrets = outer
+        return {"instance": fields, "of": _name_of(type(value))}
+
+    def _named(self, name: object, value: Any) -> Any:
+        is_secret = self._hides_secrets and isinstance(name, str) and _SECRET.search(name)
+        return self._outline(value, ()) if is_secret else self._value(value)
+
+    def _outline(self, value: Any, names: tuple[str, ...]) -> dict[str, Any]:
+        """Of an object whose attributes can hold anything, only these remain."""
+        fields: dict[str, Any] = {}
+        for name in names:
+            with suppress(Exception):  # a property can raise anything, here and below
+                if isinstance(each := getattr(value, name), str | int | None):
+                    fields[name] = self._value(each)
+        with suppress(Exception):
+            if names:
+                url = urlsplit(str(value.url))
+                fields["url"] = _text(url._replace(netloc=url.netloc.rpartition("@")[2], query="").geturl())
+        with suppress(Exception):
+            if fields.get("status_code") or fields.get("status"):
+                headers = {name.lower(): _text(text) for name, text in value.headers.items()}
+                fields["headers"] = {name: text for name, text in headers.items() if "cookie" not in name}
+        omitted = [name for name in dir(value) if name[0] != "_" and name not in fields] if self._room > 0 else []
+        self._room -= sum(map(len, omitted))
+        return {"object": fields, "of": _name_of(type(value)), "omitted": omitted}
+
+
+def _size_of(value: Any) -> int:
+    """Without the content of its items."""
+    return len(value) if isinstance(value, str | bytes | list | tuple | set | frozenset | deque | dict) else 0
+
+
+def _is_large(field: tuple[str, Any]) -> bool:
+    """Simple values go first, so that a large body does not displace a status."""
+    return not isinstance(field[1], str | int | Enum) or _size_of(field[1]) > _MESSAGE_CHARS_MAX
+
+
+def _fields_of(failure: BaseException) -> Iterator[tuple[str, Any]]:
+    yield "args", failure.args
+    if failure.__cause__ is not None:
+        yield "__cause__", failure.__cause__
+    skipped = "exceptions" if isinstance(failure, BaseExceptionGroup) else "obj" if isinstance(failure, AttributeError) else ""
+    for name, value in _attributes_of(failure):
+        is_unset = value is None and name not in vars(failure)  # for an OSError, this differs from None
+        if name != skipped and not is_unset:
+            yield name, value
+
+
+def _attributes_of(value: Any) -> Iterator[tuple[str, Any]]:
+    yield from getattr(value, "__dict__", {}).items()
+    slots = (name for kind in type(value).__mro__ for name, each in vars(kind).items() if type(each) is MemberDescriptorType)
+    for name in slots:
+        if not name.startswith("__") and hasattr(value, name):
+            yield name, getattr(value, name)
+
+
+def _text(value: object) -> str:
+    try:
+        return str(value).encode(errors="replace").decode()
+    except Exception:  # noqa: BLE001  # the classes of a program can raise anything
+        return ""
+
+
+def _is_value(kind: type) -> bool:
+    return issubclass(kind, _VALUES) or hasattr(kind, "model_validate_json")
+
+
+def _is_of_program(kind: type) -> bool:
+    """The objects of a library can be connections, whose attributes have credentials."""
+    for each in kind.__mro__[:-1]:
+        file = getattr(sys.modules.get(each.__module__), "__file__", None) or ""
+        is_standard = each.__module__.partition(".")[0] in sys.stdlib_module_names
+        if is_standard or "-packages" in file or each.__module__.startswith("mq9."):
+            return False
+    return True
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+# --- From JSON --------------------------------------------------------------------------------------------------
+
+
+def restored_error(stored: dict[str, Any]) -> Exception:
+    """An exception of the stored class, or else of its nearest base class that is loaded."""
+    fields = {name: _restored(value) for name, value in stored.get("fields", {}).items()}
+    for kind in filter(None, map(_exception_class, [stored["type"], *stored.get("bases", ())])):
+        with suppress(Exception):  # the classes of a program can raise anything
+            return _with_message(kind, fields, stored)
+    return Exception(stored["message"])
+
+
+def _with_message(kind: type[Exception], fields: dict[str, Any], stored: dict[str, Any]) -> Exception:
+    failure, message = _exception(kind, fields, stored), stored["message"]
+    if _text(failure)[:_MESSAGE_CHARS_MAX] != message:
         with suppress(TypeError):  # a final class
-            names = {"__str__": lambda _: message, "__module__": kind.__module__, "is_stand_in": True}
-            return _instance(type(kind.__name__, (kind,), names), fields)
+            return _exception(_stand_in([kind], __str__=lambda _: message), fields, stored)
     return failure
 
 
-def _instance(kind: Any, fields: dict[str, Any]) -> Exception:
-    if hasattr(kind, "from_exception_data"):  # the ValidationError of pydantic
-        failure = kind.from_exception_data("", [])
+def _stand_in(kinds: list[type[Exception]], **names: Any) -> type[Exception]:
+    return type(kinds[0].__name__, tuple(kinds), {"__module__": kinds[0].__module__, "is_stand_in": True, **names})
+
+
+def _exception(kind: Any, fields: dict[str, Any], stored: dict[str, Any]) -> Exception:
+    if hasattr(kind, "from_exception_data"):
+        failure = _validation_error(kind, *_restored(stored.get("validation", ["", []])))
     else:
         failure = kind.__new__(kind, *fields.get("args", ()))
     for name, value in fields.items():
@@ -85,87 +285,59 @@ def _instance(kind: Any, fields: dict[str, Any]) -> Exception:
     return cast("Exception", failure)
 
 
-def _fields_of(failure: BaseException) -> Iterator[tuple[str, Any]]:
-    yield "args", failure.args
-    yield from vars(failure).items()
-    slots = (name for kind in type(failure).__mro__ for name, each in vars(kind).items() if type(each) is MemberDescriptorType)
-    for name in ("__cause__", *(each for each in slots if not each.startswith("__"))):
-        if (value := getattr(failure, name, None)) is not None:
-            yield name, value
-
-
-def _text(value: object) -> str:
-    try:
-        return str(value)[:_CHARS_MAX].encode(errors="replace").decode()
-    except Exception:  # noqa: BLE001  # the classes of a program can raise anything
-        return ""
-
-
-def _stored(value: Any, depth: int) -> Any:
-    """A scalar, a list, or an object whose keys say what it is."""
-    if value is None or type(value) in (bool, int, float):
-        return value
-    if type(value) is str:
-        return _text(value)
-    if depth > _DEPTH_MAX:
-        return None
-    if isinstance(value, list | tuple):
-        items = [_stored(each, depth + 1) for each in value[:_ITEMS_MAX]]
-        return items if isinstance(value, list) else {"tuple": items}
-    if isinstance(value, Mapping):
-        return {"dict": [[_stored(each, depth + 1) for each in pair] for pair in list(value.items())[:_ITEMS_MAX]]}
-    return {"error": stored_error(value, depth)} if isinstance(value, BaseException) else _stored_object(value)
-
-
-def _stored_object(value: Any) -> Any:
-    with suppress(Exception):  # the classes of a program can raise anything, here and below
-        if _is_value(type(value)):
-            json = value.model_dump_json() if hasattr(value, "model_dump_json") else msgspec.json.encode(value).decode()
-            return {"class": _name_of(type(value)), "json": json}
-    fields: dict[str, Any] = {}
-    for name in _OF_RESPONSE:
-        with suppress(Exception):
-            fields[name] = _stored(getattr(value, name), _DEPTH_MAX + 1)
-    with suppress(Exception):
-        if fields.get("status_code") or fields.get("status"):
-            fields["headers"] = {
-                name.lower(): _text(text) for name, text in value.headers.items() if "cookie" not in name.lower()
-            }
-    return {"object": fields}
+def _validation_error(kind: Any, title: str, errors: list[dict[str, Any]]) -> Any:
+    with suppress(KeyError, TypeError):  # the program has its own types of errors
+        return kind.from_exception_data(title, errors)
+    custom = sys.modules["pydantic_core"].PydanticCustomError
+    return kind.from_exception_data(
+        title, [each | {"type": custom(each["type"], each["msg"], each.get("ctx"))} for each in errors]
+    )
 
 
 def _restored(value: Any) -> Any:
+    if isinstance(value, list):
+        return list(map(_restored, value))
+    if not isinstance(value, dict):
+        return value
+    try:
+        return _restored_content(value, value.get("of", "object"))
+    except Exception:  # noqa: BLE001  # its class has changed, or a key was too large
+        return StoredObject(_kind=value.get("of", "object"))
+
+
+def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each kind of value
+    kind, collection = _loaded(name), _COLLECTIONS.get(name.partition(":")[2])
     match value:
-        case list():
-            value = list(map(_restored, value))
+        case {"float": text}:
+            return float(text)
         case {"tuple": items}:
-            value = tuple(map(_restored, items))
+            is_named = isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
+            return tuple.__new__(kind, _restored(items)) if is_named else (collection or tuple)(_restored(items))
         case {"dict": pairs}:
-            value = {key: each for key, each in _restored(pairs) if key.__hash__}
+            return (collection or dict)(dict(_restored(pairs)))
         case {"error": stored}:
-            value = restored_error(stored)
-        case {"object": fields}:
-            value = StoredObject(**fields | {"headers": _Headers(fields.get("headers", {}))})
-        case {"class": name, "json": json}:
-            value = _restored_value(_loaded(name), json)
-    return value
-
-
-def _restored_value(kind: Any, json: str) -> Any:
-    with suppress(TypeError, ValueError, NameError):
-        if isinstance(kind, type) and _is_value(kind):
+            return restored_error(stored)
+        case {"path": text} if issubclass(kind, PurePath):
+            return kind(text)
+        case {"type": type_name} if isinstance(kind := _loaded(type_name), type):
+            return kind
+        case {"class": class_name, "json": json} if _is_value(kind := _loaded(class_name)):
             return (
                 kind.model_validate_json(json) if hasattr(kind, "model_validate_json") else msgspec.json.decode(json, type=kind)
             )
-    return msgspec.json.decode(json)
+        case {"instance": fields}:
+            return _restored_instance(kind, {field: _restored(each) for field, each in fields.items()})
+    fields = {field: _Headers(each) if field == "headers" else _restored(each) for field, each in value["object"].items()}
+    return StoredObject(**fields, _kind=name, _omitted=value.get("omitted", ()))
 
 
-def _is_value(kind: type) -> bool:
-    return issubclass(kind, _VALUES) or is_dataclass(kind) or hasattr(kind, "model_validate_json")
-
-
-def _name_of(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
+def _restored_instance(kind: Any, fields: dict[str, Any]) -> Any:
+    if not (isinstance(kind, type) and (is_dataclass(kind) or _is_of_program(kind))):
+        return StoredObject(**fields)
+    instance = object.__new__(kind)
+    for name, value in fields.items():
+        object.__setattr__(instance, name, value)
+    return instance
 
 
 def _loaded(name: str) -> Any:
@@ -177,12 +349,22 @@ def _loaded(name: str) -> Any:
 
 
 def _exception_class(name: str) -> type[Exception] | None:
-    """Also one that a function has defined, or that has moved to another module."""
+    """Also one that has moved to another module. A function defines a new class in each run, so this derives from all."""
     found = _loaded(name)
     if isinstance(found, type) and issubclass(found, Exception):
         return found
-    classes = [Exception]
+    named = [each for each in subclasses_of(Exception) if each.__qualname__ == name.partition(":")[2]]
+    named = [each for each in reversed(named) if not hasattr(each, "is_stand_in")]
+    if len(set(map(_name_of, named))) != 1:
+        return None
+    with suppress(TypeError):  # they have slots
+        return _stand_in(named) if len(named) > 1 else named[0]
+    return named[0]
+
+
+def subclasses_of(base: type) -> list[Any]:
+    """At any depth."""
+    classes = [base]
     for each in classes:  # the list grows
         classes += type.__subclasses__(each)
-    named = [each for each in classes if each.__qualname__ == name.partition(":")[2] and not hasattr(each, "is_stand_in")]
-    return named[-1] if len(set(map(_name_of, named))) == 1 else None
+    return list(dict.fromkeys(classes[1:]))
