@@ -6,20 +6,23 @@ import asyncio
 import json
 import subprocess
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from http import HTTPStatus
 from itertools import count
-from typing import Any
+from pathlib import Path
+from typing import Any, TypedDict
+from urllib.parse import urlsplit
 
 import httpx
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 import mq9
-from mq9.client.replay.stored_errors import restored_error, stored_error
+from mq9.client.replay.stored_errors import NotStored, restored_error, stored_error
 from mq9.testing import ScriptError, simulate
 from sdk.conformance.stepping import DAY_S, model
 
@@ -349,23 +352,82 @@ async def test_random_names_do_not_retry_for_ever() -> None:
         json.JSONDecodeError("no value", "{", 1),
         UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
         subprocess.CalledProcessError(3, ["ls"], b"out"),
-        ExceptionGroup("two", [ValueError(1), TimeoutError()]),
+        ExceptionGroup("two", [ValueError(1), ExceptionGroup("one", [TimeoutError(2)])]),
         mq9.TaskFailed("no", state="rejected"),
     ],
     ids=lambda each: type(each).__name__,
 )
 def test_exception_keeps_its_class_and_fields(failure: Exception) -> None:
-    restored = restored_error(json.loads(json.dumps(stored_error(failure))))
+    restored = replayed(failure)
     assert [view(restored) for view in (type, str, repr, vars)] == [view(failure) for view in (type, str, repr, vars)]
 
 
 def test_http_error_keeps_its_response_but_no_secret() -> None:
-    request = httpx.Request("GET", "http://127.0.0.1", headers={"Authorization": "secret"})
+    request = httpx.Request("GET", "http://ann:secret@127.0.0.1?key=secret", headers={"Authorization": "secret"})
     response = httpx.Response(429, json={"why": "busy"}, headers={"Retry-After": "3"}, request=request)
     stored = json.dumps(stored_error(httpx.HTTPStatusError("busy", request=request, response=response)))
-    restored = restored_error(json.loads(stored)).response
+    failure = restored_error(json.loads(stored))
+    restored = failure.response
+    assert failure.request.url == "http://127.0.0.1"
     assert (restored.status_code, restored.json(), restored.headers["Retry-After"]) == (429, {"why": "busy"}, "3")
     assert "secret" not in stored
+
+
+class Account:
+    def __init__(self) -> None:
+        self.balance, self.password, self.settings = 5, "secret", {"api_key": "secret"}
+
+
+def replayed(failure: Exception) -> Any:
+    return restored_error(json.loads(json.dumps(stored_error(failure))))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        list(range(300)),
+        "x" * 40_000,
+        [[[[[[[[1]]]]]]]],
+        {(HTTPStatus.OK, 2)},
+        Counter("aab"),
+        urlsplit("http://127.0.0.1/a"),
+        Path("/a/b"),
+        float("inf"),
+        Account,
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_field_of_an_exception_keeps_its_value(value: Any) -> None:
+    assert repr(replayed(ValueError(value)).args[0]) == repr(value)
+
+
+def test_object_of_the_program_keeps_its_fields_but_no_secret() -> None:
+    [account] = replayed(ValueError(Account())).args
+    assert (type(account), account.balance) == (Account, 5)
+    assert "secret" not in json.dumps(stored_error(ValueError(Account())))
+
+
+@pytest.mark.parametrize("use", [str, lambda each: each == "", lambda each: getattr(each, "lower", None)])
+def test_field_that_is_too_large_raises(use: Any) -> None:
+    with pytest.raises(NotStored):
+        use(replayed(ValueError("x" * 300_000)).args[0])
+
+
+def test_validation_error_keeps_its_errors() -> None:
+    with pytest.raises(ValidationError) as caught:
+        Verdict.model_validate({"decision": 1})
+    assert replayed(caught.value).errors() == caught.value.errors()
+
+
+def test_class_of_a_function_is_that_of_each_run() -> None:
+    def run() -> type[Exception]:
+        class LocalError(Exception):
+            pass
+
+        return LocalError
+
+    kinds = [run(), run()]
+    assert all(isinstance(replayed(kinds[0]()), each) for each in kinds)
 
 
 def test_unknown_class_becomes_its_base() -> None:
@@ -390,6 +452,19 @@ class Verdict(BaseModel):
     decision: Approve | Reject
 
 
+@dataclass
+class Escalate(Reject):
+    to: str = ""
+
+
+class Note(TypedDict):
+    reason: str
+
+
+class SignedNote(Note):
+    by: str
+
+
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
@@ -399,6 +474,9 @@ class Verdict(BaseModel):
         (str | Decimal, Decimal(5)),
         (dict[str, str] | Reject, Reject("forged")),
         (Reject | dict[str, str], {"reason": "forged"}),
+        (Reject, Escalate("forged", "ann")),
+        (dict[str, tuple[Reject, ...]], {"a": (Reject("late"), Escalate("forged"))}),
+        (Note | SignedNote, {"reason": "forged", "by": "ann"}),
     ],
 )
 async def test_member_of_a_union_keeps_its_type(kind: Any, value: Any) -> None:
@@ -415,6 +493,28 @@ async def test_member_of_a_union_keeps_its_type(kind: Any, value: Any) -> None:
 async def test_ambiguous_union_in_a_model_is_an_error() -> None:
     outcome = await simulate(lambda _, task: task.step("judge", lambda: Verdict(decision=Reject("forged")), type=Verdict))
     assert "cannot tell the members of a union" in outcome.reason
+
+
+@pytest.mark.parametrize("call", ["signal", "answer", "step"])
+@pytest.mark.parametrize("value", [Reject("forged"), Escalate("forged")], ids=["ambiguous", "distinct"])
+async def test_object_from_json_becomes_no_other_member(call: str, value: Reject) -> None:
+    async def function(_: None, task: mq9.RunningTask) -> str:
+        kind = Approve | Reject | Escalate
+        if call == "step":
+            return type(await task.step("verdict", vars, value, type=kind)).__name__
+        return type(await (task.ask if call == "answer" else task.wait_for)("verdict", type=kind)).__name__
+
+    outcome = await simulate(function, signals={"verdict": value}, answers={"verdict": value})
+    assert outcome.result == "Escalate" if type(value) is Escalate else "cannot tell the members" in outcome.reason
+
+
+async def test_function_cannot_change_a_stored_answer() -> None:
+    async def function(_: None, task: mq9.RunningTask) -> Any:
+        last = (await task.ask("Which?")).pop()
+        await task.ask("Sure?")
+        return last
+
+    assert (await simulate(function, answers={"Which?": [1, 2, 3], "Sure?": "yes"})).result == 3
 
 
 async def test_step_swallows_no_keyword_silently(caplog: pytest.LogCaptureFixture) -> None:

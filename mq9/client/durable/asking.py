@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import sys
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any, Final
 
 import msgspec
@@ -50,9 +51,9 @@ async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, opt
             run.add_hint(call)
         value = _saved_answer(run, snapshot, call) or await _answer(run, snapshot, call, question=question, rules=rules)
         if value.get("default"):
-            return rules.use.false_if_no(options.get("default", value["result"]))
+            return rules.use.false_if_no(options.get("default", deepcopy(value["result"])))
         with suppress(ValueError):  # then the caller gets the question again
-            return rules.accepted(result_in(value))
+            return rules.accepted(deepcopy(result_in(value)))  # the next question stores this answer again
 
 
 async def _answer(run: Run, snapshot: Snapshot, call: Call, *, question: Any, rules: AnswerRules) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from mq9.client.data.times import Duration, seconds
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import check_options
 from mq9.client.durable.answer_use import AnswerUse
-from mq9.client.tasks.inputs import value_converter
+from mq9.client.durable.step_types import received_converter
 from mq9.errors import error
 from mq9.protocol.duration import milliseconds
 
@@ -71,7 +71,7 @@ class AnswerRules:
 def _converter_for(kind: Any) -> Callable[[Any], Any] | None:
     if isinstance(kind, AnswerUse):
         return kind.fit
-    return None if kind is None else value_converter(kind)
+    return None if kind is None else received_converter(kind)
 
 
 def _check_default(options: AskOptions, *, is_sealed: bool) -> None:

@@ -6,16 +6,20 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import is_dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import CodeType
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
+from mq9.client.data.values import encode_json
+from mq9.client.durable.subclasses import is_record, subclass_parts, with_subclass_parts
 from mq9.client.runs.history import fields_of
-from mq9.client.tasks.inputs import json_converter, union_members
+from mq9.client.tasks.inputs import json_converter, union_members, value_converter
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
 from mq9.errors import error
+
+_AMBIGUOUS: Final = "JSON cannot tell the members of a union in it apart: give each a tag, such as a `Literal` field"
 
 # Annotations that are text, by the file and the code of their function. The function itself would keep its variables alive.
 _resolved: Final[dict[tuple[str, CodeType], Any]] = {}
@@ -51,11 +55,27 @@ class ResultType:
         self._convert = json_converter(kind)
         members = _alternatives(kind)
         self._members = {_name_of(each): json_converter(each) for each in members}
-        self._rivals = _classes_in_unions(kind)
+        self._records = _record_members(kind)
+        kinds = _kinds_in(kind)
+        self._rivals = _classes_in_unions(kinds)
+        self._bases = [each for each in kinds if is_record(each)]
 
     def first(self, result: Any, value: dict[str, Any]) -> Any:
         """For the run that has the result: convert its JSON, and note in `value` what a replay needs. Raises ValueError."""
+        converted = self._first_declared(result, value)
+        if any(map(type.__subclasses__, self._bases)) and (parts := list(subclass_parts(result, converted))):
+            value["subclasses"] = parts
+        return with_subclass_parts(converted, value.get("subclasses", ()))
+
+    def replayed(self, value: dict[str, Any]) -> Any:
+        """Raises ValueError."""
+        return with_subclass_parts(self._declared(value), value.get("subclasses", ()))
+
+    def _first_declared(self, result: Any, value: dict[str, Any]) -> Any:
         json = msgspec.json.encode(value["result"])
+        if isinstance(result, dict) and (closest := _closest(self._records, value["result"])):
+            value |= {"types": list(closest)[:1]} if _are_alike(closest.values()) else {"unfit": True}
+            return self._declared(value)
         with suppress(ValueError):
             converted = self._convert(json)
             if not self._rivals or (type(result).__name__ not in self._members and self._keeps_classes(result, converted)):
@@ -66,16 +86,15 @@ class ResultType:
                     value["types"] = [name]
                     return converted
         value["unfit"] = True
-        return self.replayed(value)
+        return self._declared(value)
 
-    def replayed(self, value: dict[str, Any]) -> Any:
-        """Raises ValueError."""
+    def _declared(self, value: dict[str, Any]) -> Any:
         json, name = msgspec.json.encode(value.get("result")), next(iter(value.get("types", ())), "")
         converted = self._members.get(name, self._convert)(json)
         if name and name not in self._members and (self._members or fields_of(converted)) and type(converted).__name__ != name:
             raise ValueError(f"it is a {name}")
         if value.get("unfit") and self._rivals:
-            raise ValueError("JSON cannot tell the members of a union in it apart: give each a tag, such as a `Literal` field")
+            raise ValueError(_AMBIGUOUS)
         return converted
 
     def _keeps_classes(self, result: Any, converted: Any) -> bool:
@@ -83,6 +102,45 @@ class ResultType:
         if declared is not None and type(converted) is not declared:
             return False
         return all(map(self._keeps_classes, _parts_of(result), _parts_of(converted))) if type(result) is type(converted) else True
+
+
+def received_converter(kind: Any) -> Callable[[Any], Any]:
+    """For a signal or an answer, whose sender names no class. It raises ValueError for a value that does not fit."""
+    records = _record_members(kind)
+    return partial(_received, records, json_converter(kind)) if records else value_converter(kind)
+
+
+def _received(records: dict[str, Callable[[bytes], Any]], convert: Callable[[bytes], Any], value: Any) -> Any:
+    closest = _closest(records, value) if isinstance(value, dict) else {}
+    if not closest:
+        return convert(msgspec.json.encode(value))
+    if not _are_alike(closest.values()):
+        raise error("INVALID_REQUEST", reason=f"the value fits {' and '.join(closest)}; {_AMBIGUOUS}")
+    return next(iter(closest.values()))
+
+
+def _closest(records: dict[str, Callable[[bytes], Any]], value: dict[str, Any]) -> dict[str, Any]:
+    """An object as each of the members that have the most of its fields, and the fewest others."""
+    json = msgspec.json.encode(value)
+    by_rank: dict[tuple[int, int], dict[str, Any]] = {}
+    for name, convert in records.items():
+        with suppress(ValueError):
+            converted = convert(json)
+            fields = set(msgspec.json.decode(encode_json(converted, name)))
+            by_rank.setdefault((len(fields.intersection(value)), -len(fields)), {})[name] = converted
+    return by_rank[max(by_rank)] if by_rank else {}
+
+
+def _are_alike(values: Iterable[Any]) -> bool:
+    return len(set(map(type, values))) == 1
+
+
+def _record_members(kind: Any) -> dict[str, Callable[[bytes], Any]]:
+    """Those of a union that have named fields, with their converters. Empty unless only these compete for a JSON object."""
+    members = _alternatives(kind)
+    records = [each for each in members if is_record(each) or is_typeddict(each)]
+    has_dict = any((get_origin(each) or each) is dict for each in members)
+    return {_name_of(each): json_converter(each) for each in records} if len(records) > 1 and not has_dict else {}
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
@@ -100,13 +158,17 @@ def _alternatives(kind: Any) -> list[Any]:
     return members if len(members) > 1 else []
 
 
-def _classes_in_unions(kind: Any) -> set[type]:
-    """At any depth, also as the items of a member."""
-    classes: set[type] = set()
+def _classes_in_unions(kinds: list[Any]) -> set[type]:
+    """Also the items of a member."""
+    members = (member for each in kinds for member in _alternatives(each))
+    classes = {one for each in members for one in (get_origin(each) or each, *get_args(each)) if isinstance(one, type)}
+    return classes - {bool, int, float, object}  # JSON keeps numbers apart, and a whole one is a valid float
+
+
+def _kinds_in(kind: Any) -> list[Any]:
+    """A type, with those of its items and fields at any depth."""
     kinds = [kind]
     for each in kinds:  # the list grows
-        for member in _alternatives(each):
-            classes.update(one for one in (get_origin(member) or member, *get_args(member)) if isinstance(one, type))
         inner = [*union_members(each), *get_args(each)]
         if isinstance(each, type) and hasattr(each, "model_fields"):
             inner += [field.annotation for field in each.model_fields.values()]
@@ -114,7 +176,7 @@ def _classes_in_unions(kind: Any) -> set[type]:
             with suppress(NameError):
                 inner += get_type_hints(each).values()
         kinds += [one for one in inner if one not in kinds]
-    return classes - {bool, int, float, object}  # JSON keeps numbers apart, and a whole one is a valid float
+    return kinds
 
 
 _cached_converter: Final = lru_cache(maxsize=1024)(ResultType)

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from mq9.client.data.sealing import TaskSeal
 from mq9.client.data.times import Duration, seconds
+from mq9.client.durable.step_types import received_converter
 from mq9.client.replay.journal import SIGNAL, WAIT
 from mq9.client.runs.run import OpenCall, Run
 from mq9.client.runs.waits import Wait
-from mq9.client.tasks.inputs import value_converter
 from mq9.client.tasks.task import WAIT_S
 from mq9.client.tasks.task_records import check_name
 from mq9.errors import Mq9Error
@@ -50,7 +50,7 @@ class Signals:
         run = self._run
         check_name(name, "wait_for")
         timeout_ms = None if timeout_s is None else milliseconds(seconds("timeout_s", timeout_s))
-        convert = _unchanged if kind is None else value_converter(kind)
+        convert = _unchanged if kind is None else received_converter(kind)
         run.begin_wait("wait_for")
         run.become_durable()
         call, signal = run.describe(SIGNAL, name), None

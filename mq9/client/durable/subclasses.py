@@ -1,0 +1,78 @@
+"""Keeps the class of each object in the result of a step whose type declares only its base class. No IO.
+
+The row of the step has a *part* for each: its path in the result, the name of its class, and its JSON.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import is_dataclass
+from typing import Any
+
+import msgspec
+
+from mq9.client.data.values import encode_json
+from mq9.client.replay.stored_errors import subclasses_of
+from mq9.client.runs.history import fields_of
+from mq9.client.tasks.inputs import json_converter
+from mq9.errors import Mq9Error
+
+log = logging.getLogger("mq9.client")
+
+
+def subclass_parts(result: Any, converted: Any, path: tuple[str, ...] = ()) -> Iterator[list[Any]]:
+    """`converted` is the result in its declared type."""
+    kind, base = type(result), type(converted)
+    is_generic = "[" in kind.__name__  # another process may not have made this class yet
+    if kind is not base and issubclass(kind, base) and is_record(base) and not is_generic:
+        try:
+            json = encode_json(result, "result")
+            converted = json_converter(kind)(json)
+        except (TypeError, ValueError, Mq9Error) as problem:
+            log.warning("a step returns a %s as a %s: %s", kind.__name__, base.__name__, problem)
+        else:
+            yield [path, kind.__qualname__, msgspec.json.decode(json)]
+    originals = _items_of(result)
+    for key, item in _items_of(converted).items():
+        if key in originals:
+            yield from subclass_parts(originals[key], item, (*path, str(key)))
+
+
+def with_subclass_parts(converted: Any, parts: Iterable[Sequence[Any]]) -> Any:
+    """Raises ValueError."""
+    by_path = {tuple(path): (name, value) for path, name, value in parts}
+    return _with_parts(converted, by_path, ()) if by_path else converted
+
+
+def _with_parts(whole: Any, parts: dict[tuple[str, ...], tuple[str, Any]], path: tuple[str, ...]) -> Any:
+    if path in parts:
+        whole = _as_subclass(type(whole), *parts[path])
+    items = {key: _with_parts(item, parts, (*path, str(key))) for key, item in _items_of(whole).items()}
+    if isinstance(whole, tuple):
+        return tuple.__new__(type(whole), items.values())
+    for key, item in items.items():
+        if isinstance(whole, list | dict):
+            whole[key] = item
+        elif item is not getattr(whole, key, None):
+            set_frozen = msgspec.structs.force_setattr if isinstance(whole, msgspec.Struct) else object.__setattr__
+            set_frozen(whole, key, item)
+    return whole
+
+
+def _as_subclass(base: type, name: str, value: Any) -> Any:
+    kinds = [each for each in (base, *subclasses_of(base)) if each.__qualname__ == name]
+    if not kinds:
+        raise ValueError(f"it has a {name}, and {base.__name__} has no such subclass")
+    return json_converter(kinds[-1])(msgspec.json.encode(value))
+
+
+def _items_of(value: Any) -> dict[Any, Any]:
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else fields_of(value)
+
+
+def is_record(kind: Any) -> bool:
+    """Whether it is a dataclass, or a model of pydantic or msgspec."""
+    return isinstance(kind, type) and (is_dataclass(kind) or hasattr(kind, "model_fields") or issubclass(kind, msgspec.Struct))
