@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import make_dataclass
 from itertools import count
 from typing import Any
 
 import pytest
 
 import mq9
-from mq9.testing import ScriptError, simulate
+from mq9.testing import After, ScriptError, simulate
 from sdk.conformance.stepping import DAY_S
 
 pytestmark = pytest.mark.anyio
@@ -147,3 +148,71 @@ async def test_step_in_a_pool_finds_its_task() -> None:
             return pool.submit(task.step, "pay", lambda: mq9.current_task().id == task.id).result()
 
     assert (await simulate(function)).result is True
+
+
+# --- Releases ---------------------------------------------------------------------------------------------------
+
+
+async def title(_: str) -> str:
+    return "title"
+
+
+async def summary(_: str) -> str:
+    return "summary"
+
+
+@pytest.mark.parametrize("form", ["loop", "gather"])
+async def test_step_gets_no_result_of_another_function(form: str) -> None:
+    async def function(_: None, task: mq9.RunningTask) -> Any:
+        prompts = [title, summary] if task.message.attempt == 1 else [summary, title]
+        steps = (task.step("model", each, "bees") for each in prompts)
+        texts = await asyncio.gather(*steps) if form == "gather" else [await each for each in steps]
+        await task.sleep("night", DAY_S)
+        return texts
+
+    assert (await simulate(function)).result == ["summary", "title"]
+
+
+async def test_renamed_function_keeps_its_result() -> None:
+    async def function(_: None, task: mq9.RunningTask) -> str:
+        text = await task.step("model", title if task.message.attempt == 1 else summary, "bees")
+        await task.sleep("night", DAY_S)
+        return text
+
+    assert (await simulate(function)).result == "title"
+
+
+async def test_renamed_step_does_not_pay_again() -> None:
+    payments: list[str] = []
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        await task.step("charge" if task.message.attempt == 1 else "pay", payments.append, "lamp")
+        await task.sleep("night", DAY_S)
+
+    with pytest.raises(ScriptError, match="paused: a recorded step would run again"):
+        await simulate(function)
+    assert payments == ["lamp"]
+
+
+async def test_new_optional_field_repeats_no_step_and_no_subtask() -> None:
+    async def function(_: None, task: mq9.RunningTask) -> Any:
+        added = [] if task.message.attempt == 1 else [("coupon", str, ""), ("note", str, "")]
+        lines = list(map(make_dataclass("Line", ["item", *added]), ["lamp", "chair"]))
+        reserved = await asyncio.gather(*(task.step("reserve", echo, each) for each in lines))
+        return reserved, await task.call("bank", {"lines": lines})
+
+    outcome = await simulate(function, subtasks={"bank": After(DAY_S, "paid")})
+    assert (outcome.result, len(outcome.subtasks)) == ([[{"item": "lamp"}, {"item": "chair"}], "paid"], 1)
+
+
+# --- State that a replay does not have --------------------------------------------------------------------------
+
+
+async def test_step_that_changes_its_argument_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    await simulate(lambda _, task: task.step("model", list.append, [], "hello"))
+    assert "a step changes its arguments" in caplog.text
+
+
+async def test_snapshot_with_numbers_as_keys_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    await simulate(lambda _, task: task.save({"paid": {7: True}}))
+    assert "a replay gets them as text" in caplog.text

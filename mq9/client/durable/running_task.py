@@ -44,7 +44,7 @@ from mq9.client.requests.commands import CommandClient
 from mq9.client.runs.run import Run, branch_of, branch_scope, current_branch, current_step
 from mq9.client.runs.run_output import RunOutput
 from mq9.client.runs.sends import Send, new_send, send_items, unsent
-from mq9.client.runs.snapshots import CONTINUED, Asked, Snapshot, load_snapshot
+from mq9.client.runs.snapshots import CONTINUED, Asked, Snapshot, has_other_keys, load_snapshot
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import VALUES, TaskLink, too_late
 from mq9.client.runs.task_results import close_file, store_result
@@ -97,6 +97,7 @@ class RunningTask:
         self.message = message
         self._snapshot: Any = None
         self._has_read_snapshot = False
+        self._has_warned_of_keys = False
         self.limit_end_s = math.inf  # when the time limit of the attempt ends, by `time.monotonic`
         self.link = TaskLink(client, message, lease)
         self._cleanup_of = header(message.headers, CLEANUP_OF) if message.headers and message.task else None
@@ -329,7 +330,13 @@ class RunningTask:
             value = _json(snapshot, "snapshot")
             self._snapshot = snapshot
             if self.id:
+                self._check_keys(snapshot)
                 await self._save(self.open_run(), value)
+
+    def _check_keys(self, snapshot: Any) -> None:
+        if not self._has_warned_of_keys and has_other_keys(snapshot):
+            self._has_warned_of_keys = True
+            log.warning("task %s saves a dict whose keys are not text, but a replay gets them as text", self.id)
 
     async def _save(self, run: Run, value: msgspec.Raw) -> None:
         await run.waits.enter()

@@ -17,7 +17,8 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -27,9 +28,11 @@ import msgspec
 from mq9.client.data.times import Duration, seconds, seconds_list
 from mq9.client.durable.step_types import ResultType, declared_type, result_converter
 from mq9.client.replay.journal import CALLS, FAILURE, LAST_TRY, STEP, Row
-from mq9.client.replay.matching import Call
+from mq9.client.replay.matching import Call, Mismatch
+from mq9.client.replay.reports import MUTATED
 from mq9.client.replay.stored_errors import restored_error, stored_error
-from mq9.client.runs.history import captured_by, digest, input_json, is_opaque, shape_of, traits_of
+from mq9.client.runs.added_fields import earlier_forms
+from mq9.client.runs.history import captured_by, digest, function_name, input_json, is_opaque, shape_of, traits_of
 from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.row_writer import Write
 from mq9.client.runs.run import OpenCall, Run, StepScope, current_step
@@ -48,6 +51,7 @@ log = logging.getLogger("mq9.client")
 
 RETRY_DELAYS_S: Final = (1, 2, 5, 10, 30, 60)  # those of the attempts of an agent
 _KEYWORDS: Final[tuple[str, ...]] = ("attempts", "retry_delay_s", "timeout_s", "type")  # options beside a plain name
+_IMMUTABLE: Final = frozenset((str, bytes, int, float, bool, type(None)))
 _NESTED_KEYS: Final = "nested_keys"  # in the value of a failure; unless true, the try has given its own key to nested steps
 _POSITIONS: Final = "nested_positions"  # in the same value: those of the nested calls in all tries so far
 
@@ -112,7 +116,7 @@ def plan_step(call: str, name: str | StepOptions, function: object, args: tuple[
     plan = StepPlan(
         name=options.name,
         function=bound,
-        input=input_json([*bound.args, *sorted(bound.keywords.items())]),
+        input=input_json(_arguments_of(bound)),
         is_async=inspect.iscoroutinefunction(target),
         convert=result_converter(declared_type(target) if options.type is ... else options.type),
         attempts=options.attempts,
@@ -172,11 +176,24 @@ def call_of(run: Run, kind: str, plan: StepPlan) -> Call:
     values = [*bound.args, *bound.keywords.values()]
     if not (call.main and run.dispatcher.is_sequential):
         call.shape = digest(run.secret, input_json([*map(shape_of, values), *sorted(bound.keywords)]))[:8]
-    if all(map(is_opaque, values)):
+        run.take_earlier_input(call, _earlier_inputs(plan))
+    call.work = digest(run.secret, function_name(bound.func).encode(errors="replace"))[:6]
+    if is_bare := all(map(is_opaque, values)):
         run.add_hint(call, traits_of([*values, *captured_by(bound.func)]))
     else:
         run.add_hint(call, traits_of([*values, getattr(bound.func, "__self__", None)], only_opaque=True), is_bare=False)
+    call.specific = bool(call.hint) or not is_bare
     return call
+
+
+def _arguments_of(bound: partial[Any]) -> list[Any]:
+    return [*bound.args, *sorted(bound.keywords.items())]
+
+
+def _earlier_inputs(plan: StepPlan) -> Iterator[bytes]:
+    with suppress(msgspec.DecodeError):  # an argument has no JSON
+        for each in earlier_forms(_arguments_of(plan.function), b"[" + plan.input + b"]"):
+            yield each[1:-1]
 
 
 class Step:
@@ -267,6 +284,7 @@ class Step:
             return False, None
         finally:
             current_step.reset(token)
+        self._check_arguments(opened.call)
         if parts := source.parts():
             value["parts"] = parts
         sends = await send_items(run.link, scope.sends)
@@ -274,6 +292,19 @@ class Step:
             return True, self._converted(result, value)
         finally:  # the work is done, also if its result has the wrong type
             opened.end(opened.row(STEP, value), sends, **_measured(scope, started_s))
+
+    def _check_arguments(self, call: Call) -> None:
+        """Beside other branches, one of them can have changed a shared value."""
+        run, bound = self._run, self._plan.function
+        may_change = not _IMMUTABLE.issuperset(map(type, (*bound.args, *bound.keywords.values())))
+        if (
+            may_change
+            and run.dispatcher.is_sequential
+            and not call.keyed
+            and input_json(_arguments_of(bound)) != self._plan.input
+        ):
+            run.replay.warnings.append(Mismatch(MUTATED, call.record, call))
+            run.report_warnings()
 
     async def _on_failure(self, opened: OpenCall, number: int, failure: Exception, measured: dict[str, Any]) -> None:
         plan = self._plan

@@ -35,6 +35,7 @@ from mq9.client.replay.journal import CALLS, RESULT, SUBTASK
 from mq9.client.replay.machine import record_of
 from mq9.client.replay.stored_errors import restored_error, stored_error
 from mq9.client.requests.agent_addresses import find_agent
+from mq9.client.runs.added_fields import earlier_forms
 from mq9.client.runs.history import digest, input_json, shape_of
 from mq9.client.runs.run import OpenCall, Run, StepScope, branch_of
 from mq9.client.runs.run_output import RunOutput, Source
@@ -154,6 +155,8 @@ class Subtasks:
         run, name = self._run, public_address(order.recipient)
         call = run.describe(SUBTASK, name, order.stem.encode())
         call.exact = True
+        if stem := run.take_earlier_input(call, _earlier_stems(order)):
+            order = order._replace(stem=stem.decode())
         async with run.begin(call, is_repeatable=True) as opened:
             key = record_of(opened.call).began.key
             parts = (order.stem, branch_of(run.link).scope and call.input, run.floor, key.partition(".")[2])
@@ -399,7 +402,19 @@ def _check(run: Run, mail_address: str, name: str | None, options: SendOptions) 
 
 def _digest(payload: Payload, *, has_files: bool) -> str:
     raw, kind = encode_payload(payload)
-    return hashlib.sha256(kind.encode() + b"\n" + (_OBJECT_ID.sub(b"", raw) if has_files else raw)).hexdigest()[:32]
+    return _digest_of_bytes(_OBJECT_ID.sub(b"", raw) if has_files else raw, kind)
+
+
+def _digest_of_bytes(raw: bytes, kind: str = "") -> str:
+    return hashlib.sha256(kind.encode() + b"\n" + raw).hexdigest()[:32]
+
+
+def _earlier_stems(order: _Order) -> Iterator[bytes]:
+    """Those before a release added fields to the classes of the payload."""
+    if not order.options.get("msg_id") and not isinstance(order.payload, str | bytes):
+        with suppress(msgspec.DecodeError):  # the payload is not JSON
+            for each in earlier_forms(order.payload, encode_payload(order.payload)[0]):
+                yield (_digest_of_bytes(each) + selection_of(order.mail_address)).encode()
 
 
 def _has_files(payload: Payload) -> bool:

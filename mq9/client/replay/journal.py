@@ -50,6 +50,7 @@ class Began(_Event, tag="call"):
     late_ms: int = 0
     main: bool = False
     optional: bool = False
+    work: str = ""
 
 
 class Wrote(_Event, tag="row"):

@@ -236,6 +236,7 @@ class Replay:
         self._warn(Mismatch(ADDED if self._held else MISSING, first, actual))
         while (record := self.missing()) is not None and record.began.after < position:
             record.is_required = False
+            self.matcher.on_skipped(record)
         return True
 
     def _claim(self, call: Call, record: Record) -> None:
@@ -256,11 +257,12 @@ class Replay:
             self._unstarted[call] = None
 
     def _begin(self, call: Call) -> None:
+        self.matcher.check_new(call)
         self.matcher.make_unique(call)
         self._last += 1
         began = Began(
             id=self._last, kind=call.kind, name=call.name, key=call.key, place=call.place, after=self.position, cause=call.cause,
-            shape=call.shape, hint=call.hint, late_ms=call.late_ms, main=call.main, optional=call.optional,
+            shape=call.shape, hint=call.hint, late_ms=call.late_ms, main=call.main, optional=call.optional, work=call.work,
         )  # fmt: skip
         call.record = Record(began, is_claimed=True)
         self._events.append(began)

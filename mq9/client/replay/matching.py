@@ -17,8 +17,11 @@ CHANGED: Final = "changed"
 AMBIGUOUS: Final = "ambiguous"
 TAKEN: Final = "taken"
 SHUFFLED: Final = "shuffled"
+RENAMED: Final = "renamed"
 CANCELED: Final = "canceled"
 PATCH: Final = "patch"
+
+_RIVALS_MAX: Final = 100  # equal calls among which one looks for its own function
 
 _Key = tuple[str | int, ...]
 
@@ -33,6 +36,8 @@ class Call:
     cause: int = 0  # names the last outcome that its branch has received
     shape: str = ""  # a digest of the field names in the input
     hint: str = ""  # a digest of what else tells it from equal calls, such as the duration of a sleep
+    work: str = ""  # a digest of the name of a step's function
+    specific: bool = False  # its function and its input say what it does, also without its name
     late_ms: int = 0  # not 0: something other than an outcome has woken its branch, after this time
     main: bool = False  # the function itself makes it, and no branch
     blind: bool = False  # nothing but its name describes it
@@ -72,6 +77,7 @@ class Matcher:
         self._used: set[_Key] = set()  # keys and places
         self._sizes: Counter[_Key] = Counter()  # of the records with each kind and name
         self._guessed: dict[_Key, Record] = {}  # by what their own call would look like
+        self._skipped: dict[_Key, Record] = {}  # by kind, function, input and hint
         self._reordered: set[_Key] = set()  # kinds, names and inputs
         self._starts_from_top = _may_start_from_top(journal.records.values())
         for record in journal.records.values():
@@ -182,7 +188,19 @@ class Matcher:
         taken = self._guessed.get((*identity, call.hint)) or self._guessed.get((*topic, call.input))
         if record is None and taken is not None:
             raise Mismatch(TAKEN, taken, call)
-        return record
+        return record if record is not None and record.began.work in ("", call.work) else self._by_work(call, record)
+
+    def _by_work(self, call: Call, other: Record | None) -> Record | None:
+        """For equal calls of different functions. A release can also rename a function, and then the call takes `other`."""
+        equal = call.kind, call.name, call.input
+        for each in islice(self._all("input", *equal) if other else (), _RIVALS_MAX):
+            if (each.began.work, each.began.hint) == (call.work, call.hint):
+                return each
+        if taken := self._guessed.get(("work", *equal, call.work)):
+            raise Mismatch(TAKEN, taken, call)
+        if other is not None and not other.is_saved:
+            self._guessed["work", *equal, other.began.work] = other
+        return other
 
     def _by_hint(self, call: Call) -> Record | None:
         """For closures in a loop over a set. A hint can also differ for no reason, and then the order counts."""
@@ -198,6 +216,13 @@ class Matcher:
                 raise Mismatch(AMBIGUOUS, following, call)
             self._guessed[*equal, following.began.hint] = following
         return None
+
+    def has_free(self, call: Call) -> bool:
+        """Whether an unclaimed record has the name and the input of a call."""
+        return self._first("input", call.kind, call.name, call.input) is not None
+
+    def has_only_other_inputs(self, call: Call) -> bool:
+        return self._first("name", call.kind, call.name) is not None and not self.has_free(call)
 
     def has_rivals(self, call: Call) -> bool:
         """Whether `similar` could find a record."""
@@ -268,6 +293,17 @@ class Matcher:
         """A call with another input has taken it."""
         if not record.is_by_name:
             self._guessed[record.began.kind, record.began.name, record.input] = record
+
+    def on_skipped(self, record: Record) -> None:
+        """The function has not made this call when it was due."""
+        if record.began.work and not self._journal.is_timed:
+            self._skipped[record.began.kind, record.began.work, record.input, record.began.hint] = record
+
+    def check_new(self, call: Call) -> None:
+        """Raises Mismatch if a skipped call has done the same work under another name."""
+        record = self._skipped.get((call.kind, call.work, call.input, call.hint)) if call.specific else None
+        if record is not None and not record.is_claimed and record.began.name != call.name:
+            raise Mismatch(RENAMED, record, call)
 
     def on_new(self, call: Call) -> None:
         """The call runs, although `has_rivals` may be true."""

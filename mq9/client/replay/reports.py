@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, SHUFFLED, TAKEN, Mismatch
+from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, RENAMED, SHUFFLED, TAKEN, Mismatch
 from mq9.protocol.reason import short_reason
 
 # The differences that only the client sees.
 TYPE: Final = "type"
 RAISED: Final = "raised"
+MUTATED: Final = "mutated"
 
 _REASONS: Final = {
     ADDED: "the function makes another call than the journal has next",
@@ -18,6 +19,8 @@ _REASONS: Final = {
     AMBIGUOUS: "calls with one name cannot be told apart: give each its own name, `key` or `task.branch`",
     TAKEN: "another call has got the outcome of this one: their order has changed",
     SHUFFLED: "a set, `wait` or `as_completed` has changed the order of items: use a list, or `gather`",
+    RENAMED: "a recorded step would run again under another name: keep its name, or use `task.patched`",
+    MUTATED: "a step changes its arguments, which a replay does not repeat: return the new value",
     CANCELED: "the function does not cancel the same calls as its first run",
     PATCH: "the code lacks a patch marker that the task has passed",
     TYPE: "a stored value does not fit its type",

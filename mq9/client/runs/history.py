@@ -74,6 +74,13 @@ def captured_by(function: Callable[..., Any]) -> Iterator[Any]:
             yield cell.cell_contents
 
 
+def function_name(function: Callable[..., Any]) -> str:
+    """A lambda has none, so its names and texts stand for it."""
+    name = str(getattr(function, "__qualname__", type(function).__qualname__))
+    code = getattr(function, "__code__", None) if name.endswith("<lambda>") else None
+    return repr([code.co_names, [each for each in code.co_consts if isinstance(each, str | int)]]) if code else name
+
+
 def fields_of(value: Any) -> dict[str, Any]:
     """Those of a dataclass or a model."""
     kind = type(value)

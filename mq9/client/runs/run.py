@@ -12,7 +12,7 @@ import logging
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -166,8 +166,7 @@ class Run:
     def describe(self, kind: str, name: str, json: bytes = b"") -> Call:
         """A call that the current branch is about to make."""
         link, branch = self.link, branch_of(self.link)
-        scoped = f"{branch.scope}\n".encode(errors="replace") + json if branch.scope else json
-        call = Call(kind, stored_name(self.secret, name), digest(self.secret, scoped), follows=branch.last)
+        call = Call(kind, stored_name(self.secret, name), self._digest_in_scope(json), follows=branch.last)
         is_function = asyncio.current_task() in (link.function, link.function_call)
         call.main = is_function and not branch.scope
         call.joins = is_function and branch.last is not self.dispatcher.latest
@@ -183,6 +182,22 @@ class Run:
         if link.function_thread or not self.dispatcher.is_prompt:
             call.late_ms = self.age_ms(max(branch.since_s, self.dispatcher.stalled_s))  # or each stall would be longer
         return call
+
+    def _digest_in_scope(self, json: bytes) -> str:
+        scope = branch_of(self.link).scope
+        return digest(self.secret, f"{scope}\n".encode(errors="replace") + json if scope else json)
+
+    def take_earlier_input(self, call: Call, inputs: Iterable[bytes]) -> bytes | None:
+        """If the journal has the call only with one of these inputs, give it that one."""
+        if self.link.worker.is_strict or not self.replay.matcher.has_only_other_inputs(call):
+            return None
+        own = call.input
+        for each in inputs:
+            call.input = self._digest_in_scope(each)
+            if self.replay.matcher.has_free(call):
+                return each
+        call.input = own
+        return None
 
     def add_hint(self, call: Call, traits: Sequence[Any] = (), *, is_bare: bool = True) -> None:
         """Tell a call from equal ones. `is_bare`: it has no input that does this."""

@@ -12,6 +12,7 @@ A durable run moves the answers into rows. Clients of earlier releases know only
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final, TypeGuard
 
 import msgspec
@@ -29,6 +30,8 @@ RECORD: Final = "$mq9"  # the key that distinguishes a record from the snapshot 
 BASE64: Final = "base64"  # marks an answer that is bytes
 DEFAULT: Final = "default"  # marks an answer that the broker has given at the deadline
 CONTINUED: Final = "mq9-continued"  # the header of the first message, if the task has waited
+_DEPTH_MAX: Final = 3
+_ITEMS_MAX: Final = 20
 _NULL: Final = msgspec.Raw(b"null")
 
 
@@ -114,6 +117,16 @@ class Snapshot:
         self.value, self.json, self.floor = value, json, floor
         for each in self.answered:
             each.is_saved |= each.is_used
+
+
+def has_other_keys(value: Any, depth: int = 0) -> bool:
+    """Whether JSON makes text of the keys of a dict. The first items stand for all, so a large snapshot costs little."""
+    if not isinstance(value, dict | list) or depth == _DEPTH_MAX:
+        return False
+    if isinstance(value, dict) and not all(isinstance(key, str) for key in islice(value, _ITEMS_MAX)):
+        return True
+    items = islice(value.values(), _ITEMS_MAX) if isinstance(value, dict) else value[:1]
+    return any(has_other_keys(each, depth + 1) for each in items)
 
 
 def _is_needed(asked: Asked) -> bool:
