@@ -137,7 +137,7 @@ class StoredTasks:
 
     def _check_children(self, task: StoredTask) -> None:
         """A broker lets the other children run for up to a minute. Here, that would only cost time."""
-        names = task.wait.get("children", ()) if task.wait is not None and task.state == "working" else ()
+        names = task.wait.get("children", ()) if task.wait is not None and not task.has_ended else ()
         if any(self.by_name[name].has_ended for name in names):
             self._continue(task)
 

@@ -123,10 +123,81 @@ async def test_short_timeout_around_a_signal_fires(client: mq9.Client, limited) 
 @pytest.mark.parametrize("limited", [in_block, in_set, asyncio.wait_for])
 async def test_timeout_that_cannot_fire_is_reported(caplog: pytest.LogCaptureFixture, limited) -> None:
     async def function(_: None, task: mq9.RunningTask) -> None:
-        await limited(task.sleep("night", DAY_S), 3600)
+        async def work() -> None:
+            await task.step("model", echo, "text")
+            await task.sleep("night", DAY_S)
+
+        await limited(work(), 3600)
+
+    assert (await simulate(function)).elapsed_s == DAY_S
+    assert "its asyncio timeout cannot fire" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("limited", "call", "delay_s"),
+    [
+        (in_block, "answer", DAY_S),
+        (in_block, "signal", 60),
+        (in_set, "subtask", DAY_S),
+        (in_set, "signal", 60),
+        (asyncio.wait_for, "signal", DAY_S),
+        (asyncio.wait_for, "subtask", 60),
+    ],
+)
+async def test_timeout_around_a_wait_outlasts_its_run(caplog: pytest.LogCaptureFixture, limited, call: str, delay_s: int) -> None:
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        calls = {"answer": task.ask, "signal": task.wait_for, "subtask": lambda name: task.call(name, "", name=name)}
+        with suppress(TimeoutError):
+            await limited(calls[call]("paid"), 3600)
+        await task.sleep("night", 2 * DAY_S)
+
+    paid = {"paid": After(delay_s, True)}
+    outcome = await simulate(function, answers=paid, signals=paid, subtasks=paid)
+    assert outcome.elapsed_s - 2 * DAY_S == pytest.approx(min(delay_s, 3600), abs=30)
+    assert "replay of task" not in caplog.text
+
+
+@pytest.mark.parametrize("form", ["wait", "shield"])
+async def test_timeout_without_any_call_replays(form: str) -> None:
+    is_late, seen = asyncio.Event(), []
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        slow = asyncio.create_task(task.step("model", is_late.wait))
+        with suppress(TimeoutError):
+            await (asyncio.wait([slow], timeout=0.1) if form == "wait" else asyncio.wait_for(asyncio.shield(slow), 0.1))
+        seen.append(slow.done())
+        is_late.set()
+        await slow
+        await task.sleep("night", DAY_S)
 
     await simulate(function)
-    assert "its asyncio timeout cannot fire" in caplog.text
+    assert seen == [False, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rival", ["steps", "sleeps", "subtask"])
+async def test_question_and_its_rival_do_not_block_each_other(client: mq9.Client, rival: str) -> None:
+    is_asked = asyncio.Event()
+
+    async def function(_: str, task: mq9.RunningTask) -> bool:
+        stop = asyncio.create_task(task.ask("Stop?", name="stop"))
+        if rival == "subtask":
+            await asyncio.wait([stop, asyncio.create_task(task.call(other, "", name="check"))], return_when="FIRST_COMPLETED")
+        while rival != "subtask" and not stop.done():
+            await (task.step("work", asyncio.sleep, 0.01) if rival == "steps" else task.sleep("tick", 0.02))
+        return stop.done()
+
+    async def check(_: str) -> None:
+        await is_asked.wait()
+
+    client.linger_s = 0.03
+    address, other = await client.mailbox_create(), await client.mailbox_create()
+    async with client.work(address, function), client.work(other, check), asyncio.timeout(60):
+        task = await client.submit(address, "order")
+        async for part in task.stream(questions=True):
+            if part.kind == "question":
+                is_asked.set() if rival == "subtask" else await task.answer(True, question=part.value.id)
+        assert await task.result() is (rival != "subtask")
 
 
 @pytest.mark.parametrize("bug", [ValueError, NotImplementedError])

@@ -69,9 +69,9 @@ class Waits:
         """The message of the task is acknowledged, and its new state is staged."""
         head = task.head
         log = head.ensure_log()
-        if head.state in ASKING:
+        if head.state in ASKING and head.keyed_question is None:  # the next run would ask it as a new question
             wait.children = []
-        elif head.attempts:
+        if head.state not in ASKING and head.attempts:
             head.attempts[-1].end_with_wait(wait.began_ms)
         if wait.children:
             wait.probe_ms = wait.began_ms + CHILD_PROBE_S_MIN * 1000

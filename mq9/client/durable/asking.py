@@ -20,6 +20,7 @@ from mq9.client.runs.history import QUESTION, input_json
 from mq9.client.runs.run import OpenCall, Run
 from mq9.client.runs.snapshots import Asked, Snapshot
 from mq9.client.runs.waits import Wait
+from mq9.client.runtime.timers import has_timer
 from mq9.client.tasks.task import TaskFailed
 from mq9.client.tasks.task_records import check_name, result_in
 
@@ -114,6 +115,8 @@ async def _wait_for_answer(run: Run, snapshot: Snapshot, opened: OpenCall, *, qu
         await run.dispatcher.settled()  # a branch beside this one may begin with a step
         if not run.dispatcher.is_sequential and any(each.row.kind == RESULT for each in run.writer.queue):
             run.become_durable()  # the question can depend on the order of these results
+        if await has_timer():
+            run.become_durable()
     await run.begin_new_work()
     asked = _new_question(run, snapshot, opened, question=question, rules=rules)
     await run.waits.wait(Wait(question=asked), at_once=not run.is_durable)

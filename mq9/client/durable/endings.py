@@ -6,7 +6,7 @@ import logging
 from collections.abc import Collection
 from typing import Any, Final
 
-from mq9.client.replay.journal import CALLS, CLEANUP, RESULT, SIGNAL, STEP, WARNING, Marked, Patched, Row
+from mq9.client.replay.journal import CALLS, CHECKPOINT, CLEANUP, RESULT, SEND, SIGNAL, STEP, WARNING, Marked, Patched, Row
 from mq9.client.replay.machine import record_of
 from mq9.client.replay.matching import Mismatch
 from mq9.client.replay.reports import RAISED, pause_fields, summary
@@ -54,7 +54,7 @@ def recorded_floor(run: Run) -> int:
     """For a replay that passes a `save`: the floor that the first run had here. A retry can have discarded that snapshot."""
     replay, missing = run.replay, run.replay.missing()
     for row in run.store.rows if replay.position > replay.journal.last_saved else ():
-        if not row.order and row.number == replay.position:  # format 1
+        if not row.order and row.number == replay.position and row.kind not in (CALLS, WARNING, SEND, CHECKPOINT):  # format 1
             return row.number
         match row.order:
             case [Marked(last), *rest] if last >= replay.position and all(isinstance(each, Patched) for each in rest):

@@ -650,7 +650,8 @@ class RunningTask:
         if self.park is None or len(run.store.rows) < PARK_ROWS_MIN or run.store.is_unordered:
             return None
         survey = run.waits.survey()
-        return None if survey.is_busy or survey.has_timeout or survey.holds_resources() else self.park(self)
+        has_timeout = survey.has_timeout or survey.deadlines()
+        return None if survey.is_busy or has_timeout or survey.holds_resources() else self.park(self)
 
     def _live_output(self) -> RunOutput:
         with self._lock:
@@ -694,6 +695,7 @@ class RunningTask:
         if run.dispatcher.mismatch is not None:
             await self._pause(run.dispatcher.mismatch)
             return
+        waits = waits if run.waits.is_urgent or not run.is_durable else [*waits, *run.timeout_waits()]
         await run.flush()
         if run.waits.is_urgent:
             self.release = RetryLater(0, "its worker shuts down")

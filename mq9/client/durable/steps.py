@@ -28,8 +28,7 @@ import msgspec
 from mq9.client.data.times import Duration, seconds, seconds_list
 from mq9.client.durable.step_types import ResultType, declared_type, result_converter
 from mq9.client.replay.journal import CALLS, FAILURE, LAST_TRY, STEP, Row
-from mq9.client.replay.matching import Call, Mismatch
-from mq9.client.replay.reports import MUTATED
+from mq9.client.replay.matching import Call
 from mq9.client.replay.stored_errors import restored_error, stored_error
 from mq9.client.runs.added_fields import earlier_forms
 from mq9.client.runs.history import captured_by, digest, function_name, input_json, is_opaque, shape_of, traits_of
@@ -249,6 +248,7 @@ class Step:
             failures = [each for each in opened.rows if each.number > run.store.retried_at]
             if failures:
                 await run.sleep_until(opened.call.name, failures[-1].due_ms)
+            await run.yield_to_question(opened.call.name)
             await run.begin_new_work()
             if run.link.stopped_by is not None:
                 raise run.link.stopped_by.with_traceback(None)
@@ -303,8 +303,7 @@ class Step:
             and not call.keyed
             and input_json(_arguments_of(bound)) != self._plan.input
         ):
-            run.replay.warnings.append(Mismatch(MUTATED, call.record, call))
-            run.report_warnings()
+            run.warn(call.name, "mutated", "a step changes its arguments, which a replay does not repeat: return the new value")
 
     async def _on_failure(self, opened: OpenCall, number: int, failure: Exception, measured: dict[str, Any]) -> None:
         plan = self._plan

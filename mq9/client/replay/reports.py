@@ -10,7 +10,6 @@ from mq9.protocol.reason import short_reason
 # The differences that only the client sees.
 TYPE: Final = "type"
 RAISED: Final = "raised"
-MUTATED: Final = "mutated"
 
 _REASONS: Final = {
     ADDED: "the function makes another call than the journal has next",
@@ -20,7 +19,6 @@ _REASONS: Final = {
     TAKEN: "another call has got the outcome of this one: their order has changed",
     SHUFFLED: "a set, `wait` or `as_completed` has changed the order of items: use a list, or `gather`",
     RENAMED: "a recorded step would run again under another name: keep its name, or use `task.patched`",
-    MUTATED: "a step changes its arguments, which a replay does not repeat: return the new value",
     CANCELED: "the function does not cancel the same calls as its first run",
     PATCH: "the code lacks a patch marker that the task has passed",
     TYPE: "a stored value does not fit its type",

@@ -12,6 +12,7 @@ from mq9.client.replay.journal import ANSWER, STEP
 from mq9.client.replay.machine import Replay
 from mq9.client.replay.matching import Call, Mismatch
 from mq9.client.runs.task_link import running_task
+from mq9.client.runs.timeouts import Timeouts
 from mq9.client.runs.waits import SETTLE_S, Waits
 from mq9.client.runtime.stacks import iterates_set, may_have_callbacks
 
@@ -23,7 +24,9 @@ BUSY_S_MAX: Final = 60.0  # a stall waits so long for branches that work
 class Dispatcher:
     """After `mismatch` is set, no call proceeds."""
 
-    def __init__(self, replay: Replay, waits: Waits, started_s: float, on_warnings: Callable[[], None]) -> None:
+    def __init__(
+        self, replay: Replay, waits: Waits, timeouts: Timeouts, started_s: float, on_warnings: Callable[[], None]
+    ) -> None:
         self.mismatch: Mismatch | None = None
         self.is_sequential = True  # the function itself has made all calls, one after another
         self.latest: Call | None = None  # that was delivered or dropped
@@ -32,6 +35,7 @@ class Dispatcher:
         self._has_lost_order = False  # `as_completed` has started its tasks in another order, and a semaphore has kept this
         self._replay = replay
         self._waits = waits
+        self._timeouts = timeouts
         self._on_warnings = on_warnings
         self._loop = asyncio.get_running_loop()
         self._task: object = None  # marks the callbacks of this run
@@ -230,6 +234,11 @@ class Dispatcher:
             self._release_ready()
         if self._receiver is not None or self._holds or not (replay.open or replay.warnings):
             return
+        if (expired := self._timeouts.next_expired()) is not None:
+            if has_settled:
+                self._timeouts.repeat(*expired)
+            self._settle()
+            return
         for call in replay.to_execute():
             self._released.add(call)
             self._unmatched.discard(call)
@@ -237,6 +246,8 @@ class Dispatcher:
         if self._unmatched and not has_settled:  # a sibling may have the exact input
             self._settle()
             return
+        if has_settled and self._released:
+            self._timeouts.watch()
         if self._awaited or has_settled:
             self._deliver()
         elif replay.open and not self._released:  # the call is not awaited yet

@@ -31,6 +31,7 @@ from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.row_writer import RowWriter, Write
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import TaskLink
+from mq9.client.runs.timeouts import Timeouts
 from mq9.client.runs.waits import Wait, Waits
 from mq9.client.runtime.stacks import Survey, has_finished_rival, is_raced, task_arguments
 from mq9.client.tasks.task import TaskFailed
@@ -40,6 +41,7 @@ from mq9.protocol.usage import Usage
 log = logging.getLogger("mq9.client")
 
 WARNINGS_MAX: Final = 20  # rows of a task
+TIMEOUT: Final = "timeout"
 _NUMBER_DIGITS: Final = 12  # hexadecimal; JSON keeps such a number exactly in every language
 
 
@@ -117,7 +119,8 @@ class Run:
         self.secret = link.first.sealed_id  # hides the names and inputs of a sealed task
         journal = Journal(store.rows, floor, store.retried_at)
         self.replay = Replay(journal, is_strict=link.worker.is_strict, version=link.worker.version)
-        self.dispatcher = Dispatcher(self.replay, waits, link.started_s, self.report_warnings)
+        self.timeouts = Timeouts(self.replay, store, self._write_timeouts)
+        self.dispatcher = Dispatcher(self.replay, waits, self.timeouts, link.started_s, self.report_warnings)
         self.writer = RowWriter(link, store, waits)
         self.warnings: list[str] = []
         self.before_snapshot: list[Call] = []  # the function has made them before it read its snapshot
@@ -128,6 +131,8 @@ class Run:
         self._joins = Joins()
         self._has_winner = False  # a branch has ended before others
         self._warned = {(row.name, row.key) for row in store.rows if row.kind == WARNING}
+        if not is_collecting:
+            waits.on_idle = self.timeouts.expire_overdue
 
     @property
     def step(self) -> StepScope | None:
@@ -225,15 +230,18 @@ class Run:
             self.dispatcher.add(call)
         return OpenCall(self, call, is_repeatable=is_repeatable)
 
-    def add_branch(self) -> None:
+    def add_branch(self, call: Call) -> None:
         """The current task awaits a call."""
-        task = asyncio.current_task()
-        if task is not None and task is not self.link.function and task not in self.waits.branches:
+        if (task := asyncio.current_task()) is None:
+            return
+        self.timeouts.calls[task] = call
+        if task is not self.link.function and task not in self.waits.branches:
             self.waits.branches.add(task)
             task.add_done_callback(partial(self._on_branch_ended, has_rivals=is_raced(task)))
 
     def _on_branch_ended(self, task: asyncio.Task[Any], *, has_rivals: bool) -> None:
         self.waits.branches.remove(task)
+        del self.timeouts.calls[task]
         self._has_winner = has_rivals or bool(self.waits.branches)
         if self.link.function is not None and not (self.dispatcher.has_got_set or self.has_new_work):
             self.dispatcher.has_got_set = has_finished_rival(task, self.link.function)
@@ -290,6 +298,10 @@ class Run:
         if self.is_durable:
             self.writer.start()
 
+    def _write_timeouts(self, row: Row) -> None:
+        if not (self.is_collecting or self.waits.is_over):
+            self.write(Write(row))
+
     def record(self, row: Row, **more: Any) -> asyncio.Future[None]:
         """`write` for a durable run. The result is done when the broker has the row."""
         stored = self.link.loop.create_future()
@@ -302,22 +314,39 @@ class Run:
             await (self.record(Row(CALLS, CALLS)) if self.replay.has_events else self.writer.flush())
 
     def report_warnings(self) -> None:
-        """Each kind of difference gets one row for each name."""
         mismatches, self.replay.warnings = self.replay.warnings, []
         for mismatch in mismatches:
             about = mismatch.expected.began if mismatch.expected else mismatch.actual
-            row = Row(WARNING, about.name if about else WARNING, mismatch.code, error=summary(mismatch, is_sealed=True))
-            if (row.name, row.key) not in self._warned and len(self._warned) < WARNINGS_MAX:
-                self._warned.add((row.name, row.key))
-                self.warnings.append(row.error)
-                if not self.is_collecting:
-                    log.warning("replay of task %s: %s", self.link.current.task, row.error)
-                    self.write(Write(row))
+            self.warn(about.name if about else WARNING, mismatch.code, summary(mismatch, is_sealed=True))
+
+    def warn(self, name: str, code: str, text: str) -> None:
+        """The timeline of the task gets one row for each name and code."""
+        if (name, code) not in self._warned and len(self._warned) < WARNINGS_MAX:
+            self._warned.add((name, code))
+            self.warnings.append(text)
+            if not self.is_collecting:
+                log.warning("replay of task %s: %s", self.link.current.task, text)
+                self.write(Write(Row(WARNING, name, code, error=text)))
 
     # --- Time -------------------------------------------------------------------------------------------------
 
+    def timeout_waits(self) -> list[Wait]:
+        """The run suspends, and the task must continue when a timeout fires."""
+        deadlines = {} if self.store.is_unordered else self.timeouts.store_deadlines()
+        survey = self.waits.survey()
+        if set(survey.deadlines()).difference(deadlines) or (survey.has_timeout and not deadlines):
+            self.warn(WARNING, TIMEOUT, "the task suspends, so its asyncio timeout cannot fire: put it around a single wait")
+        return [Wait(until_ms=min(deadlines.values()), name=TIMEOUT)] if deadlines else []
+
+    async def yield_to_question(self, name: str) -> None:
+        """Before new work. A question and its answer pass only between runs, so a busy branch must let the run end."""
+        if (age_s := self.waits.overdue_question_s()) and not (self.link.is_sealed or self.store.is_unordered):
+            await self.waits.wait(Wait(until_ms=self.store.now_ms(), name=name), partial(_has_slept, age_s))
+
     async def sleep_until(self, name: str, due_ms: int) -> None:
         """Return when the clock of the broker has reached this time."""
+        if due_ms > self.store.now_ms():
+            await self.yield_to_question(name)
         while (remaining_s := (due_ms - self.store.now_ms()) / 1000) > 0:
             await self.begin_new_work()
             if remaining_s <= self.waits.linger_s:
@@ -355,12 +384,14 @@ class OpenCall:
         return record_of(self.call).rows
 
     async def __aenter__(self) -> Self:
-        self._run.add_branch()
+        self._run.add_branch(self.call)
         try:
             self.is_new = await self._run.dispatcher.admit(self.call)
         except asyncio.CancelledError as failure:
             self._drop(failure)
             raise
+        if self.is_new and self._run.waits.branches:
+            self._run.timeouts.watch()
         return self
 
     async def __aexit__(self, _kind: object, failure: BaseException | None, _traceback: object) -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from mq9.client.runs.task_link import TaskLink, running_task
-from mq9.client.runtime.stacks import Survey, may_have_callbacks
+from mq9.client.runtime.stacks import Survey, is_raced, may_have_callbacks
 
 if TYPE_CHECKING:
     from mq9.client.runs.snapshots import Asked
@@ -26,6 +26,7 @@ SETTLE_S: Final = 0.02  # enough for a branch to get from one step to the next
 BUSY_S_MAX: Final = 900.0  # if the function waits for it
 BACKGROUND_S_MAX: Final = 60.0
 QUESTION_S_MAX: Final = 10.0  # the caller gets a question only at the end of the run
+QUESTION_LINGERS: Final = 10  # after so many times `linger_s`, steps beside a question let the run end
 
 Result = TypeVar("Result")
 
@@ -61,6 +62,7 @@ class Waits:
         self.function: asyncio.Task[Any] | None = None  # the end of the run cancels it. None: only `at_once` ends the run
         self.branches: set[asyncio.Task[Any]] = set()  # that have made a call
         self.on_over: Callable[[], None] = lambda: None
+        self.on_idle: Callable[[], bool] = lambda: False  # only waits remain; True: it has woken the function
         self.park: Callable[[], asyncio.Future[bool] | None] = lambda: None  # keeps a suspended run; True: it continues
         self._link = link
         self._hand_over = hand_over
@@ -69,6 +71,7 @@ class Waits:
         self._is_replaying = False
         self._has_no_work = asyncio.Event()
         self._waits: dict[Wait, asyncio.Future[Any]] = {}  # with their outcomes
+        self._questions: dict[Wait, float] = {}  # those of them, with the time of their start
         self._watcher: asyncio.Task[None] | None = None  # measures the pause
         self._ending: asyncio.Task[None] | None = None  # the broker is getting the waits, or has those of a parked run
         self._parked: asyncio.Future[bool] | None = None
@@ -96,6 +99,11 @@ class Waits:
         elif link.function is not None:
             survey.add_tasks([link.function, *(self.branches if with_background else ())])
         return survey
+
+    def overdue_question_s(self) -> float:
+        """For how long the work of other branches has kept a question in this run; 0 unless that is too long."""
+        age_s = self._link.loop.time() - min(self._questions.values()) if self._questions else 0.0
+        return age_s if age_s > max(QUESTION_LINGERS * self.linger_s, 5 * SETTLE_S) else 0.0
 
     def is_waking(self) -> bool:
         """Whether a branch may be about to continue, which no stack shows."""
@@ -130,6 +138,8 @@ class Waits:
         future: asyncio.Future[Result] = asyncio.ensure_future(outcome()) if outcome else asyncio.Future()
         future.add_done_callback(_retrieve)
         self._waits[wait] = future
+        if wait.question is not None:
+            self._questions[wait] = self._link.loop.time()
         if at_once:
             self._begin_end()
         self._on_news()
@@ -142,6 +152,7 @@ class Waits:
         finally:
             future.cancel()
             del self._waits[wait]
+            self._questions.pop(wait, None)
             self._on_news()
 
     def wake(self, signal: str) -> None:
@@ -179,14 +190,14 @@ class Waits:
 
     async def _watch(self) -> None:
         await asyncio.sleep(SETTLE_S)
-        has_question = any(wait.question is not None for wait in self._waits)
+        if not self.is_urgent and self.on_idle():
+            self._on_news()
+            return
+        has_question = bool(self._questions)
         if not (has_question or self.is_urgent) and (self.survey().is_queued or not await self._must_suspend_now()):
             await asyncio.sleep(self.linger_s - SETTLE_S)
         await self._wait_while_busy(QUESTION_S_MAX if has_question else BUSY_S_MAX)
         if not any(future.done() for future in self._waits.values()):  # otherwise its branch is about to continue
-            survey = self.survey()
-            if not self.is_urgent and (survey.has_timeout or survey.deadlines()):
-                log.warning("task %s suspends, so its asyncio timeout cannot fire: use `timeout_s`", self._link.current.task)
             self._begin_end()
 
     async def _wait_while_busy(self, limit_s: float) -> None:
@@ -277,13 +288,14 @@ def _retrieve(future: asyncio.Future[Any]) -> None:
 
 
 def wait_fields(waits: list[Wait], *, is_asking: bool) -> dict[str, Any]:
-    """The field `wait` of a TASK.UPDATE. The results of children can wait for an answer, but a time and a signal cannot."""
+    """The field `wait` of a TASK.UPDATE. The result of a child can wait for an answer, unless the two are in a race."""
     first = min((wait for wait in waits if wait.until_ms), key=lambda wait: wait.until_ms, default=Wait())
     for_signals = [wait for wait in waits if wait.signal]
+    for_children = [wait for wait in waits if wait.child and (not is_asking or (wait.branch and is_raced(wait.branch)))]
     fields = {
         "until_ms": first.until_ms,
         "name": first.name,
-        "children": list({wait.child: None for wait in waits if wait.child and not is_asking}),
+        "children": list({wait.child: None for wait in for_children}),
         "signals": list({wait.signal: None for wait in for_signals}),
         "signals_after": min((wait.signals_after for wait in for_signals), default=0),
     }

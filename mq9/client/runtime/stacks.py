@@ -99,8 +99,7 @@ class Survey:
     def deadlines(self) -> list[float]:
         """When `asyncio.timeout` or `wait_for` cancels one of the tasks, in the time of the event loop."""
         held = (each for task in self._seen if isinstance(task, asyncio.Task) for each in _held_by(task))
-        blocks = [each.__self__ if type(each) is MethodType else each for each in held]  # or their bound `__aexit__`
-        times = [each.when() for each in blocks if type(each) is asyncio.Timeout and "[active]" in repr(each)]
+        times = [each.when() for each in active_timeouts(held)]
         calls = (each for each in self._frames if (_package(each), each.f_code.co_name) == ("asyncio", "wait_for"))
         times += [handle.when() for each in calls if (handle := each.f_locals.get("timeout_handle"))]  # Python 3.11
         return [each for each in times if each is not None]
@@ -221,10 +220,22 @@ def iterates_set(task: asyncio.Task[Any]) -> bool:
 
 def _held_by(task: asyncio.Task[Any]) -> Iterator[object]:
     """A suspended coroutine refers to its variables, the iterators of its loops, and its context managers."""
+    for coroutine in coroutines_of(task):
+        yield from gc.get_referents(coroutine)
+
+
+def coroutines_of(task: asyncio.Task[Any]) -> Iterator[Any]:
+    """From the outermost one on."""
     coroutine: Any = task.get_coro()
     while inspect.iscoroutine(coroutine):
-        yield from gc.get_referents(coroutine)
+        yield coroutine
         coroutine = coroutine.cr_await
+
+
+def active_timeouts(held: Iterable[object]) -> list[asyncio.Timeout]:
+    """Among the objects to which coroutines refer."""
+    blocks = [each.__self__ if type(each) is MethodType else each for each in held]  # or their bound `__aexit__`
+    return [each for each in blocks if type(each) is asyncio.Timeout and "[active]" in repr(each)]
 
 
 def enter_job() -> bool:

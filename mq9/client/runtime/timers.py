@@ -1,0 +1,94 @@
+"""Finds in the stacks of tasks the timeout of asyncio that limits a call."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import gc
+import linecache
+from functools import lru_cache
+from types import FrameType
+from typing import Any, Final, NamedTuple
+
+from mq9.client.runtime.stacks import active_timeouts, awaiters_of, coroutines_of, is_raced
+
+_WAITS: Final = ("RunningTask.sleep", "RunningTask.wait_for", "RunningTask.ask", "RunningTask.call", "Subtask.result")
+_LOOPS: Final = (ast.For, ast.While, ast.AsyncFor, ast.AsyncWith, ast.ListComp, ast.DictComp)
+
+
+class Timer(NamedTuple):
+    """`source` is an `asyncio.timeout`, or the future on which `wait` or `wait_for` blocks. `when` is in loop time."""
+
+    source: asyncio.Timeout | asyncio.Future[Any]
+    when: float
+
+    def is_active(self) -> bool:
+        return bool(active_timeouts([self.source])) if isinstance(self.source, asyncio.Timeout) else not self.source.done()
+
+    def fire(self) -> None:
+        if isinstance(self.source, asyncio.Timeout):
+            self.source.reschedule(0)
+        elif not self.source.done():
+            self.source.set_result(None)
+
+
+def timer_around(task: asyncio.Task[Any]) -> Timer | None:
+    """The timeout that limits nothing but the durable wait of this task. A wider one may be meant for each run."""
+    coroutines = list(coroutines_of(task))
+    index = next((index for index, each in enumerate(coroutines) if each.__qualname__ in _WAITS), None)
+    if index is None:
+        return None
+    return _timer_in(coroutines[index - 1]) if index else timer_of_awaiter(task)
+
+
+async def has_timer() -> bool:
+    """`timer_around` for the current task, whose stack can be read only while it waits."""
+
+    async def look(task: asyncio.Task[Any] | None) -> bool:
+        return task is not None and timer_around(task) is not None
+
+    return await asyncio.create_task(look(asyncio.current_task()))
+
+
+def timer_of_awaiter(task: asyncio.Task[Any]) -> Timer | None:
+    """The timeout with which another task waits for this one."""
+    awaiter = next(awaiters_of(task), None)
+    coroutines = list(coroutines_of(awaiter)) if awaiter else []
+    return _timer_in(coroutines[-1]) if coroutines else None
+
+
+def outlives_timeouts(task: asyncio.Task[Any]) -> bool:
+    """Whether `wait` or `shield` waits for it."""
+    callbacks = getattr(task, "_callbacks", None) or ()
+    return is_raced(task) or any(getattr(each, "__qualname__", "").startswith("shield.") for each, _ in callbacks)
+
+
+def _timer_in(coroutine: Any) -> Timer | None:
+    frame = coroutine.cr_frame
+    is_asyncio = frame.f_globals.get("__name__") == "asyncio.tasks"
+    if is_asyncio and (handle := frame.f_locals.get("timeout_handle")):
+        waiter = frame.f_locals["waiter"]
+        return None if waiter.done() else Timer(waiter, handle.when())
+    timers = [Timer(each, when) for each in active_timeouts(gc.get_referents(coroutine)) if (when := each.when()) is not None]
+    return timers[-1] if timers and (is_asyncio or _is_in_short_block(frame)) else None
+
+
+def _is_in_short_block(frame: FrameType) -> bool:
+    return any(first <= frame.f_lineno <= last for first, last in _short_blocks(frame.f_code.co_filename))
+
+
+@lru_cache
+def _short_blocks(filename: str) -> list[tuple[int, int]]:
+    """The lines of each block with a timeout that awaits only once."""
+    try:
+        nodes = ast.walk(ast.parse("".join(linecache.getlines(filename))))
+    except (SyntaxError, ValueError):
+        return []
+    blocks = (each for each in nodes if isinstance(each, ast.AsyncWith) and "timeout" in ast.unparse(each.items[-1]))
+    return [(each.lineno, each.end_lineno or 0) for each in blocks if _awaits_once(each)]
+
+
+def _awaits_once(block: ast.AsyncWith) -> bool:
+    nodes = [node for statement in block.body for node in ast.walk(statement)]
+    awaits = [each for each in nodes if isinstance(each, ast.Await)]
+    return len(awaits) == 1 and not any(isinstance(each, _LOOPS) and awaits[0] in ast.walk(each) for each in nodes)
