@@ -31,6 +31,8 @@ _MACHINERY: Final = (
     "abc",
     "importlib",
     "dataclasses",
+    "weakref",  # the garbage collector calls these two from any line
+    "_weakrefset",
 )
 _CAN_PAUSE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 

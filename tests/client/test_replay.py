@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import threading
 from collections import Counter
@@ -23,6 +24,7 @@ from pydantic import BaseModel, ValidationError
 
 import mq9
 from mq9.client.replay.stored_errors import NotStored, restored_error, stored_error
+from mq9.client.runtime.stacks import awaits_jobs
 from mq9.testing import ScriptError, simulate
 from sdk.conformance.stepping import DAY_S, model
 
@@ -321,6 +323,24 @@ async def test_next_job_of_a_pool_handles_no_error() -> None:
         return [each.result() for each in futures]
 
     assert ((await simulate(function, attempts=2)).result, tries) == (["a", "b"], ["a", "b", "a"])
+
+
+async def test_refund_in_a_pool_is_final() -> None:
+    done = []
+
+    def ship(thread: int) -> None:
+        while not awaits_jobs(thread):
+            os.sched_yield()
+        done.append("ship")
+        raise ConnectionError
+
+    def function(_: None, task: mq9.SyncRunningTask) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            if failure := pool.submit(task.step, "ship", ship, threading.get_ident()).exception():
+                pool.submit(task.step, "refund", done.append, "refund").result()
+                raise failure
+
+    assert ((await simulate(function, attempts=2)).state, done) == ("failed", ["ship", "refund"])
 
 
 async def test_progress_resets_the_attempts() -> None:

@@ -51,6 +51,10 @@ class StoredObject(SimpleNamespace):
     def json(self) -> Any:
         return msgspec.json.decode(self.text)
 
+    @property
+    def content(self) -> bytes:
+        return str.encode(self.text)
+
     def __getattr__(self, name: str) -> Any:
         if name in self._omitted:
             raise self._not_stored(f"`{name}` of")

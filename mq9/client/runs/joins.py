@@ -7,24 +7,35 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from mq9.client.replay.matching import Call
-from mq9.client.runtime.stacks import awaiters_of, is_raced
+from mq9.client.runs.task_link import TaskLink
+from mq9.client.runtime.stacks import awaiters_of, awaits_jobs, current_job, is_raced, running_jobs
 
 
 class Joins:
-    """A task that has waited for a failed branch reacts to its error, and so do the tasks that it starts afterwards."""
+    """A task that has waited for a failed branch reacts to its error, and so do the tasks that it starts afterwards.
+
+    If a job of a pool fails while the function waits for jobs, those that it submits afterwards react to the error.
+    """
 
     def __init__(self) -> None:
         self._errors: WeakKeyDictionary[asyncio.Task[Any], set[Call]] = WeakKeyDictionary()  # by the task that waits
         self._older: WeakSet[asyncio.Task[Any]] = WeakSet()  # than the latest error
+        self._job_errors: set[Call] = set()
+        self._older_jobs: set[Any] = set()
+        self._queued: dict[Any, int] = {}  # how many older jobs each pool has not started
         self._names: set[str] = set()  # of the calls that have not reacted
 
-    def on_error(self, call: Call, function: asyncio.Task[Any] | None) -> None:
+    def on_error(self, call: Call, link: TaskLink) -> None:
         """The current task has got the error of this call."""
+        if (queue := current_job()[1]) is not None and awaits_jobs(link.function_thread):
+            self._job_errors.add(call)
+            self._queued[queue] = queue.qsize()  # first, so that a job that starts meanwhile is not missed
+            self._older_jobs = running_jobs()
         if (task := asyncio.current_task()) is None:
             return
         awaiters = list(awaiters_of(task))
-        if not awaiters and function is not None and is_raced(task):  # `as_completed` does not show who reads it
-            awaiters = [function]
+        if not awaiters and link.function is not None and is_raced(task):  # `as_completed` does not show who reads it
+            awaiters = [link.function]
         for each in awaiters:
             self._errors.setdefault(each, set()).add(call)
         if awaiters:
@@ -36,5 +47,14 @@ class Joins:
             origin = next((each for each in (task, *awaiters_of(task)) if each in self._older), task)
             is_next_item = origin is not task and call.name in self._names
             call.joined = frozenset(() if is_next_item else self._errors.get(origin, ()))
+        if self._job_errors and self._is_new_job() and call.name not in self._names:
+            call.joined = frozenset(self._job_errors)
         if not call.joined:
             self._names.add(call.name)
+
+    def _is_new_job(self) -> bool:
+        job, queue = current_job()
+        if job not in self._older_jobs and self._queued.get(queue):
+            self._queued[queue] -= 1
+            self._older_jobs.add(job)
+        return job is not None and job not in self._older_jobs

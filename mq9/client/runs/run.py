@@ -265,7 +265,7 @@ class Run:
 
     def on_raised(self, call: Call, failure: BaseException) -> None:
         self._errors[id(failure)] = failure, call
-        self._joins.on_error(call, self.link.function)
+        self._joins.on_error(call, self.link)
 
     def calls_behind(self, failure: BaseException, *, with_context: bool = True) -> list[Call]:
         """Those whose errors have caused this exception."""

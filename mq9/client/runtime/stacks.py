@@ -12,6 +12,7 @@ import traceback
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from functools import lru_cache
+from itertools import takewhile
 from types import AsyncGeneratorType, FrameType, MethodType
 from typing import Any, Final
 
@@ -21,9 +22,11 @@ _LOCKS: Final = ("asyncio.locks", "asyncio.queues", "threading", "queue")
 _NETWORK: Final = frozenset(("httpcore", "httpx", "aiohttp", "mcp", "psycopg", "psycopg_pool", "asyncpg", "redis", "websockets"))
 _PASSIVE: Final = "_passive_packages"
 _RUNTIME: Final = ("mq9", "asyncio", "threading", "concurrent", "contextlib", "queue")
+_JOB_WAITS: Final = ("result", "exception", "wait", "as_completed", "result_iterator", "shutdown", "__exit__")
 _SET_ITERATOR: Final = type(iter({0}))
 
 _job: Final[ContextVar[Any]] = ContextVar("job", default=None)  # of a ThreadPoolExecutor
+_job_queue: Final[ContextVar[Any]] = ContextVar("job_queue", default=None)
 
 
 class Survey:
@@ -240,11 +243,36 @@ def active_timeouts(held: Iterable[object]) -> list[asyncio.Timeout]:
 
 def enter_job() -> bool:
     """A thread of a pool keeps its context between jobs. Returns whether it has begun another one since the last call."""
-    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if _module(frame) == "concurrent.futures.thread")
-    job = next((frame.f_locals.get("work_item") for frame in frames if frame.f_code.co_name == "_worker"), None)
-    earlier = _job.get()
+    earlier, (job, queue) = _job.get(), _job_in(inspect.currentframe())
     _job.set(job)
+    _job_queue.set(queue)
     return job is not earlier
+
+
+def _job_in(top: FrameType | None) -> tuple[Any, Any]:
+    """With the queue of its pool."""
+    frames = (frame for frame, _ in traceback.walk_stack(top) if _module(frame) == "concurrent.futures.thread")
+    names = next((frame.f_locals for frame in frames if frame.f_code.co_name == "_worker"), {})
+    return names.get("work_item"), names.get("work_queue")
+
+
+def current_job() -> tuple[Any, Any]:
+    """That of the latest `enter_job`, with the queue of its pool. Both are None outside a pool."""
+    return _job.get(), _job_queue.get()
+
+
+def awaits_jobs(thread: int | None) -> bool:
+    """Whether the program in this thread waits for a future or a pool, and so submits no further jobs."""
+    top = sys._current_frames().get(thread or 0)  # noqa: SLF001  # documented
+    frames = [frame for frame, _ in traceback.walk_stack(top)] if top else []
+    inner = list(takewhile(lambda each: _package(each) in ("threading", "concurrent"), frames))
+    is_of_program = len(inner) < len(frames) and _package(frames[len(inner)]) != "mq9"
+    return is_of_program and bool(inner) and inner[-1].f_code.co_name in _JOB_WAITS
+
+
+def running_jobs() -> set[Any]:
+    """Of all pools."""
+    return {_job_in(each)[0] for each in sys._current_frames().values()}  # noqa: SLF001  # documented
 
 
 def task_arguments() -> list[Any]:
