@@ -11,7 +11,7 @@ import pytest
 
 from mq9.testing.server import MemoryServer
 from sdk.conformance.driver import Driver, DriverError
-from sdk.conformance.stepping import DAY_S, begin_step, client, clocked, model, new_box, run_step, until
+from sdk.conformance.stepping import DAY_S, begin_step, client, clocked, model, new_box, next_question, run_step, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 __all__ = ["client", "clocked"]  # fixtures
@@ -167,6 +167,29 @@ async def test_replay_check(client: Any) -> None:
     assert difference["task"] == task.id
     assert "charge" in difference["problem"]
     assert ((await task.status()).generation, len(await task.steps())) == before
+
+
+@pytest.mark.long
+async def test_question_passes_a_busy_branch(client: Any) -> None:
+    """S31: after ten seconds, the run ends between two steps, and the caller gets the question."""
+    box = await new_box(client)
+    task, worker = await client.submit(box, "go"), await client.work(box)
+    run = await worker.event("run")
+    calls = [asyncio.ensure_future((await run.branch()).ask("Stop?", name="stop"))]
+    call, attempt = await begin_step(run, "first")
+    question = asyncio.ensure_future(next_question(await task.stream(questions=True)))
+    assert not (await asyncio.wait([question], timeout=11))[0]
+    await attempt.finish(1)
+    await call
+    calls.append(asyncio.ensure_future(run.step("second")))
+    assert (await question).value == "Stop?"
+    await asyncio.gather(*calls, return_exceptions=True)
+
+    run = await worker.event("run")
+    calls = [asyncio.ensure_future((await run.branch()).ask("Stop?", name="stop"))]
+    await run.finish([await run.step("first"), await run_step(run, "second", 2)])
+    assert await task.result() == [1, 2]
+    await asyncio.gather(*calls, return_exceptions=True)
 
 
 async def test_drain_hands_over_between_steps(client: Any) -> None:

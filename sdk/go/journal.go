@@ -56,6 +56,7 @@ type callRecord struct {
 	isByName       bool // it is found by key and place alone
 	isSaved        bool // the snapshot replaces it
 	isClaimed      bool // by a call of this run
+	isAfterVoid    bool // it has followed an error whose call runs again
 }
 
 func (r *callRecord) input() string {
@@ -172,7 +173,7 @@ func (j *journal) void(record *callRecord) {
 			break
 		}
 		if later.began.After >= position {
-			later.isRequired, j.isTimed = false, true
+			later.isRequired, later.isAfterVoid, j.isTimed = false, true, true
 		}
 	}
 	if record.dropped = nil; record.hasError() {

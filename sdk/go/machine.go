@@ -400,9 +400,15 @@ func (m *machine) complete() {
 			m.pause(mismatch{code: mismatchAmbiguous, expected: record})
 		}
 	}
-	if m.missing() != nil {
-		m.warn(mismatch{code: mismatchMissing, expected: m.missing()})
+	if missing := orDefault(m.missing(), firstOf(filter(m.journal.records, isLostReaction))); missing != nil {
+		m.warn(mismatch{code: mismatchMissing, expected: missing})
 	}
+}
+
+// isLostReaction finds a step that only an error has caused, such as a refund, although the failed call has run again.
+func isLostReaction(record *callRecord) bool {
+	isLost := record.isAfterVoid && !record.isClaimed && !record.isSaved
+	return isLost && record.began.Kind == kindStep && record.ended != nil && !record.began.Optional
 }
 
 // fail: the function has returned an error, which comes from the errors of causes. It returns the calls that run again.

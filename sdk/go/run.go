@@ -108,7 +108,22 @@ func (c *durableCall) beginNewWork() error {
 	if r.waits.isClosed.Load() || r.task.client.standIn.crashes() {
 		return ErrSuspended
 	}
+	if err := c.yieldToQuestion(); err != nil {
+		return err
+	}
 	return orDefault(r.waits.enter(), c.ctx.Err())
+}
+
+// yieldToQuestion: a question and its answer pass only between runs, so a busy branch must let the run end.
+func (c *durableCall) yieldToQuestion() error {
+	r, age := c.run, c.run.waits.questionAge()
+	keepsQuestion := r.task.seal == nil && r.store.hasJournal()
+	if age <= questionTimeMax || !keepsQuestion || c.Kind != kindStep && c.Kind != kindSleep {
+		return nil
+	}
+	c.stopLooking()
+	pause := func(ctx context.Context) error { return pauseFor(ctx, age) }
+	return r.waits.wait(c.ctx, &branchWait{untilMs: r.store.nowMs(), name: c.Name}, pause)
 }
 
 // isHalted reports whether the function gets no more outcomes. The caller holds the lock.

@@ -18,6 +18,8 @@ import (
 const (
 	settleTime = 20 * time.Millisecond // enough for a branch to get from one step to the next
 	lingerTime = time.Second           // a worker waits so long for a task, because that is cheaper than a new run
+
+	questionTimeMax = 10 * time.Second // then the steps beside a question let the run end
 )
 
 // ErrSuspended is the error of a call that ends the run: the task waits in the broker, and the function must return. Its result
@@ -35,6 +37,7 @@ type branchWait struct {
 	isForBranches bool // the broker cannot end it
 
 	order int
+	start time.Time
 	end   context.CancelCauseFunc
 }
 
@@ -48,6 +51,7 @@ type runWaits struct {
 	isDurable   atomic.Bool // only such a run ends when only waits remain
 	isSuspended atomic.Bool
 	isClosed    atomic.Bool // the function has ended
+	hasAsked    atomic.Bool
 
 	mu        sync.Mutex
 	workCount int
@@ -63,6 +67,21 @@ func (w *runWaits) canEnd() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.onlyWaits()
+}
+
+// questionAge returns for how long the work of other branches has kept a question in this run.
+func (w *runWaits) questionAge() (age time.Duration) {
+	if !w.hasAsked.Load() {
+		return 0
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for wait := range w.waits {
+		if wait.question != nil {
+			age = max(age, time.Since(wait.start))
+		}
+	}
+	return age
 }
 
 func (w *runWaits) onlyWaits() bool {
@@ -164,7 +183,10 @@ func (w *runWaits) add(wait *branchWait) error {
 	if w.isClosed.Load() {
 		return ErrSuspended
 	}
-	w.waits[wait], wait.order = struct{}{}, w.newsCount
+	w.waits[wait], wait.order, wait.start = struct{}{}, w.newsCount, time.Now()
+	if wait.question != nil {
+		w.hasAsked.Store(true)
+	}
 	if wait.question != nil && !w.isDurable.Load() {
 		w.beginEnd()
 	}

@@ -131,6 +131,7 @@ class Record:
     is_by_name: bool = False  # it is found by key and place alone
     is_saved: bool = False  # the snapshot replaces it
     is_claimed: bool = False  # by a call of this run
+    is_after_void: bool = False  # it has followed an error whose call runs again
 
     @property
     def input(self) -> str:
@@ -198,7 +199,7 @@ class Journal:
             if later is record:
                 break
             if later.began.after >= position:
-                later.is_required, self.is_timed = False, True
+                later.is_required, later.is_after_void, self.is_timed = False, True, True
         record.dropped = None
         if record.ended is not None and record.ended.error:
             record.ended = None

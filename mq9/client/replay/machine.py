@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mq9.client.replay.journal import SLEEP, Began, Dropped, Ended, Event, Journal, Marked, Patched, Record, Voided, Wrote
+from mq9.client.replay.journal import SLEEP, STEP, Began, Dropped, Ended, Event, Journal, Marked, Patched, Record, Voided, Wrote
 from mq9.client.replay.matching import ADDED, AMBIGUOUS, CANCELED, CHANGED, MISSING, PATCH, SHUFFLED, Call, Matcher, Mismatch
 
 FIRST_STALL_MS: Final = 1000  # for code outside steps that was quick in the first run
@@ -305,8 +305,13 @@ class Replay:
         for record in self.matcher.passed_over:
             if not record.is_claimed and record.ended is not None:
                 raise Mismatch(AMBIGUOUS, record)
-        if (missing := self.missing()) is not None:
+        if (missing := self.missing() or self._lost_reaction()) is not None:
             self._warn(Mismatch(MISSING, missing))
+
+    def _lost_reaction(self) -> Record | None:
+        """A step that only an error has caused, such as a refund, although the failed call has run again."""
+        lost = (each for each in self.journal.records.values() if each.is_after_void and not (each.is_claimed or each.is_saved))
+        return next((each for each in lost if each.began.kind == STEP and each.ended and not each.began.optional), None)
 
     def fail(self, causes: Collection[Call]) -> list[Call]:
         """The function has raised an exception, which comes from the errors of `causes`. Returns the calls that run again."""

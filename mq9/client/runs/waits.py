@@ -26,7 +26,6 @@ SETTLE_S: Final = 0.02  # enough for a branch to get from one step to the next
 BUSY_S_MAX: Final = 900.0  # if the function waits for it
 BACKGROUND_S_MAX: Final = 60.0
 QUESTION_S_MAX: Final = 10.0  # the caller gets a question only at the end of the run
-QUESTION_LINGERS: Final = 10  # after so many times `linger_s`, steps beside a question let the run end
 
 Result = TypeVar("Result")
 
@@ -103,7 +102,8 @@ class Waits:
     def overdue_question_s(self) -> float:
         """For how long the work of other branches has kept a question in this run; 0 unless that is too long."""
         age_s = self._link.loop.time() - min(self._questions.values()) if self._questions else 0.0
-        return age_s if age_s > max(QUESTION_LINGERS * self.linger_s, 5 * SETTLE_S) else 0.0
+        limit_s = min(10 * self.linger_s, QUESTION_S_MAX) or QUESTION_S_MAX
+        return age_s if age_s > limit_s else 0.0
 
     def is_waking(self) -> bool:
         """Whether a branch may be about to continue, which no stack shows."""

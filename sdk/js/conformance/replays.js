@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import { after, describe, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
+import { inspect } from "node:util";
 import { connect, RetryLater, TaskFailed } from "mq9";
 import { restoredError, storedError } from "../dist/esm/stored-errors.js";
 
@@ -143,6 +144,42 @@ describe("replay", { concurrency: true }, () => {
     );
     error.cause = error;
     assert.equal(storedError(error).type, "RateLimit");
+  });
+
+  test("the fields of an error replay, or throw when they are used", () => {
+    class Account {
+      balance = 5;
+      password = "secret";
+    }
+    const data = { ids: new Set([1]), prices: new Map([["lamp", Number.NaN]]), deep: [[[[[[[[1]]]]]]]] };
+    const failure = Object.assign(new Error("declined"), { data, account: new Account(), body: "x".repeat(300_000) });
+    const json = JSON.stringify(storedError(failure));
+    const error = restoredError(JSON.parse(json));
+    assert.deepEqual([error.data, error.account.balance, json.includes("secret")], [data, 5, false]);
+    assert.throws(() => error.body?.includes("x"), /lacks this value/);
+    assert.match(inspect(error) + JSON.stringify(error), /declined/);
+  });
+
+  test("a question and its rival do not block each other", async (context) => {
+    const quick = await connect(undefined, DEADLINE);
+    context.after(() => quick.close());
+    quick.lingerMs = 30;
+    const [box, other] = [await quick.mailboxCreate(), await quick.mailboxCreate()];
+    quick.work(box, async (_, task) => {
+      let isStopped = false;
+      task.ask("Stop?", { name: "stop" }).then(() => {
+        isStopped = true;
+      });
+      while (!isStopped) await task.step("work", () => setTimeout(10));
+      const { signal } = new AbortController();
+      return Promise.race([task.ask("Approve?", { name: "approval" }), task.call(other, "", { name: "check", signal })]);
+    });
+    const task = await quick.submit(box, "go");
+    for await (const { kind, value } of task.stream({ questions: true, ...DEADLINE })) {
+      if (kind === "question" && value.value === "Stop?") await task.answer(true, { question: value.id });
+      else if (kind === "question") quick.work(other, () => "checked");
+    }
+    assert.equal(await task.result(DEADLINE), "checked");
   });
 
   test("a side branch does not suspend a function that opens a connection", async () => {

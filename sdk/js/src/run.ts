@@ -300,8 +300,15 @@ export class Run {
 
   // --- Time -----------------------------------------------------------------------------------------------------
 
+  /** Before new work. A question and its answer pass only between runs, so a busy branch must let the run end. */
+  async #yieldToQuestion(name: string, signal?: AbortSignal): Promise<void> {
+    const ageMs = this.waits.overdueQuestionMs;
+    await this.waits.wait({ untilMs: this.store.nowMs(), name }, (ended) => pause(ageMs, ended), signal);
+  }
+
   /** Return when the clock of the broker has reached this time. */
   async sleepUntil(name: string, dueMs: number, signal?: AbortSignal): Promise<void> {
+    if (this.waits.overdueQuestionMs && this.store.hasJournal && !this.link.seal) await this.#yieldToQuestion(name, signal);
     const remainingMs = dueMs - this.store.nowMs();
     if (remainingMs <= 0) return;
     await this.beginNewWork();

@@ -9,11 +9,16 @@ import * as ownErrors from "./errors.js";
 import { describe } from "./reason.js";
 import type { Fields } from "./wire.js";
 
-const DEPTH_MAX = 6;
-const CHARS_MAX = 32 * 1024;
+const DEPTH_MAX = 24;
+const CHARS_MAX = 256 * 1024;
 const ITEM_CHARS = 8; // what each value costs beside its text
 const SECRET_FIELDS = ["config", "request", "options"]; // HTTP libraries keep credentials there
+const SECRET_NAMES = /^_|auth(?!or$)|cookie|credential|header|key$|passw|secret|token(?!s)/i; // in the object of a class
+const MESSAGE_CHARS_MAX = 32 * 1024;
 const SYMBOL = "@@"; // before the key of a registered symbol
+
+const LOST = { $lost: true };
+const HARMLESS_READS: unknown[] = ["then", "toJSON", Symbol.toStringTag, Symbol.for("nodejs.util.inspect.custom")];
 
 const prototypes = new Map<string, object>(); // by `lineageOf`
 const restored = new WeakMap<object, string>(); // with the lineage of the original
@@ -22,35 +27,61 @@ const restored = new WeakMap<object, string>(); // with the lineage of the origi
 export function storedError(failure: unknown): Fields {
   const encoder = new Encoder();
   if (failure instanceof Error) return encoder.error(failure, 0);
-  return { type: "", message: describe(failure).slice(0, CHARS_MAX), value: encoder.value(failure, 0) };
+  return { type: "", message: describe(failure).slice(0, MESSAGE_CHARS_MAX), value: encoder.value(failure, 0) };
 }
 
-/** Keeps data, and leaves out what is too deep or too large. */
+/** Keeps data. It marks what is too deep, too large or no data, so that a replay cannot use it by mistake. */
 class Encoder {
   #room = CHARS_MAX;
+  readonly #path = new Set<object>(); // the objects around the present value
 
   error(error: Error, depth: number): Fields {
     const prototype = Object.getPrototypeOf(error);
     const lineage = restored.get(error) ?? lineageOf(prototype);
     if (!restored.has(error)) prototypes.set(lineage, prototype);
     const [type, ...bases] = lineage.split(" ");
-    const message = describe(error.message).slice(0, CHARS_MAX);
+    const message = describe(error.message).slice(0, MESSAGE_CHARS_MAX);
     return { type, bases, message, fields: this.#fields(error, fieldNames(error), depth) };
   }
 
   value(value: unknown, depth: number): unknown {
     const size = ITEM_CHARS + (typeof value === "string" ? value.length : 0);
-    if (size > this.#room || depth > DEPTH_MAX) return undefined;
+    if (size > this.#room || depth > DEPTH_MAX || this.#path.has(value as object)) return LOST;
     this.#room -= size;
     if (value === null || ["string", "boolean", "bigint"].includes(typeof value) || Number.isFinite(value)) return value;
+    if (typeof value === "number") return { $number: String(value) };
     if (typeof value !== "object") return undefined;
+    this.#path.add(value);
+    const encoded = this.#object(value, depth);
+    this.#path.delete(value);
+    return encoded;
+  }
+
+  #object(value: object, depth: number): unknown {
+    if (value instanceof URL) return { $url: value.origin + value.pathname };
+    if (value instanceof Map) return { $map: this.#items([...value], depth) };
+    if (value instanceof Set) return { $set: this.#items([...value], depth) };
+    if (ArrayBuffer.isView(value)) return LOST;
     if (value instanceof Error) return { $error: this.error(value, depth) };
     if (value instanceof Date) return { $date: value.toJSON() };
     if (value instanceof Headers) return { $headers: this.value(Object.fromEntries(value), depth) ?? {} };
     if (value instanceof Response) return this.#fields(value, ["ok", "status", "statusText", "headers"], depth);
-    if (Array.isArray(value)) return value.slice(0, this.#room / ITEM_CHARS).map((item) => this.value(item, depth + 1) ?? null);
+    if (Array.isArray(value)) return this.#items(value, depth);
     const isPlain = [Object.prototype, null].includes(Object.getPrototypeOf(value));
-    return isPlain ? this.#fields(value, Object.keys(value), depth) : undefined;
+    return isPlain ? this.#fields(value, Object.keys(value), depth) : this.#instance(value, depth);
+  }
+
+  #items(items: unknown[], depth: number): unknown {
+    return items.length * ITEM_CHARS > this.#room ? LOST : items.map((item) => this.value(item, depth + 1) ?? null);
+  }
+
+  /** It can be a connection, so only its simple fields remain. */
+  #instance(value: object, depth: number): Fields {
+    const entries = Object.keys(value).map((name) => {
+      const item = read(value, name);
+      return [name, SECRET_NAMES.test(name) || (typeof item === "object" && item) ? LOST : this.value(item, depth + 1)];
+    });
+    return entries.length * ITEM_CHARS > this.#room ? LOST : Object.fromEntries(entries);
   }
 
   /** Simple values go first, so that a large body does not displace a status. */
@@ -119,11 +150,25 @@ export function restoredError({ type, bases = ["Error"], message, fields = {}, v
 function decoded(value: unknown): unknown {
   if (typeof value !== "object" || value === null) return value;
   if (Array.isArray(value)) return value.map(decoded);
-  const { $error, $date, $headers } = value as Fields;
+  const { $error, $date, $headers, $lost, $number, $url, $map, $set } = value as Fields;
+  if ($lost || $map?.$lost || $set?.$lost) return lostValue();
+  if ($number) return Number($number);
+  if ($url) return URL.canParse($url) ? new URL($url) : lostValue();
+  if ($map) return new Map(decoded($map) as [unknown, unknown][]);
+  if ($set) return new Set(decoded($set) as unknown[]);
   if ($error?.bases) return restoredError($error);
   if ($date) return new Date($date);
   if ($headers) return new Headers($headers);
   return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, decoded(item)]));
+}
+
+/** Each use throws a TypeError, so the task pauses. Logs and JSON can still contain it. */
+function lostValue(): unknown {
+  const get = (_: object, name: string | symbol) => {
+    if (HARMLESS_READS.includes(name)) return undefined;
+    throw new TypeError("a replayed error lacks this value: catch the error inside the step, and return what you need");
+  };
+  return new Proxy({}, { get });
 }
 
 /** Of a class of the runtime or of this package. */

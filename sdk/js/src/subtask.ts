@@ -109,7 +109,11 @@ export class Subtask extends Task {
     await run.beginNewWork();
     const keepsWorker = options.timeoutMs !== undefined || !node;
     if (keepsWorker) return run.waits.work(() => super.completed(options));
-    return run.waits.wait({ child: node }, (signal) => super.completed({ signal }), options.signal);
+    return run.waits.wait(
+      { child: node, mayRace: Boolean(options.signal) },
+      (signal) => super.completed({ signal }),
+      options.signal,
+    );
   }
 
   /** Files and large results stay with the child. So do its secrets, because the rows of a plain parent are plain. */

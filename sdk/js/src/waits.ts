@@ -10,6 +10,7 @@ import type { Asked } from "./snapshots.js";
 import type { Fields } from "./wire.js";
 
 export const SETTLE_MS = 20; // enough for a branch to get from one step to the next
+const QUESTION_MS_MAX = 10_000; // then the steps beside a question let the run end
 
 /** The run has ended. A function gets this error only if its run is not durable; see `Run.forFunction`. */
 export class Suspended extends Error {
@@ -27,6 +28,8 @@ export interface Wait {
   name?: string;
   /** The node of a subtask. */
   child?: string;
+  /** The program can abort the wait for the subtask, as it does in a race. */
+  mayRace?: boolean;
   signalName?: string;
   /** No signal up to this number is the right one. */
   signalsAfter?: number;
@@ -64,6 +67,7 @@ export class Waits {
   #workCount = 0;
   readonly #hasNoWork = new Event();
   readonly #waits = new Map<Wait, (failure: unknown) => void>(); // with what ends them
+  readonly #questions = new Map<Wait, number>(); // those of them, with the time of their start
   readonly #kept = new Set<Promise<unknown>>();
   #timer?: ReturnType<typeof setTimeout>; // measures the pause
   #ending?: Promise<void>; // the broker is getting the waits
@@ -87,6 +91,13 @@ export class Waits {
   /** Whether the function gets no more outcomes. */
   get isOver(): boolean {
     return this.isSuspended || Boolean(this.#stoppedBy) || (this.#isClosed && this.isDurable);
+  }
+
+  /** For how long the work of other branches has kept a question in this run; 0 unless that is too long. */
+  get overdueQuestionMs(): number {
+    const [startMs] = this.#questions.values();
+    const ageMs = startMs === undefined ? 0 : performance.now() - startMs;
+    return ageMs > (Math.min(10 * this.owner.lingerMs, QUESTION_MS_MAX) || QUESTION_MS_MAX) ? ageMs : 0;
   }
 
   endReason(): Error {
@@ -155,6 +166,7 @@ export class Waits {
     try {
       return await new Promise<T>((resolve, reject) => {
         this.#waits.set(wait, reject);
+        if (wait.question) this.#questions.set(wait, performance.now());
         outcome?.(ended.signal).then(resolve, reject);
         if (endsAtOnce) this.#beginEnd();
         this.#onNews();
@@ -163,6 +175,7 @@ export class Waits {
       signal?.removeEventListener("abort", onAbort);
       ended.abort();
       this.#waits.delete(wait);
+      this.#questions.delete(wait);
       this.#onNews();
       await this.enter();
     }
@@ -249,14 +262,14 @@ export async function pause(durationMs: number, signal?: AbortSignal): Promise<v
   signal?.throwIfAborted();
 }
 
-/** The field `wait` of a TASK.UPDATE. The results of children can wait for an answer, but a time and a signal cannot. */
+/** The field `wait` of a TASK.UPDATE. The result of a child can wait for an answer, unless the two are in a race. */
 export function waitFields(waits: Wait[], isAsking: boolean): Fields | undefined {
   const fields: Fields = {};
   const children = new Set<string>();
   const signals = new Set<string>();
-  for (const { untilMs, name, child, signalName, signalsAfter = 0 } of waits) {
+  for (const { untilMs, name, child, mayRace, signalName, signalsAfter = 0 } of waits) {
     if (untilMs && untilMs < (fields.until_ms ?? Number.POSITIVE_INFINITY)) Object.assign(fields, { until_ms: untilMs, name });
-    if (child && !isAsking) children.add(child);
+    if (child && (mayRace || !isAsking)) children.add(child);
     if (!signalName) continue;
     signals.add(signalName);
     fields.signals_after = Math.min(signalsAfter, fields.signals_after ?? signalsAfter);

@@ -11,18 +11,19 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
+use tokio::time::sleep;
 
 use crate::dispatcher::{Prepare, Slot, Start};
 use crate::errors::Error;
 use crate::replay::journal::{Began, Record};
 use crate::replay::matching::{Call, CallId, Difference};
-use crate::rows::{CALLS, Row, STEP, digest};
+use crate::rows::{CALLS, Row, SLEEP, STEP, digest};
 use crate::run::Run;
 use crate::scope::Scope;
 use crate::sealing::{stored_name, without_content};
 use crate::step_store::{Extras, result_in};
 use crate::steps::Pending;
-use crate::waits::{Wait, run_has_ended};
+use crate::waits::{QUESTION_MAX, Wait, run_has_ended};
 
 impl Scope {
     /// Describe a call that the function makes now.
@@ -156,7 +157,24 @@ impl Execution {
         if self.run.is_dry || is_held_back || self.run.state().paused.is_some() {
             return self.wait(Wait::default(), std::future::pending()).await;
         }
+        if [STEP, SLEEP].contains(&&*self.record.began.kind) {
+            self.yield_to_question().await?;
+        }
         self.run.waits.enter().await.map(drop)
+    }
+
+    /// A question and its answer pass only between runs, so a busy branch must let the run end.
+    async fn yield_to_question(&self) -> Result<(), Error> {
+        let age = self.run.waits.question_age();
+        if age <= QUESTION_MAX || self.run.link.head().is_some() || !self.run.store.has_journal() {
+            return Ok(());
+        }
+        let pause = async {
+            sleep(age).await;
+            Ok(())
+        };
+        let wait = Wait { until_ms: self.run.store.now_ms(), name: self.record.began.name.clone(), ..Wait::default() };
+        Box::pin(self.wait(wait, pause)).await
     }
 
     /// Whether the call keeps its run from ending.

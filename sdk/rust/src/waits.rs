@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -20,6 +20,7 @@ use crate::snapshots::Asked;
 use crate::step_store::without_empty;
 
 pub(crate) const SETTLE: Duration = Duration::from_millis(20); // enough for a branch to get from one step to the next
+pub(crate) const QUESTION_MAX: Duration = Duration::from_secs(10); // then the steps beside a question let the run end
 
 /// What one branch waits for.
 #[derive(Clone, Default)]
@@ -50,8 +51,9 @@ struct State {
     is_durable: bool,
     news: u64, // counts the beginnings and ends of work and waits
     work_count: usize,
-    waits: BTreeMap<u64, Wait>,     // by the number of the news with which they have begun
-    refusals: BTreeMap<u64, Error>, // of the waits that the broker has not accepted
+    waits: BTreeMap<u64, Wait>,        // by the number of the news with which they have begun
+    refusals: BTreeMap<u64, Error>,    // of the waits that the broker has not accepted
+    questions: BTreeMap<u64, Instant>, // the start of each wait for an answer
 }
 
 impl State {
@@ -94,6 +96,7 @@ impl Drop for Waiting<'_> {
         self.0.change(&mut self.0.state(), |state| {
             state.waits.remove(&self.1);
             state.refusals.remove(&self.1);
+            state.questions.remove(&self.1);
         });
     }
 }
@@ -148,6 +151,11 @@ impl Waits {
         self.state().can_end()
     }
 
+    /// For how long the work of other branches has kept a question in this run.
+    pub fn question_age(&self) -> Duration {
+        self.state().questions.values().next().map(Instant::elapsed).unwrap_or_default()
+    }
+
     pub fn is_over(&self) -> bool {
         self.state().is_over()
     }
@@ -177,6 +185,9 @@ impl Waits {
     pub async fn wait<T>(&self, wait: Wait, outcome: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let add = |state: &mut State| {
             state.waits.insert(state.news, wait.clone());
+            if wait.question.is_some() {
+                state.questions.insert(state.news, Instant::now());
+            }
             state.news
         };
         let id = self.when_open(add).await?;

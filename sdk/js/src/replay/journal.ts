@@ -118,6 +118,8 @@ export class Recorded {
   isSaved = false;
   /** By a call of this run. */
   isClaimed = false;
+  /** It has followed an error whose call runs again. */
+  isAfterVoid = false;
 
   constructor(public began: Began) {
     this.input = began.kind === "result" ? began.key : (began.key.split(".")[0] as string);
@@ -199,6 +201,7 @@ export class Journal {
     for (const later of this.records.slice(this.records.lastIndexOf(record) + 1)) {
       if (later.began.after < position) continue;
       later.isRequired = false;
+      later.isAfterVoid = true;
       this.isTimed = true;
     }
     record.dropped = undefined;

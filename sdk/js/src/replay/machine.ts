@@ -311,8 +311,14 @@ export class Replay {
   complete(): void {
     const lost = this.matcher.passedOver.find((each) => !each.isClaimed && each.ended);
     if (lost) throw new Mismatch("ambiguous", lost);
-    const missing = this.missing();
+    const missing = this.missing() ?? this.#lostReaction();
     if (missing) this.#warn(new Mismatch("missing", missing));
+  }
+
+  /** A step that only an error has caused, such as a refund, although the failed call has run again. */
+  #lostReaction(): Recorded | undefined {
+    const lost = this.journal.records.filter((each) => each.isAfterVoid && !each.isClaimed && !each.isSaved);
+    return lost.find(({ began, ended }) => began.kind === "step" && ended && !began.optional);
   }
 
   /** The function has thrown an error, which comes from the errors of `causes`. Returns the calls that run again. */

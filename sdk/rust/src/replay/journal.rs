@@ -120,6 +120,8 @@ pub(crate) struct Record {
     pub is_saved: bool,
     /// By a call of this run.
     pub is_claimed: bool,
+    /// It has followed an error whose call runs again.
+    pub is_after_void: bool,
 }
 
 impl Record {
@@ -211,7 +213,7 @@ impl Journal {
         let position = record.dropped.take().map(|dropped| dropped.after).or(record.ended.map(|ended| ended.at))?;
         record.ended.take_if(|ended| ended.error);
         for (_, later) in self.records.range_mut(id + 1..).filter(|(_, later)| later.began.after >= position) {
-            (later.is_required, self.is_timed) = (false, true);
+            (later.is_required, later.is_after_void, self.is_timed) = (false, true, true);
         }
         Some(())
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::journal::{Began, Dropped, Ended, Event, Journal, Record};
 use super::matching::{Call, CallId, Difference, Key, Matcher, Mismatch, OrPause};
-use crate::rows::{Row, SLEEP};
+use crate::rows::{Row, SLEEP, STEP};
 
 const FIRST_STALL_MS: u64 = 1000; // for code outside steps that was quick in the first run
 const NEXT_STALL_MS: u64 = 20; // the order is lost already
@@ -384,10 +384,16 @@ impl Machine {
         if let Some(record) = passed_over.find(|record| !record.is_claimed && record.ended.is_some()) {
             return Err(Difference::Ambiguous.between(Some(record), None));
         }
-        match self.missing() {
+        match self.missing().or_else(|| self.lost_reaction()) {
             None => Ok(()),
             missing => self.warn(Difference::Missing.between(missing, None)),
         }
+    }
+
+    /// A step that only an error has caused, such as a refund, although the failed call has run again.
+    fn lost_reaction(&self) -> Option<&Record> {
+        let mut lost = self.journal().records.values().filter(|each| each.is_after_void && !each.is_claimed && !each.is_saved);
+        lost.find(|each| each.began.kind == STEP && each.ended.is_some() && !each.began.optional)
     }
 
     /// The function has returned an error, which comes from the errors of `causes`. Returns the calls that run again.

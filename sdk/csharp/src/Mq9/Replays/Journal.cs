@@ -41,6 +41,9 @@ internal sealed class Recorded(JournalEvent began)
     /// <summary>A call of this run has it.</summary>
     public bool IsClaimed { get; set; }
 
+    /// <summary>It has followed an error whose call runs again.</summary>
+    public bool IsAfterVoid { get; set; }
+
     /// <summary>That of its rows.</summary>
     public Label Label => new(Began.Name ?? "", Began.Key ?? "", Began.Place);
 
@@ -164,7 +167,7 @@ internal sealed class Journal
         var position = record.Dropped?.After ?? record.Ended?.At ?? Last + 1;
         foreach (var later in Records.Skip(Records.LastIndexOf(record) + 1).Where(each => each.Began.After >= position))
         {
-            (later.IsRequired, IsTimed) = (false, true);
+            (later.IsRequired, later.IsAfterVoid, IsTimed) = (false, true, true);
         }
         record.Dropped = null;
         record.Ended = record.Ended is { Error: true } ? null : record.Ended;

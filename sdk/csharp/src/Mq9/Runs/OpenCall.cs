@@ -85,9 +85,26 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
             BeginWaiting();
             await run.Waits.HaltAsync<bool>().ConfigureAwait(false);
         }
+        if (call.Kind is Row.Step or Row.Sleep)
+        {
+            await YieldToQuestionAsync().ConfigureAwait(false);
+        }
         await run.EnterAsync().ConfigureAwait(false);
         cancellation.ThrowIfCancellationRequested();
         run.HasNewWork = true;
+    }
+
+    /// <summary>A question and its answer pass only between runs, so a busy branch must let the run end.</summary>
+    private Task YieldToQuestionAsync()
+    {
+        var age = run.Waits.QuestionAge();
+        if (age <= Waits.QuestionMax || run.Link.IsSealed || run.Store.IsUnordered)
+        {
+            return Task.CompletedTask;
+        }
+        BeginWaiting();
+        var wait = new Wait { UntilMs = run.Store.NowMs, Name = call.Name };
+        return run.Waits.WaitAsync(wait, end => Task.Delay(age, end), cancellation);
     }
 
     /// <summary>Returns when the clock of the broker has reached this time.</summary>

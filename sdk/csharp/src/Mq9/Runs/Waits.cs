@@ -5,6 +5,8 @@ namespace Mq9.Runs;
 /// <summary>What one branch of a function waits for.</summary>
 internal sealed class Wait
 {
+    public TimeSpan Start { get; } = Clock.Now;
+
     public long UntilMs { get; init; }
 
     /// <summary>That of the sleep.</summary>
@@ -83,6 +85,7 @@ internal sealed class Waits(IEnding ending, Run run)
     public static readonly TimeSpan Settle = TimeSpan.FromMilliseconds(20); // enough to get from one step to the next
     public static readonly TimeSpan Linger = TimeSpan.FromSeconds(1); // a shorter wait costs less than a new run
     public static readonly TimeSpan BusyMax = TimeSpan.FromMinutes(1); // then a function probably waits in an invisible way
+    public static readonly TimeSpan QuestionMax = TimeSpan.FromSeconds(10); // then the steps beside a question let the run end
     private static readonly TimeSpan BusyInAHurry = TimeSpan.FromSeconds(2); // somebody waits for a question, or for a test
 
     private readonly CancellationTokenSource _over = CancellationTokenSource.CreateLinkedTokenSource(run.Link.Stopping);
@@ -111,6 +114,15 @@ internal sealed class Waits(IEnding ending, Run run)
 
     /// <summary>Whether the run ends unless something happens soon.</summary>
     public bool CanEnd => IsDurable && _waits.Count > 0 && _workCount == 0;
+
+    /// <summary>For how long the work of other branches has kept a question in this run.</summary>
+    public TimeSpan QuestionAge()
+    {
+        lock (_gate)
+        {
+            return _waits.Keys.Where(wait => wait.Question is not null).Select(wait => Clock.Now - wait.Start).DefaultIfEmpty().Max();
+        }
+    }
 
     public void BecomeDurable()
     {

@@ -113,6 +113,7 @@ final class Journal {
         for (Recorded later : records.subList(records.lastIndexOf(record) + 1, records.size())) {
             if (later.began.after >= position) {
                 later.isRequired = false;
+                later.isAfterVoid = true;
                 isTimed = true;
             }
         }

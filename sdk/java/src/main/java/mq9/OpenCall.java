@@ -150,8 +150,24 @@ final class OpenCall {
             beginWaiting();
             run.waits.halt();
         }
+        if (call.kind.equals(Row.STEP) || call.kind.equals(Row.SLEEP)) {
+            yieldToQuestion();
+        }
         run.enter();
         run.hasNewWork = true;
+    }
+
+    /** A question and its answer pass only between runs, so a busy branch must let the run end. */
+    private void yieldToQuestion() {
+        Duration age = run.waits.questionAge();
+        if (age.compareTo(Waits.QUESTION_MAX) <= 0 || run.link.isSealed() || run.store.isUnordered()) {
+            return;
+        }
+        beginWaiting();
+        Wait wait = new Wait();
+        wait.untilMs = run.store.nowMs();
+        wait.name = call.name;
+        run.waits.await(wait, Waits.withoutResult(() -> Event.sleep(age)));
     }
 
     /** Returns when the clock of the broker has reached this time. */

@@ -13,6 +13,7 @@ final class Recorded {
     boolean isByName; // it is found by key and place alone
     boolean isSaved; // the snapshot replaces it
     boolean isClaimed; // by a call of this run
+    boolean isAfterVoid; // it has followed an error whose call runs again
 
     Recorded(JournalEvent began) {
         this.began = began;

@@ -393,9 +393,19 @@ final class Replay {
                 throw new Mismatch(Code.AMBIGUOUS, record, null);
             }
         }
-        if (missing() != null) {
-            warn(new Mismatch(Code.MISSING, missing(), null));
+        Recorded missing = missing() == null ? lostReaction() : missing();
+        if (missing != null) {
+            warn(new Mismatch(Code.MISSING, missing, null));
         }
+    }
+
+    /** A step that only an error has caused, such as a refund, although the failed call has run again. Or null. */
+    private Recorded lostReaction() {
+        return journal.records.stream()
+                .filter(each -> each.isAfterVoid && !each.isClaimed && !each.isSaved)
+                .filter(each -> each.began.kind.equals(Row.STEP) && each.ended != null && !each.began.isOptional)
+                .findFirst()
+                .orElse(null);
     }
 
     /** The function has thrown an exception, which comes from the errors of these calls. Returns the calls that run again. */

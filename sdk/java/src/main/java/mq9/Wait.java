@@ -9,6 +9,7 @@ import java.util.function.Function;
 /** What one branch of a function waits for. */
 final class Wait {
     final Thread branch = Thread.currentThread();
+    final long startNs = System.nanoTime();
     long untilMs;
     String name = ""; // of the sleep
     String child = ""; // its node

@@ -23,6 +23,7 @@ final class Waits {
     static final Duration LINGER = Duration.ofSeconds(1); // a shorter wait costs less than a new run
     static final Duration BUSY_MAX =
             Duration.ofMinutes(1); // a function that works for longer outside steps probably polls
+    static final Duration QUESTION_MAX = Duration.ofSeconds(10); // then the steps beside a question let the run end
     private static final Duration BUSY_IN_A_HURRY =
             Duration.ofSeconds(2); // somebody waits for a question, or for a test
 
@@ -122,6 +123,16 @@ final class Waits {
         if (!isDurable) {
             change(() -> isDurable = true);
         }
+    }
+
+    /** For how long the work of other branches has kept a question in this run. */
+    Duration questionAge() {
+        long nowNs = System.nanoTime();
+        return Duration.ofNanos(locked(() -> waits.keySet().stream()
+                .filter(wait -> wait.question != null)
+                .mapToLong(wait -> nowNs - wait.startNs)
+                .max()
+                .orElse(0)));
     }
 
     /** Whether the run ends unless something happens soon. */
