@@ -65,7 +65,7 @@ class StoredObject(SimpleNamespace):
             raise self._not_stored("the value of")
         return other is self
 
-    __hash__ = None  # type: ignore[assignment]  # as for each class with `__eq__`
+    __hash__ = None
 
     def __repr__(self) -> str:
         return f"<stored {self._kind}>"
@@ -338,7 +338,7 @@ def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each 
 def _restored_instance(kind: Any, fields: dict[str, Any]) -> Any:
     if not (isinstance(kind, type) and (is_dataclass(kind) or _is_of_program(kind))):
         return StoredObject(**fields)
-    instance = object.__new__(kind)
+    instance: Any = object.__new__(kind)
     for name, value in fields.items():
         object.__setattr__(instance, name, value)
     return instance
@@ -357,8 +357,8 @@ def _exception_class(name: str) -> type[Exception] | None:
     found = _loaded(name)
     if isinstance(found, type) and issubclass(found, Exception):
         return found
-    named = [each for each in subclasses_of(Exception) if each.__qualname__ == name.partition(":")[2]]
-    named = [each for each in reversed(named) if not hasattr(each, "is_stand_in")]
+    classes: list[type[Exception]] = [each for each in subclasses_of(Exception) if not hasattr(each, "is_stand_in")]
+    named = [each for each in reversed(classes) if each.__qualname__ == name.partition(":")[2]]
     if len(set(map(_name_of, named))) != 1:
         return None
     with suppress(TypeError):  # they have slots

@@ -111,7 +111,8 @@ class Timeouts:
 
     def store_deadlines(self) -> dict[float, int]:
         """The run suspends. Returns the deadline of each durable timeout, by its time in the event loop."""
-        deadlines, new = {}, []
+        deadlines: dict[float, int] = {}
+        new = []
         for task, call_id in self._recorded():
             if (timer := timer_around(task)) is not None:
                 if call_id not in self._deadlines:

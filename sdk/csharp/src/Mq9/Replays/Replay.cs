@@ -275,7 +275,8 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
 
     /// <summary>A step that only an error has caused, such as a refund, although the failed call has run again.</summary>
     private static bool IsLostReaction(Recorded record) =>
-        record is { IsAfterVoid: true, IsClaimed: false, IsSaved: false, Ended: not null, Began: { Kind: Row.Step, Optional: false } };
+        record is { IsAfterVoid: true, IsClaimed: false, IsSaved: false, Ended: not null }
+        && record.Began is { Kind: Kind.Step, Optional: false };
 
     /// <summary>The function has thrown because of the errors of these calls. Returns the calls that run again.</summary>
     public List<Call> Fail(List<Call> causes)

@@ -85,7 +85,7 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
             BeginWaiting();
             await run.Waits.HaltAsync<bool>().ConfigureAwait(false);
         }
-        if (call.Kind is Row.Step or Row.Sleep)
+        if (call.Kind is Kind.Step or Kind.Sleep)
         {
             await YieldToQuestionAsync().ConfigureAwait(false);
         }

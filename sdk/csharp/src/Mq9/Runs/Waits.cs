@@ -120,7 +120,8 @@ internal sealed class Waits(IEnding ending, Run run)
     {
         lock (_gate)
         {
-            return _waits.Keys.Where(wait => wait.Question is not null).Select(wait => Clock.Now - wait.Start).DefaultIfEmpty().Max();
+            var questions = _waits.Keys.Where(wait => wait.Question is not null);
+            return questions.Select(wait => Clock.Now - wait.Start).DefaultIfEmpty().Max();
         }
     }
 
