@@ -29,6 +29,7 @@ LAYERS: Final = {
     "mq9.client.consumers": "anyio",
     "mq9.client.tasks": "pydantic",
     "mq9.client.replay": "",
+    "mq9.client.inspection": "",
     "mq9.client.runs": "",
     "mq9.client.durable": "",
     "mq9.client.agents": "",

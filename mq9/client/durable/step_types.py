@@ -13,8 +13,7 @@ from typing import Any, Final, get_args, get_origin, get_type_hints, is_typeddic
 import msgspec
 
 from mq9.client.data.values import encode_json
-from mq9.client.durable.subclasses import is_record, subclass_parts, with_subclass_parts
-from mq9.client.runs.history import fields_of
+from mq9.client.inspection.subclasses import fields_of, is_record, subclass_parts, with_subclass_parts
 from mq9.client.tasks.inputs import json_converter, union_members, value_converter
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
 from mq9.errors import error

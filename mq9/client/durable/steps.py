@@ -27,10 +27,10 @@ import msgspec
 
 from mq9.client.data.times import Duration, seconds, seconds_list
 from mq9.client.durable.step_types import ResultType, declared_type, result_converter
+from mq9.client.inspection.added_fields import earlier_forms
 from mq9.client.replay.journal import CALLS, FAILURE, LAST_TRY, STEP, Row
 from mq9.client.replay.matching import Call
 from mq9.client.replay.stored_errors import restored_error, stored_error
-from mq9.client.runs.added_fields import earlier_forms
 from mq9.client.runs.history import captured_by, digest, function_name, input_json, is_opaque, shape_of, traits_of
 from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.row_writer import Write

@@ -31,11 +31,11 @@ from mq9.client.data.message import Capability
 from mq9.client.data.sealing import new_id
 from mq9.client.data.values import FileInValue, encode_payload, is_file
 from mq9.client.data.wire import Payload, SendOptions, send_item
+from mq9.client.inspection.added_fields import earlier_forms
 from mq9.client.replay.journal import CALLS, RESULT, SUBTASK
 from mq9.client.replay.machine import record_of
 from mq9.client.replay.stored_errors import restored_error, stored_error
 from mq9.client.requests.agent_addresses import find_agent
-from mq9.client.runs.added_fields import earlier_forms
 from mq9.client.runs.history import digest, input_json, shape_of
 from mq9.client.runs.run import OpenCall, Run, StepScope, branch_of
 from mq9.client.runs.run_output import RunOutput, Source

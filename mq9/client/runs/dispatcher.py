@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from mq9.client.inspection.timeouts import Timeouts
 from mq9.client.replay.journal import ANSWER, STEP
 from mq9.client.replay.machine import Replay
 from mq9.client.replay.matching import Call, Mismatch
 from mq9.client.runs.task_link import running_task
-from mq9.client.runs.timeouts import Timeouts
 from mq9.client.runs.waits import SETTLE_S, Waits
 from mq9.client.runtime.stacks import iterates_set, may_have_callbacks
 

@@ -6,7 +6,6 @@ import hashlib
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import is_dataclass
 from itertools import islice
 from typing import Any, Final
 from uuid import UUID
@@ -15,6 +14,7 @@ import msgspec
 
 from mq9.client.data.files import File
 from mq9.client.data.sealing import stored_name
+from mq9.client.inspection.subclasses import fields_of
 from mq9.client.replay.journal import ANSWER, Row
 from mq9.client.tasks.task_records import check_name  # noqa: F401  # earlier releases had it here
 
@@ -79,13 +79,6 @@ def function_name(function: Callable[..., Any]) -> str:
     name = str(getattr(function, "__qualname__", type(function).__qualname__))
     code = getattr(function, "__code__", None) if name.endswith("<lambda>") else None
     return repr([code.co_names, [each for each in code.co_consts if isinstance(each, str | int)]]) if code else name
-
-
-def fields_of(value: Any) -> dict[str, Any]:
-    """Those of a dataclass or a model."""
-    kind = type(value)
-    names = kind.__dataclass_fields__ if is_dataclass(kind) else getattr(kind, "__struct_fields__", ())
-    return {name: getattr(value, name, None) for name in names or getattr(kind, "model_fields", ())}
 
 
 def _outline(value: Any) -> Any:

@@ -19,6 +19,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from mq9.client.data.sealing import stored_name
+from mq9.client.inspection.joins import Joins
+from mq9.client.inspection.timeouts import Timeouts
 from mq9.client.replay.journal import ANSWER, CALLS, CLEANUP, SEND, STEP, SUBTASK, WARNING, Journal, Row
 from mq9.client.replay.machine import Replay, record_of
 from mq9.client.replay.matching import Call, Mismatch
@@ -26,12 +28,10 @@ from mq9.client.replay.reports import TYPE, summary
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.dispatcher import Dispatcher
 from mq9.client.runs.history import digest, input_json, traits_of
-from mq9.client.runs.joins import Joins
 from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.row_writer import RowWriter, Write
 from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import TaskLink
-from mq9.client.runs.timeouts import Timeouts
 from mq9.client.runs.waits import Wait, Waits
 from mq9.client.runtime.stacks import Survey, has_finished_rival, is_raced, task_arguments
 from mq9.client.tasks.task import TaskFailed
@@ -265,7 +265,7 @@ class Run:
 
     def on_raised(self, call: Call, failure: BaseException) -> None:
         self._errors[id(failure)] = failure, call
-        self._joins.on_error(call, self.link)
+        self._joins.on_error(call, self.link.function, self.link.function_thread)
 
     def calls_behind(self, failure: BaseException, *, with_context: bool = True) -> list[Call]:
         """Those whose errors have caused this exception."""

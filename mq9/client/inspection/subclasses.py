@@ -14,7 +14,6 @@ import msgspec
 
 from mq9.client.data.values import encode_json
 from mq9.client.replay.stored_errors import subclasses_of
-from mq9.client.runs.history import fields_of
 from mq9.client.tasks.inputs import json_converter
 from mq9.errors import Mq9Error
 
@@ -71,6 +70,13 @@ def _items_of(value: Any) -> dict[Any, Any]:
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     return value if isinstance(value, dict) else fields_of(value)
+
+
+def fields_of(value: Any) -> dict[str, Any]:
+    """Those of a dataclass or a model."""
+    kind = type(value)
+    names = kind.__dataclass_fields__ if is_dataclass(kind) else getattr(kind, "__struct_fields__", ())
+    return {name: getattr(value, name, None) for name in names or getattr(kind, "model_fields", ())}
 
 
 def is_record(kind: Any) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.client.runs.history import fields_of
+from mq9.client.inspection.subclasses import fields_of
 
 _FORMS_MAX: Final = 200
 

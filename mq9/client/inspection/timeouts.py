@@ -12,12 +12,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from mq9.client.replay.journal import CALLS, Row
 from mq9.client.replay.machine import Replay
 from mq9.client.replay.matching import Call
-from mq9.client.runs.step_store import StepStore
 from mq9.client.runtime.timers import Timer, outlives_timeouts, timer_around, timer_of_awaiter
 from mq9.protocol.duration import milliseconds
 
@@ -25,10 +24,19 @@ _WATCHED_MAX: Final = 8  # branches; each member of a `wait` shows its timeout
 _EARLY_S: Final = 0.001  # this module must fire a timeout before the event loop does
 
 
+class Store(Protocol):
+    """See `StepStore`."""
+
+    rows: list[Row]
+    retried_at: int
+
+    def now_ms(self) -> int: ...
+
+
 class Timeouts:
     """`write` stores a row."""
 
-    def __init__(self, replay: Replay, store: StepStore, write: Callable[[Row], None]) -> None:
+    def __init__(self, replay: Replay, store: Store, write: Callable[[Row], None]) -> None:
         self.calls: dict[asyncio.Task[Any], Call] = {}  # the latest one of each branch
         self._replay = replay
         self._store = store

@@ -7,7 +7,6 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from mq9.client.replay.matching import Call
-from mq9.client.runs.task_link import TaskLink
 from mq9.client.runtime.stacks import awaiters_of, awaits_jobs, current_job, is_raced, running_jobs
 
 
@@ -25,17 +24,17 @@ class Joins:
         self._queued: dict[Any, int] = {}  # how many older jobs each pool has not started
         self._names: set[str] = set()  # of the calls that have not reacted
 
-    def on_error(self, call: Call, link: TaskLink) -> None:
-        """The current task has got the error of this call."""
-        if (queue := current_job()[1]) is not None and awaits_jobs(link.function_thread):
+    def on_error(self, call: Call, function: asyncio.Task[Any] | None, thread: int | None) -> None:
+        """The current task has got the error of this call. The function of the run has this task, or this thread."""
+        if (queue := current_job()[1]) is not None and awaits_jobs(thread):
             self._job_errors.add(call)
             self._queued[queue] = queue.qsize()  # first, so that a job that starts meanwhile is not missed
             self._older_jobs = running_jobs()
         if (task := asyncio.current_task()) is None:
             return
         awaiters = list(awaiters_of(task))
-        if not awaiters and link.function is not None and is_raced(task):  # `as_completed` does not show who reads it
-            awaiters = [link.function]
+        if not awaiters and function is not None and is_raced(task):  # `as_completed` does not show who reads it
+            awaiters = [function]
         for each in awaiters:
             self._errors.setdefault(each, set()).add(call)
         if awaiters:
