@@ -186,6 +186,14 @@ def test_input_of_another_type_fails_with_its_reason(kind: Any, value: Any, reas
     assert reason in caught.value.reason
 
 
+def test_rejection_as_input_is_no_approval() -> None:
+    approve, reject = dataclasses.make_dataclass("Approve", ["by"]), dataclasses.make_dataclass("Reject", ["by", "reason"])
+    for value in (approve("ann"), reject("ann", "too late")):
+        assert converter(approve | reject)(sent(value)) == value
+    with pytest.raises(mq9.TaskFailed, match="fits Approve and Veto"):
+        converter(approve | dataclasses.make_dataclass("Veto", ["by"]))(sent(approve("ann")))
+
+
 def test_reasons_of_other_types_become_text() -> None:
     assert mq9.TaskFailed(ValueError("no such city")).reason == "no such city"
     with pytest.raises(ValueError, match="delay_s"):

@@ -8,17 +8,15 @@ from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import lru_cache, partial
 from types import CodeType
-from typing import Any, Final, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from mq9.client.data.values import encode_json
-from mq9.client.inspection.subclasses import fields_of, is_record, subclass_parts, with_subclass_parts
-from mq9.client.tasks.inputs import json_converter, union_members, value_converter
+from mq9.client.inspection.subclasses import fields_of, subclass_parts, with_subclass_parts
+from mq9.client.tasks.inputs import json_converter, record_converters, union_members, value_converter
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
+from mq9.client.tasks.unions import AMBIGUOUS, Records, are_alike, closest, is_record, name_of, only_closest
 from mq9.errors import error
-
-_AMBIGUOUS: Final = "JSON cannot tell the members of a union in it apart: give each a tag, such as a `Literal` field"
 
 # Annotations that are text, by the file and the code of their function. The function itself would keep its variables alive.
 _resolved: Final[dict[tuple[str, CodeType], Any]] = {}
@@ -53,8 +51,8 @@ class ResultType:
     def __init__(self, kind: Any) -> None:
         self._convert = json_converter(kind)
         members = _alternatives(kind)
-        self._members = {_name_of(each): json_converter(each) for each in members}
-        self._records = _record_members(kind)
+        self._members = {name_of(each): json_converter(each) for each in members}
+        self._records = record_converters(kind)
         kinds = _kinds_in(kind)
         self._rivals = _classes_in_unions(kinds)
         self._bases = [each for each in kinds if is_record(each)]
@@ -72,8 +70,8 @@ class ResultType:
 
     def _first_declared(self, result: Any, value: dict[str, Any]) -> Any:
         json = msgspec.json.encode(value["result"])
-        if isinstance(result, dict) and (closest := _closest(self._records, value["result"])):
-            value |= {"types": list(closest)[:1]} if _are_alike(closest.values()) else {"unfit": True}
+        if isinstance(result, dict) and (fitting := closest(self._records, value["result"])):
+            value |= {"types": list(fitting)[:1]} if are_alike(fitting.values()) else {"unfit": True}
             return self._declared(value)
         with suppress(ValueError):
             converted = self._convert(json)
@@ -93,7 +91,7 @@ class ResultType:
         if name and name not in self._members and (self._members or fields_of(converted)) and type(converted).__name__ != name:
             raise ValueError(f"it is a {name}")
         if value.get("unfit") and self._rivals:
-            raise ValueError(_AMBIGUOUS)
+            raise ValueError(AMBIGUOUS)
         return converted
 
     def _keeps_classes(self, result: Any, converted: Any) -> bool:
@@ -105,50 +103,17 @@ class ResultType:
 
 def received_converter(kind: Any) -> Callable[[Any], Any]:
     """For a signal or an answer, whose sender names no class. It raises ValueError for a value that does not fit."""
-    records = _record_members(kind)
+    records = record_converters(kind)
     return partial(_received, records, json_converter(kind)) if records else value_converter(kind)
 
 
-def _received(records: dict[str, Callable[[bytes], Any]], convert: Callable[[bytes], Any], value: Any) -> Any:
-    closest = _closest(records, value) if isinstance(value, dict) else {}
-    if not closest:
-        return convert(msgspec.json.encode(value))
-    if not _are_alike(closest.values()):
-        raise error("INVALID_REQUEST", reason=f"the value fits {' and '.join(closest)}; {_AMBIGUOUS}")
-    return next(iter(closest.values()))
-
-
-def _closest(records: dict[str, Callable[[bytes], Any]], value: dict[str, Any]) -> dict[str, Any]:
-    """An object as each of the members that have the most of its fields, and the fewest others."""
-    json = msgspec.json.encode(value)
-    by_rank: dict[tuple[int, int], dict[str, Any]] = {}
-    for name, convert in records.items():
-        with suppress(ValueError):
-            converted = convert(json)
-            fields = set(msgspec.json.decode(encode_json(converted, name)))
-            by_rank.setdefault((len(fields.intersection(value)), -len(fields)), {})[name] = converted
-    return by_rank[max(by_rank)] if by_rank else {}
-
-
-def _are_alike(values: Iterable[Any]) -> bool:
-    return len(set(map(type, values))) == 1
-
-
-def _record_members(kind: Any) -> dict[str, Callable[[bytes], Any]]:
-    """Those of a union that have named fields, with their converters. Empty unless only these compete for a JSON object."""
-    members = _alternatives(kind)
-    records = [each for each in members if is_record(each) or is_typeddict(each)]
-    has_dict = any((get_origin(each) or each) is dict for each in members)
-    return {_name_of(each): json_converter(each) for each in records} if len(records) > 1 and not has_dict else {}
+def _received(records: Records, convert: Callable[[bytes], Any], value: Any) -> Any:
+    record = only_closest(records, value, lambda reason: error("INVALID_REQUEST", reason=reason))
+    return convert(msgspec.json.encode(value)) if record is None else record
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
     return value if isinstance(value, list | tuple) else (value if isinstance(value, dict) else fields_of(value)).values()
-
-
-def _name_of(kind: Any) -> str:
-    arguments = ", ".join(map(_name_of, get_args(kind)))
-    return str(getattr(kind, "__name__", kind)) + (f"[{arguments}]" if arguments else "")
 
 
 def _alternatives(kind: Any) -> list[Any]:

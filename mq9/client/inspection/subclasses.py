@@ -15,6 +15,7 @@ import msgspec
 from mq9.client.data.values import encode_json
 from mq9.client.replay.stored_errors import subclasses_of
 from mq9.client.tasks.inputs import json_converter
+from mq9.client.tasks.unions import is_record
 from mq9.errors import Mq9Error
 
 log = logging.getLogger("mq9.client")
@@ -77,8 +78,3 @@ def fields_of(value: Any) -> dict[str, Any]:
     kind = type(value)
     names = kind.__dataclass_fields__ if is_dataclass(kind) else getattr(kind, "__struct_fields__", ())
     return {name: getattr(value, name, None) for name in names or getattr(kind, "model_fields", ())}
-
-
-def is_record(kind: Any) -> bool:
-    """Whether it is a dataclass, or a model of pydantic or msgspec."""
-    return isinstance(kind, type) and (is_dataclass(kind) or hasattr(kind, "model_fields") or issubclass(kind, msgspec.Struct))

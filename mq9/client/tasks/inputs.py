@@ -25,6 +25,7 @@ from mq9.client.data.files import File
 from mq9.client.data.message import Message
 from mq9.client.tasks.task import TaskFailed
 from mq9.client.tasks.type_hints import IMPORT_ADVICE
+from mq9.client.tasks.unions import Records, competing_records, name_of, only_closest
 from mq9.errors import error
 
 Convert = Callable[[Message], Any]
@@ -47,6 +48,11 @@ def converter(kind: Any) -> Convert:
         return lambda message: message.payload
     if kind is str:
         return _text
+    convert, records = _typed_converter(kind, members), record_converters(kind)
+    return partial(_as_closest_record, records, convert) if records else convert
+
+
+def _typed_converter(kind: Any, members: list[Any]) -> Convert:
     try:
         return _Typed(kind, members)
     except TypeError as failure:
@@ -79,6 +85,17 @@ def json_converter(kind: Any) -> Callable[[bytes], Any]:
         if len(members) == 1:
             raise
     return partial(_first_json_that_fits, [json_converter(member) for member in members])  # msgspec cannot combine these types
+
+
+def record_converters(kind: Any) -> Records:
+    """Those of the members of a union that compete for a JSON object."""
+    return {name_of(each): json_converter(each) for each in competing_records(list(union_members(kind)))}
+
+
+def _as_closest_record(records: Records, convert: Convert, message: Message) -> Any:
+    value = None if message.has_files else message.value
+    record = only_closest(records, value, lambda reason: TaskFailed(f"invalid input: {reason}"))
+    return convert(message) if record is None else record
 
 
 def _first_json_that_fits(converters: list[Callable[[bytes], Any]], json: bytes) -> Any:

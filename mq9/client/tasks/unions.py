@@ -1,0 +1,59 @@
+"""Decides which member of a union a JSON object is, if its sender has named no class. No IO."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import is_dataclass
+from typing import Any, Final, get_args, get_origin, is_typeddict
+
+import msgspec
+
+from mq9.client.data.values import encode_json
+
+AMBIGUOUS: Final = "JSON cannot tell the members of a union in it apart: give each a tag, such as a `Literal` field"
+
+Records = dict[str, Callable[[bytes], Any]]  # converters, by the name of their class
+
+
+def competing_records(members: list[Any]) -> list[Any]:
+    """The members with named fields. Empty unless several of them, and no dict, compete for a JSON object."""
+    records = [each for each in members if is_record(each) or is_typeddict(each)]
+    has_dict = any((get_origin(each) or each) is dict for each in members)
+    return records if len(records) > 1 and not has_dict else []
+
+
+def closest(records: Records, value: dict[str, Any]) -> dict[str, Any]:
+    """An object as each of the members that have the most of its fields, and the fewest others."""
+    json = msgspec.json.encode(value)
+    by_rank: dict[tuple[int, int], dict[str, Any]] = {}
+    for name, convert in records.items():
+        with suppress(ValueError):
+            converted = convert(json)
+            fields = set(msgspec.json.decode(encode_json(converted, name)))
+            by_rank.setdefault((len(fields.intersection(value)), -len(fields)), {})[name] = converted
+    return by_rank[max(by_rank)] if by_rank else {}
+
+
+def only_closest(records: Records, value: Any, refuse: Callable[[str], Exception]) -> Any:
+    """None if the value fits no record. If it fits several equally, this raises what `refuse` makes of the reason."""
+    fitting = closest(records, value) if isinstance(value, dict) else {}
+    if fitting and not are_alike(fitting.values()):
+        raise refuse(f"the value fits {' and '.join(fitting)}; {AMBIGUOUS}")
+    return next(iter(fitting.values()), None)
+
+
+def are_alike(values: Iterable[Any]) -> bool:
+    """Whether all have one class. Different TypedDicts all make a dict."""
+    return len(set(map(type, values))) == 1
+
+
+def name_of(kind: Any) -> str:
+    """With the arguments of a generic type."""
+    arguments = ", ".join(map(name_of, get_args(kind)))
+    return str(getattr(kind, "__name__", kind)) + (f"[{arguments}]" if arguments else "")
+
+
+def is_record(kind: Any) -> bool:
+    """Whether it is a dataclass, or a model of pydantic or msgspec."""
+    return isinstance(kind, type) and (is_dataclass(kind) or hasattr(kind, "model_fields") or issubclass(kind, msgspec.Struct))
