@@ -1,22 +1,22 @@
-/** Runs an agent: its mailbox, its registration, and its heartbeats. */
+/** Runs an agent: its mailbox, its registration, and its reports. */
 
 import { AgentMailbox } from "./agent-mailbox.js";
 import { addressOf, cleanName } from "./agent-names.js";
 import type { Client } from "./client.js";
+import type { CommandOptions } from "./commands.js";
 import type { ConsumeOptions, Consumer, WorkOptions } from "./consumer.js";
-import { invalidRequest, NotFound } from "./errors.js";
+import { invalidRequest, NotFound, UnavailableError } from "./errors.js";
+import type { Heartbeats } from "./heartbeats.js";
 import { type MailboxSettings, settingsFields } from "./mailbox-options.js";
 import { type Message, publicAddress } from "./message.js";
 import type { ReceiveOptions } from "./receive.js";
 import { type Fields, randomHex } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
-const HEARTBEAT_S = 10;
 // DISCOVER does not return an agent that is silent for three times this period. It is longer than in other languages, because a
 // function that blocks the event loop also stops the heartbeats.
 const SILENCE_S = 40;
 const TTL_S = 86_400; // an agent that stays away for a day is removed
-const CHECK_MS = 1000; // the agent registers again this long after a reconnect
 
 /** The settings among them change the mailbox at each start. */
 export interface AgentOptions extends Omit<MailboxSettings, "timeoutMs" | "signal"> {
@@ -38,19 +38,25 @@ export interface AgentOptions extends Omit<MailboxSettings, "timeoutMs" | "signa
 export class Agent {
   /** The address of its mailbox. Other programs can only send to it. The program that runs the agent can also read it. */
   address: string;
+  /** Of the lease to which the broker has attached it; empty with an older broker. @internal */
+  leaseId = "";
+  /** The broker may lack its latest report. @internal */
+  isReportDue = false;
   readonly #mailbox: AgentMailbox;
   readonly #settings: object;
   #complete = ""; // the address with its owner token
   readonly #card: Record<string, unknown>;
   readonly #report: Record<string, unknown> = {};
+  #reportsSent = 0;
   #hasWarned = false;
   #isTracked = false; // an older broker knows no instances
   #registering?: Promise<void>; // again, after the start
-  #heartbeats?: ReturnType<typeof setInterval>;
+  #isClosed = false;
 
   /** @internal */
   constructor(
     private readonly client: Client,
+    private readonly heartbeats: Heartbeats,
     readonly name: string,
     description: string,
     { mailbox, card, key, ...settings }: AgentOptions,
@@ -66,29 +72,21 @@ export class Agent {
   /** @internal */
   async start(): Promise<this> {
     await this.#register();
-    let generation = this.client.generation;
-    let sentMs = performance.now();
-    this.#heartbeats = setInterval(async () => {
-      if (performance.now() - sentMs < HEARTBEAT_S * 1000 && generation === this.client.generation) return;
-      generation = this.client.generation;
-      sentMs = performance.now();
-      await this.report().catch((failure) => {
-        if (this.#heartbeats !== undefined) this.client.logger.warn(`agent ${this.name}: ${failure}; retrying`);
-      });
-    }, CHECK_MS);
+    this.heartbeats.add(this);
     return this;
   }
 
   /** End the heartbeats, and unregister the agent if no other program runs it. The client calls this when it closes. */
   async close(): Promise<void> {
-    if (this.#heartbeats === undefined) return;
-    clearInterval(this.#heartbeats);
-    this.#heartbeats = undefined;
+    if (this.#isClosed) return;
+    this.#isClosed = true;
+    this.heartbeats.remove(this);
     try {
       await this.#registering?.catch(() => {}); // its caller gets the error
       if (this.#isTracked || (await this.#isOnlyInstance())) await this.client.command("AGENT.UNREGISTER", [], this.#identity);
     } catch (failure) {
       if (failure instanceof NotFound) return; // a repeated request does not find the agent any more
+      this.heartbeats.replaceLease();
       this.client.logger.warn(`agent ${this.name} is not unregistered, and expires later: ${failure}`);
     }
   }
@@ -105,9 +103,22 @@ export class Agent {
     if (Object.values(this.#settings).some((value) => value !== undefined)) {
       await this.client.command("MAILBOX.UPDATE", [this.#complete], this.#settings);
     }
-    const reply = await this.client.register({ ...this.#card, mailbox: this.#complete });
-    this.#isTracked = "instances" in reply;
-    this.#warnOf(reply.other_programs?.[0]);
+    try {
+      const reply = await this.#attach((options) => this.client.register({ ...this.#card, mailbox: this.#complete }, options));
+      this.#isTracked = "instances" in reply;
+      this.#warnOf(reply.other_programs?.[0]);
+    } catch (failure) {
+      if (failure instanceof UnavailableError) this.heartbeats.replaceLease(); // the broker may have registered the agent
+      throw failure;
+    }
+  }
+
+  /** Send a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has stopped. */
+  async #attach(send: (options: CommandOptions) => Promise<Fields>): Promise<Fields> {
+    const { leaseId } = this.heartbeats;
+    const reply = await send(this.#isClosed ? {} : { leaseId });
+    this.leaseId = reply.leased ? leaseId : "";
+    return reply;
   }
 
   get #identity(): object {
@@ -132,18 +143,25 @@ export class Agent {
   /** Tell the registry the state of the agent, for example `{ status: "busy" }`. The fields stay until they are replaced. */
   async report(fields: Record<string, unknown> = {}): Promise<void> {
     Object.assign(this.#report, fields);
-    const send = () => this.client.agentReport({ program: this.#card.program, ...this.#report, ...this.#identity });
     try {
-      await send();
+      await this.#sendReport();
     } catch (failure) {
-      if (!(failure instanceof NotFound) || this.#heartbeats === undefined) throw failure;
+      if (!(failure instanceof NotFound) || this.#isClosed) throw failure;
       // The broker does not know this instance.
       this.#registering ??= this.#register().finally(() => {
         this.#registering = undefined;
       });
       await this.#registering;
-      await send();
+      await this.#sendReport();
     }
+  }
+
+  async #sendReport(): Promise<void> {
+    const number = ++this.#reportsSent;
+    const report = { program: this.#card.program, ...this.#report, ...this.#identity };
+    this.isReportDue = true;
+    await this.#attach((options) => this.client.command("AGENT.REPORT", [], report, options));
+    this.isReportDue = number !== this.#reportsSent; // a newer report may have overtaken this one
   }
 
   /** The next message of the agent; see `Client.receive`. */

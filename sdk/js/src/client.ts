@@ -10,6 +10,7 @@ import { currentTask, isInFunction, runOutside } from "./context.js";
 import { withEnvironment } from "./environment.js";
 import { brokerTooOld, invalidRequest } from "./errors.js";
 import { variable } from "./files.js";
+import { Heartbeats } from "./heartbeats.js";
 import { LeaseKeeper } from "./leases.js";
 import type { Address, Capability, Message, Payload } from "./message.js";
 import { Inboxes, type ReceiveOptions } from "./receive.js";
@@ -61,7 +62,7 @@ export class Client extends CommandClient {
   readonly #keeper = new LeaseKeeper(this);
   readonly #inboxes = new Inboxes(this, this.#keeper);
   readonly #consumers = new Set<Consumer>();
-  readonly #agents = new Set<Agent>();
+  readonly #heartbeats = new Heartbeats(this);
 
   /** See `connect`. @internal */
   static async connect(servers: string | Iterable<string>, options: ConnectOptions): Promise<Client> {
@@ -226,9 +227,7 @@ export class Client extends CommandClient {
    * unregistered when it or the client closes.
    */
   async agent(name: string, description = "", options: AgentOptions = {}): Promise<Agent> {
-    const agent = await new Agent(this, name, description, options).start();
-    this.#agents.add(agent);
-    return agent;
+    return new Agent(this, this.#heartbeats, name, description, options).start();
   }
 
   // --- Schedules and webhooks, for the owner of a mailbox -------------------------------------------------------
@@ -353,7 +352,7 @@ export class Client extends CommandClient {
   }
 
   async #closeReaders(): Promise<void> {
-    await Promise.all([...this.#agents].map((agent) => agent.close()));
+    await Promise.all([...this.#heartbeats.agents].map((agent) => agent.close()));
     await Promise.all([...this.#consumers].map((consumer) => consumer.close()));
   }
 }

@@ -130,6 +130,8 @@ export interface CommandOptions extends CallOptions {
   msgId?: string;
   /** @internal */
   headers?: Record<string, string>;
+  /** The lease to which the command attaches an agent. @internal */
+  leaseId?: string;
   /** Added to the deadline. */
   waitMs?: number;
 }
@@ -239,7 +241,9 @@ export class CommandClient {
   }
 
   #command(name: string, tokens: string[], fields: object, options: CommandOptions): Promise<Fields> {
-    const headers = options.msgId ? { ...options.headers, "mq9-msg-id": options.msgId } : undefined;
+    let headers: Record<string, string> | undefined;
+    if (options.msgId) headers = { ...options.headers, "mq9-msg-id": options.msgId };
+    if (options.leaseId) headers = { "mq9-lease": options.leaseId };
     const attempts = this.#attempts(options, options.waitMs);
     const [address, ...others] = tokens;
     const target = address === undefined ? subject(name) : this.#target(name, address, ...others);
@@ -664,7 +668,7 @@ export class CommandClient {
   }
 
   /** The same, with all fields of the reply. @internal */
-  register(agentCard: object, options: CallOptions = {}): Promise<Fields> {
+  register(agentCard: object, options: CommandOptions = {}): Promise<Fields> {
     return this.#modelCommand("AGENT.REGISTER", this.ownAgents.withOwner(agentCard), options);
   }
 

@@ -20,7 +20,7 @@ import type { StartOptions } from "./wire.js";
 import { Workers, type WorkFunction } from "./workers.js";
 
 export const GROUP_DEFAULT = "default";
-const WAIT_MS = 5000; // an idle consumer sends one request in this time
+const WAIT_MS = 5000; // of a FETCH; after it, an idle consumer waits with a window
 const EMPTY_WAIT_MS = 500; // the same with `untilEmpty`
 const FETCH_AHEAD_MAX = 250; // with 100, a message costs the broker and the client a fifth more time
 const UNNOTICED_MS = 3000; // a program that calls `wait` later than this has not noticed the error
@@ -271,7 +271,7 @@ export class Consumer implements AsyncIterable<Message> {
     }
   }
 
-  /** Fetch up to `count` messages. If they were probably the last ones, returns the length of their lease. */
+  /** Fetch up to `count` messages. If a window should get the next ones, returns the length of their lease. */
   async #fetch(count: number): Promise<number | undefined> {
     this.#inflight.onFetchSent();
     const wasIdle = this.#inflight.isEmpty;
@@ -297,7 +297,8 @@ export class Consumer implements AsyncIterable<Message> {
       this.#unhandled.release.push(...early);
       await this.#returnUnhandled(NEXT_ATTEMPT_DELAY_MS);
     }
-    return messages.length && (messages.length < count || count <= this.#inflight.workers) ? leaseMs : undefined;
+    if (!messages.length) return this.#inflight.isEmpty ? leaseMs : undefined;
+    return messages.length < count || count <= this.#inflight.workers ? leaseMs : undefined;
   }
 
   /** Whether messages wait although a FETCH has got none, for example because of a rate limit. */
@@ -323,7 +324,8 @@ export class Consumer implements AsyncIterable<Message> {
    * Get messages through a window, as long as this is better than FETCH.
    *
    * A window does not say how long its leases are, so it asks for the length that the last FETCH has got. It ends after some
-   * seconds, and the next FETCH finds out whether the mailbox has another length now.
+   * seconds, and the next FETCH finds out whether the mailbox has another length now. An idle one waits for its first
+   * message without a request or a timer.
    */
   async #useWindow(leaseMs: number): Promise<void> {
     const { client } = this;
@@ -331,6 +333,7 @@ export class Consumer implements AsyncIterable<Message> {
     const maxWaitMs = this.#options.maxWaitMs ?? WAIT_MS;
     const endS = nowS() + Math.max(maxWaitMs, WAIT_MS) / 1000;
     const options = { groupName: this.#groupName, forceDeliver: false, maxWaitMs, ackWaitMs: leaseMs, hold: true, fence: true };
+    let isIdle = this.#inflight.isEmpty;
     const window = new Window(
       client,
       client.names.known(this.mailAddress),
@@ -338,13 +341,15 @@ export class Consumer implements AsyncIterable<Message> {
       this.#inflight,
       (messages, outcome) => {
         this.#take(messages, leaseMs, window, outcome);
+        if (isIdle) window.wake();
+        isIdle = false;
         if (window.isClosed && this.#isStopping) void this.#returnUnhandled();
       },
     );
     this.#window = window;
-    while (!this.#isStopping && nowS() < endS && !this.#inflight.isStalled(nowS()) && window.fit()) {
+    while (!this.#isStopping && (isIdle || nowS() < endS) && !this.#inflight.isStalled(nowS()) && window.fit()) {
       this.#inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
-      await window.wait(STALLED_S * 1000);
+      await window.wait(isIdle ? undefined : STALLED_S * 1000);
     }
     this.#window = undefined;
     await window.close();

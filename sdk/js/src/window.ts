@@ -108,7 +108,7 @@ export class Window {
   }
 
   /** Wait until the window may need another size or has ended, or `timeoutMs` has passed. */
-  async wait(timeoutMs: number): Promise<void> {
+  async wait(timeoutMs?: number): Promise<void> {
     await this.#changed.wait(timeoutMs);
     this.#changed.clear();
   }

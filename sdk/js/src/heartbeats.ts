@@ -1,0 +1,92 @@
+/** Keeps all agents of a client online with one timer and one KEEPALIVE. docs/design/liveness.md has the protocol. */
+
+import type { Agent } from "./agent.js";
+import type { CommandClient } from "./commands.js";
+import { isError } from "./errors.js";
+import { randomHex } from "./wire.js";
+
+const HEARTBEAT_MS = 10_000;
+const CHECK_MS = 1000; // a heartbeat follows this long after a reconnect
+const REPORTS_AT_ONCE = 32; // enough to share commits and writes
+
+/** The lease of one client. @internal */
+export class Heartbeats {
+  leaseId = randomHex(16);
+  /** Those that run. */
+  readonly agents = new Set<Agent>();
+  readonly #reporting = new Set<Agent>(); // their REPORT is in the queue, or in progress
+  readonly #queue: Agent[] = [];
+  #senders = 0;
+  #timer?: ReturnType<typeof setInterval>;
+
+  constructor(private readonly client: CommandClient) {}
+
+  add(agent: Agent): void {
+    if (!this.agents.size) this.#start();
+    this.agents.add(agent);
+  }
+
+  remove(agent: Agent): void {
+    this.agents.delete(agent);
+    if (!this.agents.size) clearInterval(this.#timer);
+  }
+
+  /** The lease may hold an instance that does not run. It lapses, and the others move with the next heartbeat. */
+  replaceLease(): void {
+    this.leaseId = randomHex(16);
+  }
+
+  #start(): void {
+    let generation = this.client.generation;
+    let sentMs = performance.now();
+    this.#timer = setInterval(() => {
+      if (performance.now() - sentMs < HEARTBEAT_MS && generation === this.client.generation) return;
+      generation = this.client.generation;
+      sentMs = performance.now();
+      void this.#beat();
+    }, CHECK_MS);
+  }
+
+  /** Renew the lease, and start a REPORT for each agent that it does not cover. */
+  async #beat(): Promise<void> {
+    await this.#renew();
+    for (const agent of this.agents) {
+      const isCovered = agent.leaseId === this.leaseId && !agent.isReportDue;
+      if (isCovered || this.#reporting.has(agent)) continue;
+      this.#reporting.add(agent);
+      this.#queue.push(agent);
+      if (this.#senders < REPORTS_AT_ONCE) void this.#sendReports();
+    }
+  }
+
+  async #renew(): Promise<void> {
+    const lease = this.leaseId;
+    const leased = [...this.agents].filter((agent) => agent.leaseId === lease);
+    if (!leased.length) return;
+    let count: number | undefined = 0; // with an older broker
+    try {
+      count = (await this.client.command("AGENT.KEEPALIVE", [], { lease }, { timeoutMs: HEARTBEAT_MS })).agents;
+    } catch (failure) {
+      if (!isError(failure, "UNKNOWN_COMMAND")) {
+        this.client.logger.warn(`the heartbeat of ${leased.length} agents has failed: ${failure}; retrying`);
+        return;
+      }
+    }
+    if (count === undefined) return; // a shard has not replied
+    const running = leased.filter((agent) => this.agents.has(agent));
+    if (count < running.length) for (const agent of running) agent.leaseId = "";
+  }
+
+  async #sendReports(): Promise<void> {
+    this.#senders += 1;
+    for (let agent = this.#queue.shift(); agent; agent = this.#queue.shift()) {
+      try {
+        if (this.agents.has(agent)) await agent.report();
+      } catch (failure) {
+        if (this.agents.has(agent)) this.client.logger.warn(`agent ${agent.name}: ${failure}; retrying`);
+      }
+      this.#reporting.delete(agent);
+    }
+    this.#senders -= 1;
+  }
+}
