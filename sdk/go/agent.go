@@ -10,14 +10,10 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"time"
+	"sync/atomic"
 )
 
-const (
-	heartbeat  = 10 * time.Second // after three missing heartbeats, DISCOVER does not return the agent
-	agentTTL   = 86_400           // seconds; an agent that stays away for a day is removed
-	agentCheck = time.Second      // the agent registers again this long after a reconnect
-)
+const agentTTL = 86_400 // seconds; an agent that stays away for a day is removed
 
 // AgentOptions are the options of Client.Agent.
 type AgentOptions struct {
@@ -47,7 +43,11 @@ type Agent struct {
 	mu         sync.Mutex
 	lastReport map[string]any
 	closing    *event
-	ended      *event
+
+	leaseID     string // of the lease to which the broker has attached it; empty with an older broker
+	reportsSent atomic.Int64
+	isReportDue atomic.Bool // the broker may lack its latest report
+	isReporting atomic.Bool // a heartbeat has started a REPORT
 
 	registering sync.Mutex // no REGISTER may follow the UNREGISTER
 	isTracked   bool       // an older broker knows no instances
@@ -75,12 +75,12 @@ func startAgent(ctx context.Context, client *Client, name, description string, o
 		Name: name, client: client, card: card, settings: options.MailboxSettings,
 		mailbox:    &agentMailbox{client: &client.commands, name: cleanName(name), chosen: options.Mailbox, key: key},
 		lastReport: map[string]any{"program": card["program"]},
-		closing:    newEvent(), ended: newEvent(),
+		closing:    newEvent(),
 	}
 	if err := agent.register(ctx); err != nil {
 		return nil, err
 	}
-	go agent.stayRegistered()
+	client.heartbeats.add(agent)
 	return agent, nil
 }
 
@@ -106,11 +106,11 @@ func (a *Agent) register(ctx context.Context) error {
 		a.complete, a.Address = address, publicAddress(address)
 	}
 	a.mu.Unlock()
-	var reply struct {
-		Instances     *int  `json:"instances"`
-		OtherPrograms []any `json:"other_programs"`
-	}
-	if err := a.client.call(ctx, modelWaits*a.client.timeout, "", a.withIdentity(a.card), &reply, "AGENT.REGISTER"); err != nil {
+	reply, err := a.client.heartbeats.attach(ctx, a, "AGENT.REGISTER", a.withIdentity(a.card), modelWaits*a.client.timeout)
+	if err != nil {
+		if errors.Is(err, ErrUnavailable) || ctx.Err() != nil { // the broker may have registered the agent
+			a.client.heartbeats.replaceLease()
+		}
 		return err
 	}
 	a.isTracked = reply.Instances != nil
@@ -152,33 +152,25 @@ func (a *Agent) warnOf(programs []any) {
 		"different names", "agent", a.Name, "program", programs[0])
 }
 
-// stayRegistered sends heartbeats, also at once after a reconnect.
-func (a *Agent) stayRegistered() {
-	defer a.ended.set()
-	generation, sent := a.client.connection.generation(), time.Now()
-	for a.closing.waitFor(agentCheck); !a.closing.happened(); a.closing.waitFor(agentCheck) {
-		if time.Since(sent) < heartbeat && generation == a.client.connection.generation() {
-			continue
-		}
-		generation, sent = a.client.connection.generation(), time.Now()
-		if err := a.Report(context.Background(), nil); err != nil && !a.closing.happened() {
-			a.client.logger.Warn("mq9: cannot send a heartbeat; retrying", "agent", a.Name, "error", err)
-		}
-	}
-}
-
 // Report tells the registry the state of the agent, for example `status`. The fields stay until they are replaced.
 func (a *Agent) Report(ctx context.Context, fields map[string]any) error {
 	a.mu.Lock()
 	maps.Copy(a.lastReport, fields)
 	a.mu.Unlock()
-	if err := a.client.AgentReport(ctx, a.withIdentity(a.lastReport)); !errors.Is(err, ErrNotFound) {
+	if err := a.sendReport(ctx); !errors.Is(err, ErrNotFound) {
 		return err
 	}
 	if err := a.register(ctx); err != nil { // the broker does not know this instance
 		return err
 	}
-	return a.client.AgentReport(ctx, a.withIdentity(a.lastReport))
+	return a.sendReport(ctx)
+}
+
+func (a *Agent) sendReport(ctx context.Context) error {
+	number := a.reportsSent.Add(1)
+	_, err := a.client.heartbeats.attach(ctx, a, "AGENT.REPORT", a.withIdentity(a.lastReport), 0)
+	a.isReportDue.Store(err != nil || number != a.reportsSent.Load()) // a newer report may have overtaken this one
+	return err
 }
 
 // Close ends the heartbeats, and unregisters the agent if no other program runs it. The client calls this when it closes.
@@ -187,9 +179,10 @@ func (a *Agent) Close() {
 		return
 	}
 	a.closing.set()
-	<-a.ended.done()
+	a.client.heartbeats.remove(a)
 	err := a.unregister(context.Background())
 	if err != nil && !errors.Is(err, ErrNotFound) { // a repeated request does not find the agent any more
+		a.client.heartbeats.replaceLease()
 		a.client.logger.Warn("mq9: an agent is not unregistered, and expires later", "agent", a.Name, "error", err)
 	}
 }

@@ -23,11 +23,11 @@ var tenantName = regexp.MustCompile(`^[a-z0-9]{1,32}$`)
 // Client is one connection to a broker.
 type Client struct {
 	commands
-	keeper *leaseKeeper
+	keeper     *leaseKeeper
+	heartbeats *heartbeats
 
 	mu         sync.Mutex
 	consumers  map[*Consumer]struct{}
-	agents     []*Agent
 	inboxes    map[[2]string]*inbox // by mailbox and group
 	inboxOrder [][2]string          // the latest use last
 }
@@ -61,7 +61,7 @@ func Connect(servers string, options ConnectOptions) (*Client, error) {
 	client.connection, client.timeout = connection, orDefault(options.Timeout, 5*time.Second)
 	client.ids, client.logger, client.own, client.keys = newIDSource(), logger, ownAgentsOf(connection.where), keys
 	client.partTurns = make(chan struct{}, clientPartsInFlight)
-	client.keeper = newLeaseKeeper(&client.commands)
+	client.keeper, client.heartbeats = newLeaseKeeper(&client.commands), newHeartbeats(&client.commands)
 	return client, nil
 }
 
@@ -167,13 +167,7 @@ func (c *Client) onConsumerStarted(consumer *Consumer) {
 // The name is a text for people. The address of the mailbox follows from it: weather.forecast for weather.forecast, and
 // payment.agent.6ukutjwg for "Payment Agent". Only programs with the same key can run the agent and read its mailbox.
 func (c *Client) Agent(ctx context.Context, name, description string, options AgentOptions) (*Agent, error) {
-	agent, err := startAgent(ctx, c, name, description, options)
-	if err == nil {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.agents = append(c.agents, agent)
-	}
-	return agent, err
+	return startAgent(ctx, c, name, description, options)
 }
 
 // Drain finishes the running work, then closes. Call this at the end of the program.
@@ -238,7 +232,6 @@ func (c *Client) running() []*Consumer {
 // closeReaders closes everything that reads. The last FETCH of each consumer ends, so that it gets no returned message.
 func (c *Client) closeReaders(ctx context.Context, isHandled bool) {
 	c.mu.Lock()
-	agents := c.agents
 	var inboxes []*inbox
 	for _, mailbox := range c.inboxes {
 		inboxes = append(inboxes, mailbox)
@@ -247,7 +240,7 @@ func (c *Client) closeReaders(ctx context.Context, isHandled bool) {
 	c.inboxOrder = nil
 	c.mu.Unlock()
 	each(inboxes, func(mailbox *inbox) { mailbox.close(ctx, isHandled) })
-	each(agents, (*Agent).Close)
+	each(c.heartbeats.running(), (*Agent).Close)
 	each(c.running(), (*Consumer).close)
 }
 

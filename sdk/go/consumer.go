@@ -13,7 +13,7 @@ import (
 
 const (
 	defaultGroup     = "default"
-	defaultWait      = 5 * time.Second // an idle consumer sends one request in this time
+	defaultWait      = 5 * time.Second // of a FETCH; after it, an idle consumer waits with a window
 	emptyWait        = time.Second / 2 // the same with UntilEmpty
 	fetchAheadMax    = 250             // with 100, a message costs the broker and the client a fifth more time
 	fetchMessagesMax = 1000
@@ -329,8 +329,16 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	if err == nil && len(messages) == 0 && wasIdle && c.options.UntilEmpty {
 		err = c.stopIfEmpty()
 	}
-	if err != nil || len(messages) == 0 {
+	if err != nil {
 		return 0, err
+	}
+	if len(messages) == 0 {
+		c.lock().Lock()
+		defer c.lock().Unlock()
+		if len(c.inflight.leases) > 0 || !c.mayUseWindow() {
+			return 0, nil
+		}
+		return result.lease, nil
 	}
 	isRead := len(messages) < count || count <= c.inflight.workers
 	if messages = c.withoutEarly(messages); len(messages) == 0 {
@@ -341,10 +349,16 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	defer c.lock().Unlock()
 	c.take(messages, newLease(c.mailAddress, c.options.GroupName, messages[0].Fence, result.lease, generation, c.onLost))
 	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
-	if !isRead || c.options.ManualAck || len(c.options.Tags) > 0 || c.inflight.needsFetch(time.Now()) || c.refusedBy == generation {
+	if !isRead || !c.mayUseWindow() {
 		return 0, nil
 	}
 	return result.lease, nil
+}
+
+// mayUseWindow: the caller holds the lock.
+func (c *Consumer) mayUseWindow() bool {
+	isRefused := c.refusedBy == c.client.connection.generation()
+	return !c.options.ManualAck && len(c.options.Tags) == 0 && !c.inflight.needsFetch(time.Now()) && !isRefused
 }
 
 // stopIfEmpty ends the consumer, unless messages wait although a FETCH has got none, for example because of a rate limit.
@@ -363,14 +377,21 @@ func (c *Consumer) stopIfEmpty() error {
 // useWindow gets messages through a window, as long as this is better than FETCH.
 //
 // A window does not say how long its leases are, so it asks for the length that the last FETCH has got. It ends after some
-// seconds, and the next FETCH finds out whether the mailbox has another length now.
+// seconds, and the next FETCH finds out whether the mailbox has another length now. An idle one waits for its first
+// message without a request or a timer.
 func (c *Consumer) useWindow(length time.Duration) {
 	w := newWindow(c, length)
 	c.lock().Lock()
 	c.window = w
+	w.isIdle.Store(len(c.inflight.leases) == 0)
 	c.lock().Unlock()
-	for end := time.Now().Add(max(c.options.MaxWait, defaultWait)); time.Now().Before(end) && w.fit(); {
-		w.changed.waitFor(stalled)
+	end := time.Now().Add(max(c.options.MaxWait, defaultWait))
+	for (w.isIdle.Load() || time.Now().Before(end)) && w.fit() {
+		if w.isIdle.Load() {
+			<-w.changed.done()
+		} else {
+			w.changed.waitFor(stalled)
+		}
 	}
 	err := w.close() // the next FETCH gets the same error, unless it concerns only the window
 	if failure := (*Error)(nil); errors.As(err, &failure) && failure.Code == "INVALID_REQUEST" {

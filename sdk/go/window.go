@@ -2,6 +2,7 @@ package mq9
 
 import (
 	"errors"
+	"sync/atomic"
 	"time"
 
 	"github.com/nats-io/nats.go"
@@ -32,6 +33,7 @@ type window struct {
 	sizeMax  int
 	changed  *event
 	ended    *event
+	isIdle   atomic.Bool // no message has been in flight since it opened
 
 	// The lock of the keeper protects these fields.
 	size      int
@@ -178,6 +180,9 @@ func (w *window) take(messages []*Message, outcome string) {
 	c.lock().Lock()
 	defer c.lock().Unlock()
 	c.take(messages, lease)
+	if w.isIdle.Swap(false) {
+		w.changed.set()
+	}
 	if w.isClosed && c.isStopping.happened() {
 		go c.returnUnhandled(0) // its reply needs this goroutine
 	}
