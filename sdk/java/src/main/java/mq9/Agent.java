@@ -4,8 +4,10 @@ import java.time.Duration;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.Function;
 
 /**
  * A registered agent. {@link Client#agent} creates it.
@@ -14,10 +16,10 @@ import java.util.concurrent.locks.ReentrantLock;
  * the agent has the card of the newest one, and ends with the last one.
  */
 public final class Agent implements AutoCloseable {
-    private static final Duration HEARTBEAT =
-            Duration.ofSeconds(10); // after three missing ones, DISCOVER omits the agent
     private static final int TTL_S = 86_400; // an agent that stays away for a day is removed
-    private static final Duration CHECK = Duration.ofSeconds(1); // the agent registers again so soon after a reconnect
+
+    volatile String leaseId = ""; // of the lease to which the broker has attached it; empty with an older broker
+    volatile boolean isReportDue; // the broker may lack its latest report
 
     private final Client client;
     private final String name;
@@ -28,7 +30,6 @@ public final class Agent implements AutoCloseable {
     private final Map<String, Object> lastReport = new ConcurrentHashMap<>();
     private final String instance = Wire.randomHex(8);
     private final Event closing = new Event();
-    private final Event ended = new Event();
     private final ReentrantLock registration = new ReentrantLock(); // no REGISTER may follow the UNREGISTER
     private volatile boolean isTracked; // older brokers know no instances
     private volatile boolean hasWarned;
@@ -43,7 +44,7 @@ public final class Agent implements AutoCloseable {
         this.settings = options.get("settings", new MailboxSettings());
         this.mailbox = new AgentMailbox(client, name, options.get("mailbox", ""), key.isEmpty() ? AgentKey.own() : key);
         this.card = new LinkedHashMap<>(options.get("card", Map.<String, Object>of()));
-        this.card.putAll(Map.of("name", name, "heartbeat", HEARTBEAT.toSeconds(), "ttl", TTL_S));
+        this.card.putAll(Map.of("name", name, "heartbeat", Heartbeats.INTERVAL.toSeconds(), "ttl", TTL_S));
         if (!description.isEmpty()) {
             this.card.put("description", description);
         }
@@ -51,7 +52,6 @@ public final class Agent implements AutoCloseable {
         card.putIfAbsent("program", programName());
         lastReport.put("program", programName());
         register();
-        client.connection.executor.execute(this::stayRegistered);
     }
 
     /** The name. */
@@ -83,11 +83,25 @@ public final class Agent implements AutoCloseable {
         }
         Map<String, Object> entry = new LinkedHashMap<>(card); // reported fields would invalidate its signature
         entry.put("mailbox", address);
-        Fields reply = client.register(entry);
+        Fields reply;
+        try {
+            reply = attach(headers -> client.register(entry, headers));
+        } catch (Mq9Exception.UnavailableError | CancellationException failure) {
+            client.heartbeats.replaceLease(); // the broker may have registered the agent
+            throw failure;
+        }
         isTracked = reply.has("instances");
         if (reply.map().get("other_programs") instanceof List<?> programs && !programs.isEmpty()) {
             warnOf(String.valueOf(programs.get(0)));
         }
+    }
+
+    /** Sends a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has stopped. */
+    private Fields attach(Function<Map<String, String>, Fields> sendWithHeaders) {
+        String lease = client.heartbeats.leaseId;
+        Fields reply = sendWithHeaders.apply(closing.isSet() ? Map.of() : Map.of("mq9-lease", lease));
+        leaseId = reply.flag("leased") ? lease : "";
+        return reply;
     }
 
     /** Whether no other instance has registered. An older broker would unregister it too. */
@@ -114,26 +128,6 @@ public final class Agent implements AutoCloseable {
         return command.substring(command.lastIndexOf('/') + 1);
     }
 
-    /** Sends heartbeats, also at once after a reconnect. */
-    private void stayRegistered() {
-        int generation = client.connection.generation.get();
-        long sentNs = System.nanoTime();
-        while (!closing.await(CHECK)) {
-            boolean isDue = System.nanoTime() - sentNs >= HEARTBEAT.toNanos();
-            if (!isDue && generation == client.connection.generation.get()) {
-                continue;
-            }
-            generation = client.connection.generation.get();
-            sentNs = System.nanoTime();
-            try {
-                report(Map.of());
-            } catch (Mq9Exception failure) {
-                Connection.log("cannot send a heartbeat of " + name + "; retrying", failure);
-            }
-        }
-        ended.set();
-    }
-
     /** Tells the registry the state of the agent, for example {@code status}. The fields stay until they are replaced. */
     public void report(Map<String, ?> fields) {
         lastReport.putAll(fields);
@@ -154,7 +148,9 @@ public final class Agent implements AutoCloseable {
     private void sendReport() {
         Map<String, Object> report = new LinkedHashMap<>(lastReport);
         report.putAll(identity());
-        client.agentReport(report);
+        isReportDue = true;
+        attach(headers -> client.callWith(Duration.ZERO, headers, "AGENT.REPORT", report));
+        isReportDue = false;
     }
 
     private Map<String, String> identity() {
@@ -168,7 +164,7 @@ public final class Agent implements AutoCloseable {
             return;
         }
         closing.set();
-        ended.await();
+        client.heartbeats.agents.remove(this);
         registration.lock();
         try {
             if (isTracked || isOnlyInstance()) {
@@ -177,7 +173,11 @@ public final class Agent implements AutoCloseable {
         } catch (Mq9Exception.NotFound repeated) {
             return; // a repeated request does not find the agent any more
         } catch (Mq9Exception failure) {
+            client.heartbeats.replaceLease();
             Connection.log(name + " is not unregistered, and expires later", failure);
+        } catch (CancellationException interrupt) {
+            client.heartbeats.replaceLease();
+            throw interrupt;
         } finally {
             registration.unlock();
         }

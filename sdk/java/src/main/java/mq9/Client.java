@@ -8,7 +8,6 @@ import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.TimeUnit;
@@ -42,9 +41,9 @@ public final class Client extends Commands implements AutoCloseable {
     private record InboxKey(String mailAddress, String groupName) {}
 
     final LeaseKeeper keeper = new LeaseKeeper(this);
+    final Heartbeats heartbeats = new Heartbeats(this);
     private final Set<Consumer> consumers = ConcurrentHashMap.newKeySet();
     private final AtomicBoolean isDraining = new AtomicBoolean();
-    private final List<Agent> agents = new CopyOnWriteArrayList<>();
     private final ReentrantLock inboxesLock = new ReentrantLock();
     private final Map<InboxKey, Inbox> inboxes = new LinkedHashMap<>(16, 0.75f, true); // the latest use last
 
@@ -165,7 +164,7 @@ public final class Client extends Commands implements AutoCloseable {
      */
     public Agent agent(String name, String description, AgentOptions options) {
         Agent agent = new Agent(this, name, description, options);
-        agents.add(agent);
+        heartbeats.add(agent);
         return agent;
     }
 
@@ -235,7 +234,7 @@ public final class Client extends Commands implements AutoCloseable {
         }
         Executor executor = connection.executor;
         Parallel.each(executor, open, inbox -> inbox.close(isHandled));
-        Parallel.each(executor, agents, Agent::close);
+        Parallel.each(executor, List.copyOf(heartbeats.agents), Agent::close);
         Parallel.each(executor, consumers, Consumer::closeWithClient);
     }
 }

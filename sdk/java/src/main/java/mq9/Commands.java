@@ -782,12 +782,12 @@ public class Commands {
      * @return the address to which others send; null if the broker is an older one
      */
     public String agentRegister(Map<String, ?> card) {
-        Fields reply = register(card);
+        Fields reply = register(card, Map.of());
         return reply.has("mailbox") ? reply.text("mailbox") : null;
     }
 
-    final Fields register(Map<String, ?> card) {
-        return call(timeout.multipliedBy(MODEL_WAITS), null, "AGENT.REGISTER", ownAgents.withOwner(card));
+    final Fields register(Map<String, ?> card, Map<String, String> headers) {
+        return callWith(timeout.multipliedBy(MODEL_WAITS), headers, "AGENT.REGISTER", ownAgents.withOwner(card));
     }
 
     /** Updates the status of an agent, selected by its {@code name} or {@code mailbox}. This also renews its TTL. */

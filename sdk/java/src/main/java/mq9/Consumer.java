@@ -30,7 +30,7 @@ import java.util.concurrent.locks.ReentrantLock;
  * {@link #close} returns the current message to the group, unless the program has called {@link Message#ack}.
  */
 public final class Consumer extends Message.Source implements Iterable<Message>, AutoCloseable {
-    static final Duration WAIT = Duration.ofSeconds(5); // an idle consumer sends one request in this time
+    static final Duration WAIT = Duration.ofSeconds(5); // of a FETCH; after it, an idle consumer has a window
     static final Duration LEASE = Duration.ofSeconds(30);
     static final Duration LAST_REPLY = Duration.ofSeconds(2); // at the end, for messages that are on their way
     static final int FETCH_MESSAGES_MAX = 1000;
@@ -320,7 +320,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private void fetchUntilStopped() {
         Backoff pauses = new Backoff();
         boolean isFirst = true;
-        boolean isRead = false; // the last FETCH has found messages, and probably all
+        boolean isRead = false; // the last FETCH has probably found all messages, or the consumer is idle
         while (!isStopping.isSet()) {
             try {
                 if (window != null) {
@@ -333,7 +333,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 } else if (count > 0 && !isStopping.isSet()) {
                     boolean wasIdle = isUntilEmpty && keeper.locked(inflight::isIdle);
                     int found = fetch(count, isFirst);
-                    isRead = found > 0 && (found < count || count <= inflight.workers);
+                    isRead = found == 0 ? keeper.locked(inflight::isIdle) : found < count || count <= inflight.workers;
                     isFirst = false;
                     pauses.reset();
                     if (wasIdle && found == 0 && isEmpty()) {
@@ -389,9 +389,14 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return count;
     }
 
-    /** Until a worker takes a message, or until the buffered ones have waited too long. */
+    /** Until a worker takes a message, the buffered ones have waited too long, or an idle window gets one. */
     private void awaitChange() {
-        if (!isStopping.isSet()) {
+        if (isStopping.isSet()) {
+            return;
+        }
+        if (window != null && window.isIdle) {
+            hasRoom.await();
+        } else {
             hasRoom.await(Duration.ofSeconds((long) InflightMessages.STALLED_S));
         }
     }

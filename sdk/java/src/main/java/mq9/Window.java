@@ -26,6 +26,8 @@ final class Window implements Connection.Listener {
     volatile boolean isClosed;
     /** Whether it is open, and has a place for each worker. Then the end of a message changes nothing. */
     volatile boolean isSteady;
+    /** No message has been in flight since it opened. Then it stays open, without a request or a timer. */
+    volatile boolean isIdle;
 
     private final Consumer consumer;
     private final Client client;
@@ -40,7 +42,7 @@ final class Window implements Connection.Listener {
     private boolean isFenceShared;
     private int batched; // messages that have arrived in batches since the last single one
 
-    /** After {@code lifetime}, an ordinary FETCH shows that the broker still serves the consumer. */
+    /** After {@code lifetime}, an ordinary FETCH shows that the broker still serves the consumer. The caller holds the lock. */
     Window(Consumer consumer, int workers, Duration lifetime) {
         this.consumer = consumer;
         this.client = consumer.client;
@@ -49,6 +51,7 @@ final class Window implements Connection.Listener {
         this.workers = workers;
         this.sizeMax = Math.min(workers + BEYOND_WORKERS, Consumer.FETCH_MESSAGES_MAX);
         this.endNs = System.nanoTime() + lifetime.toNanos();
+        this.isIdle = consumer.inflight.isIdle();
     }
 
     /** The size that the broker must get, or 0 if it stays or the window is over. The caller holds the lock. */
@@ -61,7 +64,8 @@ final class Window implements Connection.Listener {
         boolean mustShrink = total > Math.max(workers, 2 * soon);
         boolean isResized = size == 0 || mustGrow || mustShrink;
         boolean needsBatches = isFull && total >= sizeMax && soon > sizeMax;
-        if (needsBatches || (isResized && wanted <= others) || System.nanoTime() - endNs > 0) {
+        boolean isOld = !isIdle && System.nanoTime() - endNs > 0;
+        if (needsBatches || (isResized && wanted <= others) || isOld) {
             isOver = true;
         }
         isFull = false;
@@ -78,7 +82,9 @@ final class Window implements Connection.Listener {
         isFenceShared = isShared;
         fence = message.fence();
         isFull = isFull || batched >= size || consumer.inflight.count() >= size;
-        return isFull && consumer.inflight.window() > size;
+        boolean wasIdle = isIdle;
+        isIdle = false;
+        return wasIdle || (isFull && consumer.inflight.window() > size);
     }
 
     /** Opens the window, or changes its size. */
