@@ -10,10 +10,7 @@ namespace Mq9;
 /// </remarks>
 public sealed class Agent : IAsyncDisposable
 {
-    private const int HeartbeatSeconds = 10; // after three missing heartbeats, DISCOVER does not return the agent
     private const int TtlSeconds = 86_400; // an agent that stays away for a day is removed
-
-    private static readonly TimeSpan Check = TimeSpan.FromSeconds(1); // the agent reports so long after a reconnect
 
     private readonly Mq9Client _client;
     private readonly AgentMailbox _mailbox;
@@ -21,10 +18,10 @@ public sealed class Agent : IAsyncDisposable
     private readonly JsonObject _card;
     private readonly JsonObject _report; // also its lock
     private readonly string _instance = RandomNumberGenerator.GetHexString(16, lowercase: true);
-    private readonly CancellationTokenSource _stop = new();
     private readonly SemaphoreSlim _registration = new(1); // no REGISTER may follow the UNREGISTER
     private readonly Lazy<Task> _closing;
-    private Task _heartbeats = Task.CompletedTask;
+    private volatile bool _isRunning = true;
+    private int _reportsSent;
     private string _completeAddress = "";
     private bool _isTracked; // older brokers know no instances
     private bool _hasWarned;
@@ -35,7 +32,7 @@ public sealed class Agent : IAsyncDisposable
         (_client, Name, _settings, _closing) = (client, name, options, new(UnregisterAsync));
         _mailbox = new(client, clean, Wire.Optional(options.Mailbox), Wire.Optional(options.Key) ?? AgentKey.Own(client.Log));
         _card = client.Values.ToObject(options.Card, "the card");
-        (_card["name"], _card["heartbeat"], _card["ttl"]) = (name, HeartbeatSeconds, TtlSeconds);
+        (_card["name"], _card["heartbeat"], _card["ttl"]) = (name, Heartbeats.IntervalSeconds, TtlSeconds);
         if (description.Length > 0)
         {
             _card["description"] = description;
@@ -53,21 +50,27 @@ public sealed class Agent : IAsyncDisposable
     /// </summary>
     public string Address => Wire.PublicAddress(_completeAddress);
 
-    internal bool IsClosed => _closing is { IsValueCreated: true, Value.IsCompleted: true };
+    internal bool IsRunning => _isRunning;
+
+    /// <summary>Of the lease to which the broker has attached it; empty with an older broker.</summary>
+    internal string LeaseId { get; set; } = "";
+
+    /// <summary>Whether the broker may lack its latest report.</summary>
+    internal bool IsReportDue { get; private set; }
 
     /// <summary>Tells the registry the state of the agent, for example <c>new { status = "busy" }</c>.</summary>
     /// <remarks>The fields stay until they are replaced.</remarks>
     public async Task ReportAsync(object? fields, CancellationToken cancellationToken = default)
     {
-        var report = Report(_client.Values.ToObject(fields, "the report"));
+        var added = _client.Values.ToObject(fields, "the report");
         try
         {
-            await _client.AgentReportAsync(report, cancellationToken).ConfigureAwait(false);
+            await SendReportAsync(added, cancellationToken).ConfigureAwait(false);
         }
         catch (NotFoundException) // the broker does not know this instance
         {
             await RegisterAgainAsync().WaitAsync(cancellationToken).ConfigureAwait(false);
-            await _client.AgentReportAsync(Report([]), cancellationToken).ConfigureAwait(false);
+            await SendReportAsync([], cancellationToken).ConfigureAwait(false);
         }
     }
 
@@ -82,7 +85,7 @@ public sealed class Agent : IAsyncDisposable
     internal async Task StartAsync(CancellationToken cancellation)
     {
         await RegisterAsync(cancellation).ConfigureAwait(false);
-        _heartbeats = StayRegisteredAsync(_stop.Token);
+        _client.Heartbeats.Add(this);
     }
 
     private static JsonObject Merge(JsonObject target, JsonObject fields)
@@ -105,6 +108,25 @@ public sealed class Agent : IAsyncDisposable
         }
     }
 
+    private async Task SendReportAsync(JsonObject added, CancellationToken cancellation)
+    {
+        var number = Interlocked.Increment(ref _reportsSent);
+        IsReportDue = true;
+        await AttachAsync(new("AGENT.REPORT", Report(added)), cancellation).ConfigureAwait(false);
+        IsReportDue = number != Volatile.Read(ref _reportsSent); // a newer report may have overtaken this one
+    }
+
+    /// <summary>Sends a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has stopped.</summary>
+    private async Task<JsonObject> AttachAsync(Command command, CancellationToken cancellation)
+    {
+        var leaseId = _client.Heartbeats.LeaseId;
+        command = command with { LeaseId = _isRunning ? leaseId : null };
+        var reply = await _client.CallAsync(command, WireJson.Default.OtherReply, cancellation).ConfigureAwait(false);
+        var fields = reply.ToObject();
+        LeaseId = JsonNode.DeepEquals(fields["leased"], true) ? leaseId : "";
+        return fields;
+    }
+
     /// <summary>Creates the mailbox, if it does not exist, and registers the agent.</summary>
     private async Task RegisterAsync(CancellationToken cancellation)
     {
@@ -116,11 +138,19 @@ public sealed class Agent : IAsyncDisposable
         }
         var card = Merge(Identity(), _card); // reported fields would invalidate its signature
         card["instance"] = _instance;
-        var reply = await _client.RegisterAsync(card, cancellation).ConfigureAwait(false);
-        _isTracked = reply.Instances is not null;
-        if (reply.OtherPrograms is [var program, ..])
+        try
         {
-            WarnOf(program);
+            var reply = await AttachAsync(_client.RegisterCommand(card), cancellation).ConfigureAwait(false);
+            _isTracked = reply["instances"] is not null;
+            if (reply["other_programs"] is JsonArray and [var program, ..])
+            {
+                WarnOf($"{program}");
+            }
+        }
+        catch (Exception failure) when (failure is UnavailableException or OperationCanceledException)
+        {
+            _client.Heartbeats.ReplaceLease(); // the broker may have registered the agent
+            throw;
         }
     }
 
@@ -129,7 +159,7 @@ public sealed class Agent : IAsyncDisposable
         await _registration.WaitAsync().ConfigureAwait(false);
         try
         {
-            if (!_stop.IsCancellationRequested)
+            if (_isRunning)
             {
                 await RegisterAsync(CancellationToken.None).ConfigureAwait(false);
             }
@@ -162,32 +192,9 @@ public sealed class Agent : IAsyncDisposable
         }
     }
 
-    /// <summary>Sends heartbeats, also at once after a reconnect.</summary>
-    private async Task StayRegisteredAsync(CancellationToken stop)
-    {
-        var (generation, sent) = (_client.Connection.Generation, Clock.Now);
-        while (!_client.Connection.IsClosed)
-        {
-            await Task.Delay(Check, stop).ConfigureAwait(false);
-            if (generation != _client.Connection.Generation || (Clock.Now - sent).TotalSeconds >= HeartbeatSeconds)
-            {
-                (generation, sent) = (_client.Connection.Generation, Clock.Now);
-                try
-                {
-                    await ReportAsync(null, stop).ConfigureAwait(false);
-                }
-                catch (Mq9Exception failure)
-                {
-                    _client.Log.Warning($"cannot send a heartbeat for the agent \"{Name}\"; retrying: {failure.Message}");
-                }
-            }
-        }
-    }
-
     private async Task UnregisterAsync()
     {
-        await _stop.CancelAsync().ConfigureAwait(false);
-        await _heartbeats.ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        _isRunning = false;
         await _registration.WaitAsync().ConfigureAwait(false);
         try
         {
@@ -202,10 +209,12 @@ public sealed class Agent : IAsyncDisposable
         }
         catch (Mq9Exception failure)
         {
+            _client.Heartbeats.ReplaceLease();
             _client.Log.Warning($"the agent \"{Name}\" is not unregistered, and expires later: {failure.Message}");
         }
         finally
         {
+            _client.Heartbeats.Remove(this);
             _registration.Release();
         }
     }

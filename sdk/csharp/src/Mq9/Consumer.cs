@@ -10,7 +10,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     internal const string DefaultGroup = "default";
     internal const int FetchMessagesMax = 1000;
 
-    internal static readonly TimeSpan DefaultWait = TimeSpan.FromSeconds(5); // an idle consumer sends one request in this time
+    internal static readonly TimeSpan DefaultWait = TimeSpan.FromSeconds(5); // of a FETCH; then an idle consumer has a window
 
     private static readonly TimeSpan LastReply = TimeSpan.FromSeconds(2); // at the end, for messages that are on their way
     private static readonly TimeSpan CloseDelay = TimeSpan.FromMilliseconds(100); // until the connection is closed
@@ -444,7 +444,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             Worker = WorkerName,
             Version = WorkerVersion,
         };
-        TimeSpan? windowLease = null; // if the last FETCH has found messages, and probably all
+        TimeSpan? windowLease = null; // if the last FETCH has probably found all messages, or the consumer is idle
         var refusedBy = 0; // the connection whose broker has no windows
         while (!_isStopping.IsSet)
         {
@@ -472,7 +472,8 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 }
                 var found = fetched.Messages.Count;
                 var isRead = found > 0 && (found < count || count <= _inflight.Workers);
-                windowLease = isRead ? fetched.Lease ?? Lease.DefaultLength : null;
+                var isIdle = found == 0 && IsIdle();
+                windowLease = isRead ? fetched.Lease ?? Lease.DefaultLength : isIdle ? fetched.Lease : null;
                 options = options with { ForceDeliver = false, Hold = true };
                 pauses.Reset();
                 if (wasIdle && found == 0 && await IsEmptyAsync().ConfigureAwait(false))
@@ -562,7 +563,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             }
             if (!window.IsOver && !_isStopping.IsSet)
             {
-                await _hasRoom.WaitAsync(InflightMessages.Stalled).ConfigureAwait(false);
+                await (window.IsIdle ? _hasRoom.Task : _hasRoom.WaitAsync(InflightMessages.Stalled)).ConfigureAwait(false);
             }
         }
         await window.CloseAsync(_closing.Token).ConfigureAwait(false);

@@ -23,6 +23,9 @@ internal sealed record Command(string Name, JsonObject Body, params string[] Tok
     /// <summary>The header that lists the files in a result.</summary>
     public string? Files { get; init; }
 
+    /// <summary>The lease to which the command attaches an agent.</summary>
+    public string? LeaseId { get; init; }
+
     public bool Retries { get; init; } = true;
 
     /// <summary>Changes the body before each attempt that follows a lost response.</summary>
@@ -205,7 +208,7 @@ public sealed partial class Mq9Client
     /// Registers or replaces an agent. The card is an object with <c>name</c> or <c>mailbox</c>, and any other fields.
     /// </summary>
     public Task AgentRegisterAsync(object agentCard, CancellationToken cancellationToken = default) =>
-        RegisterAsync(Values.ToObject(agentCard, "the card"), cancellationToken);
+        CallAsync(RegisterCommand(Values.ToObject(agentCard, "the card")), cancellationToken);
 
     /// <summary>
     /// Updates the status of an agent, selected by its <c>name</c> or <c>mailbox</c>. This also renews its TTL.
@@ -389,8 +392,7 @@ public sealed partial class Mq9Client
 
     private Command ModelCommand(string name, JsonObject body) => new(name, body) { Wait = ModelWaits * Timeout };
 
-    internal Task<RegisterReply> RegisterAsync(JsonObject card, CancellationToken cancellation) =>
-        CallAsync(ModelCommand("AGENT.REGISTER", OwnAgents.WithOwner(card)), WireJson.Default.RegisterReply, cancellation);
+    internal Command RegisterCommand(JsonObject card) => ModelCommand("AGENT.REGISTER", OwnAgents.WithOwner(card));
 
     internal Task<Reply> CallAsync(Command command, CancellationToken cancellation) =>
         CallAsync(command, WireJson.Default.Reply, cancellation);
@@ -483,6 +485,10 @@ public sealed partial class Mq9Client
         if (command.Files is { } files)
         {
             (headers ??= [])[FileFields.Header] = files;
+        }
+        if (command.LeaseId is { } leaseId)
+        {
+            (headers ??= [])[Heartbeats.LeaseHeader] = leaseId;
         }
         var attempts = NewAttempts(command.Wait, command.Retries, cancellation);
         // Not MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.

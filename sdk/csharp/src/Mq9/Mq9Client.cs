@@ -20,7 +20,6 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     // The copies of WithTimeout share all these objects.
     private readonly Lock _gate = new();
     private readonly HashSet<Consumer> _consumers = [];
-    private readonly List<Agent> _agents = [];
     private readonly OrderedDictionary<(string Address, string Group), Inbox> _inboxes = []; // the latest use last
     private readonly Signal _isClosing = new();
     private TimeSpan _timeout;
@@ -42,6 +41,7 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         Connection = new(servers, options, Log);
         OwnAgents = OwnAgents.Of(Connection.Names);
         Keeper = new(this);
+        Heartbeats = new(this);
     }
 
     internal TimeSpan Timeout => _timeout;
@@ -57,6 +57,8 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     internal OwnAgents OwnAgents { get; }
 
     internal LeaseKeeper Keeper { get; }
+
+    internal Heartbeats Heartbeats { get; }
 
     internal IdSource Ids { get; } = new();
 
@@ -214,11 +216,6 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     {
         var agent = new Agent(this, name, description, options ?? new());
         await agent.StartAsync(cancellationToken).ConfigureAwait(false);
-        lock (_gate)
-        {
-            _agents.RemoveAll(each => each.IsClosed);
-            _agents.Add(agent);
-        }
         return agent;
     }
 
@@ -312,10 +309,10 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     private async Task CloseReadersAsync(bool isHandled)
     {
         Inbox[] inboxes;
-        Agent[] agents;
+        var agents = Heartbeats.Agents;
         lock (_gate)
         {
-            (inboxes, agents) = ([.. _inboxes.Values], [.. _agents]);
+            inboxes = [.. _inboxes.Values];
             _inboxes.Clear();
         }
         await Task.WhenAll(inboxes.Select(

@@ -28,6 +28,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
     private volatile bool _isOver;
     private volatile bool _isSteady;
     private volatile bool _isClosed;
+    private volatile bool _isIdle = inflight.IsIdle;
     private int _size;
     private bool _isFull; // since the last call of Fit
     private string _fence = ""; // of the latest message
@@ -44,6 +45,9 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
 
     /// <summary>Whether it is open, and has a place for each worker. Then the end of a message changes nothing.</summary>
     public bool IsSteady => _isSteady;
+
+    /// <summary>No message has been in flight since it opened. Then it stays open, without a request or a timer.</summary>
+    public bool IsIdle => _isIdle;
 
     public bool IsClosed => _isClosed;
 
@@ -65,7 +69,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         var mustShrink = total > Math.Max(_workers, 2 * soon);
         var isResized = _size == 0 || mustGrow || mustShrink;
         var needsBatches = _isFull && total >= sizeMax && soon > sizeMax;
-        if (needsBatches || (isResized && wanted <= others) || Clock.Now > _end)
+        if (needsBatches || (isResized && wanted <= others) || (!_isIdle && Clock.Now > _end))
         {
             _isOver = true;
         }
@@ -83,7 +87,9 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         _batched = isShared ? _batched + 1 : _isFenceShared ? _batched : 0;
         (_isFenceShared, _fence) = (isShared, message.Fence);
         _isFull |= _batched >= _size || inflight.Count >= _size;
-        return _isFull && inflight.Window > _size;
+        var wasIdle = _isIdle;
+        _isIdle = false;
+        return wasIdle || (_isFull && inflight.Window > _size);
     }
 
     /// <summary>Opens the window, or changes its size.</summary>
