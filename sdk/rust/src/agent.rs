@@ -1,8 +1,8 @@
-//! Runs an agent: its mailbox, its registration, and its heartbeats.
+//! Runs an agent: its mailbox, its registration, and its reports.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Once};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -12,16 +12,16 @@ use crate::agent_key::own_key;
 use crate::agent_mailbox::AgentMailbox;
 use crate::agent_names::clean_name;
 use crate::client::Client;
+use crate::commands::{MODEL_WAITS, Request};
 use crate::errors::Error;
+use crate::heartbeats::{HEARTBEAT, Unconfirmed};
 use crate::logs::report;
 use crate::message::{Json, public_address};
 use crate::options::{AgentOptions, MailboxSettings};
 use crate::retry::{Event, either};
-use crate::wire::{list, random_hex};
+use crate::wire::{list, random_hex, subject};
 
-const HEARTBEAT: Duration = Duration::from_secs(10); // after three missing heartbeats, DISCOVER does not return the agent
 const TTL_S: u64 = 86_400; // an agent that stays away for a day is removed
-const CHECK: Duration = Duration::from_secs(1); // the agent registers again this long after a reconnect
 
 /// A registered agent: [`Client::agent`].
 ///
@@ -38,12 +38,16 @@ pub struct Agent {
 
 pub(crate) struct AgentState {
     pub client: Client,
-    card: Map<String, Value>, // as in the first REGISTER: reported fields would invalidate its signature
+    pub lease_id: Mutex<String>, // of the lease to which the broker has attached it; empty with an older broker
+    pub is_report_due: AtomicBool, // the broker may lack its latest report
+    pub must_report: Event,      // a heartbeat sets it
+    card: Map<String, Value>,    // as in the first REGISTER: reported fields would invalidate its signature
     mailbox: AgentMailbox,
     settings: MailboxSettings,
     address: Mutex<String>, // with its owner token
     instance: String,
     report: Mutex<Map<String, Value>>,
+    reports_sent: AtomicU64,
     is_tracked: AtomicBool, // the broker knows instances
     warning: Once,
     registering: tokio::sync::Mutex<()>,
@@ -72,6 +76,9 @@ impl Agent {
         card.insert("instance".into(), instance.clone().into());
         let state = Arc::new(AgentState {
             client,
+            lease_id: Mutex::default(),
+            is_report_due: AtomicBool::new(false),
+            must_report: Event::new(),
             card,
             mailbox: AgentMailbox::new(&name, options.mailbox, key),
             settings: MailboxSettings {
@@ -90,6 +97,7 @@ impl Agent {
             address: Mutex::default(),
             instance,
             report: Mutex::new(report),
+            reports_sent: AtomicU64::new(0),
             is_tracked: AtomicBool::new(false),
             warning: Once::new(),
             registering: tokio::sync::Mutex::default(),
@@ -97,6 +105,7 @@ impl Agent {
             ended: Event::new(),
         });
         state.register().await?;
+        state.client.core.heartbeats.add(&state);
         // So the agent stays online while a function blocks the runtime of the program.
         state.client.core.connection.runtime().spawn(state.clone().stay_registered());
         let address = public_address(&state.address()).into();
@@ -110,7 +119,7 @@ impl Agent {
             return Err(Error::invalid_request("the report is not an object"));
         };
         self.state.report.lock().unwrap().extend(fields);
-        self.state.send_report().await
+        self.state.report().await
     }
 
     /// End the heartbeats, and unregister the agent if no other program runs it. The client calls this when it closes.
@@ -131,6 +140,14 @@ impl AgentState {
         either(self.ended.wait(), self.client.core.connection.ended()).await;
     }
 
+    pub fn is_running(&self) -> bool {
+        !self.closing.happened()
+    }
+
+    pub fn has_lease(&self, lease_id: &str) -> bool {
+        *self.lease_id.lock().unwrap() == lease_id
+    }
+
     fn name(&self) -> &str {
         self.card["name"].as_str().unwrap_or_default()
     }
@@ -149,7 +166,12 @@ impl AgentState {
         }
         let mut card = self.card.clone();
         card.insert("mailbox".into(), address.into());
-        let reply = self.client.call_model("AGENT.REGISTER", &card.into()).await?;
+        let unconfirmed = Unconfirmed(&self.client.core.heartbeats);
+        let result = self.attach("AGENT.REGISTER", card, self.client.timeout.saturating_mul(MODEL_WAITS)).await;
+        if !result.as_ref().is_err_and(Error::is_unavailable) {
+            std::mem::forget(unconfirmed);
+        }
+        let reply = result?;
         self.is_tracked.store(reply.get("instances").is_some(), Ordering::Relaxed);
         if let Some(program) = reply["other_programs"][0].as_str() {
             self.warning.call_once(|| self.warn_of(program));
@@ -157,17 +179,36 @@ impl AgentState {
         Ok(())
     }
 
+    /// Send a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has stopped.
+    async fn attach(&self, command: &str, fields: Map<String, Value>, wait: Duration) -> Result<Value, Error> {
+        let lease_id = self.client.core.heartbeats.lease_id();
+        let mut request = Request { wait, ..Request::new(subject(command, &[])?) };
+        if self.is_running() {
+            request.headers.insert("mq9-lease".into(), lease_id.clone());
+        }
+        let reply = self.client.send_command(request, &fields.into()).await?;
+        *self.lease_id.lock().unwrap() = if reply["leased"] == true { lease_id } else { String::new() };
+        Ok(reply)
+    }
+
+    /// Send all reported fields. Register again if the broker does not know this instance.
+    async fn report(&self) -> Result<(), Error> {
+        match self.send_report().await {
+            Err(Error::NotFound(_)) if self.register_again().await? => self.send_report().await,
+            result => result,
+        }
+    }
+
     async fn send_report(&self) -> Result<(), Error> {
+        let number = self.reports_sent.fetch_add(1, Ordering::SeqCst) + 1;
+        self.is_report_due.store(true, Ordering::SeqCst);
         let mut report = self.report.lock().unwrap().clone();
         report.extend([("name".into(), self.name().into()), ("mailbox".into(), self.address().into())]);
         report.insert("instance".into(), self.instance.clone().into());
-        match self.client.agent_report(&report).await {
-            Err(Error::NotFound(_)) if self.register_again().await? => {
-                report.insert("mailbox".into(), self.address().into());
-                self.client.agent_report(&report).await
-            }
-            result => result,
-        }
+        self.attach("AGENT.REPORT", report, Duration::ZERO).await?;
+        let may_be_overtaken = number != self.reports_sent.load(Ordering::SeqCst); // by a newer report
+        self.is_report_due.store(may_be_overtaken, Ordering::SeqCst);
+        Ok(())
     }
 
     /// Returns false if the agent is closing: no REGISTER may follow its UNREGISTER.
@@ -191,29 +232,27 @@ impl AgentState {
         ));
     }
 
-    /// Send heartbeats, also at once after a reconnect. Register again if the broker does not know the agent. At the end,
-    /// unregister it.
+    /// Send a REPORT whenever a heartbeat asks for one. At the end, unregister the agent.
     async fn stay_registered(self: Arc<Self>) {
-        either(self.send_heartbeats(), self.closing.wait()).await;
+        either(self.closing.wait(), self.send_heartbeats()).await;
         match self.unregister().await {
             Ok(()) | Err(Error::NotFound(_)) => {} // a repeated request does not find the agent any more
-            Err(failure) => warn!("agent {} is not unregistered, and expires later: {failure}", self.card["name"]),
+            Err(failure) => {
+                self.client.core.heartbeats.replace_lease();
+                warn!("agent {} is not unregistered, and expires later: {failure}", self.card["name"]);
+            }
         }
         self.ended.set();
     }
 
     async fn send_heartbeats(&self) {
-        let connection = &self.client.core.connection;
-        let (mut generation, mut sent) = (connection.generation(), Instant::now());
         loop {
-            tokio::time::sleep(CHECK).await;
-            if sent.elapsed() < HEARTBEAT && generation == connection.generation() {
-                continue;
-            }
-            (generation, sent) = (connection.generation(), Instant::now());
-            if let Err(failure) = self.send_report().await {
+            self.must_report.wait().await;
+            let _turn = self.client.core.heartbeats.turns.acquire().await;
+            if let Err(failure) = self.report().await {
                 warn!("cannot send a heartbeat of agent {}: {failure}; retrying", self.card["name"]);
             }
+            self.must_report.clear();
         }
     }
 

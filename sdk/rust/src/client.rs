@@ -14,6 +14,7 @@ use crate::agent_mailbox::OwnAgents;
 use crate::connection::Connection;
 use crate::consumer::Consumer;
 use crate::errors::Error;
+use crate::heartbeats::Heartbeats;
 use crate::leases::Leases;
 use crate::message::{Message, Payload, public_address};
 use crate::names::Names;
@@ -48,7 +49,7 @@ pub(crate) struct Core {
     pub leases: Mutex<Leases>,
     calls: watch::Sender<usize>, // the number of running calls. Only 0 wakes the tasks that wait
     consumers: Mutex<Vec<Weak<Consumer>>>,
-    agents: Mutex<Vec<Weak<AgentState>>>,
+    pub heartbeats: Heartbeats,
     pub inboxes: Inboxes,
     pub own_agents: Arc<OwnAgents>,
     pub sealer: Sealer,
@@ -96,7 +97,7 @@ impl Core {
             leases: Mutex::default(),
             calls: watch::Sender::new(0),
             consumers: Mutex::default(),
-            agents: Mutex::default(),
+            heartbeats: Heartbeats::new(),
             inboxes: Inboxes::default(),
             sealer,
             names: Names::default(),
@@ -187,11 +188,7 @@ impl Client {
     /// and `payment.agent.6ukutjwg` for "Payment Agent". Only programs with the same key can run the agent and read its mailbox.
     pub fn agent(&self, name: &str, description: &str) -> StartAgent<Reply<Agent>> {
         let (client, name, description) = (self.clone(), name.to_owned(), description.to_owned());
-        StartAgent::call(move |options| async move {
-            let agent = Agent::start(client.clone(), name, &description, options).await?;
-            client.core.agents.lock().unwrap().push(Arc::downgrade(&agent.state));
-            Ok(agent)
-        })
+        StartAgent::call(move |options| async move { Agent::start(client, name, &description, options).await })
     }
 
     /// Finish the running work, then close. Call this at the end of the program.
@@ -243,8 +240,7 @@ impl Client {
     /// Close everything that reads. The last FETCH of each consumer ends, so that it gets no returned message.
     async fn close_readers(&self, is_handled: bool) {
         self.core.inboxes.close(self, is_handled).await;
-        let agents: Vec<_> = self.core.agents.lock().unwrap().drain(..).filter_map(|agent| agent.upgrade()).collect();
-        all(agents.into_iter().map(AgentState::close)).await;
+        all(self.core.heartbeats.agents().into_iter().map(AgentState::close)).await;
         all(self.core.consumers().into_iter().map(Consumer::close)).await;
     }
 }

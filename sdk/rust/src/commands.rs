@@ -33,7 +33,8 @@ use crate::wire::{
     send_headers, short_reason, subject, target, text, time_s, unix_ms,
 };
 
-const MODEL_WAITS: u32 = 3; // a broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines
+// A broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines.
+pub(crate) const MODEL_WAITS: u32 = 3;
 const ACK_IDS_MAX: usize = 1000; // in one request
 pub(crate) const FETCH_WAIT: Duration = Duration::from_millis(500);
 // Without MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.

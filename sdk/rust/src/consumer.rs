@@ -34,7 +34,7 @@ use crate::window::{End, is_readable};
 use crate::workers::{Workers, current};
 
 pub(crate) const LEASE: Duration = Duration::from_secs(30);
-pub(crate) const WAIT: Duration = Duration::from_secs(5); // an idle consumer sends one request in this time
+pub(crate) const WAIT: Duration = Duration::from_secs(5); // of a FETCH; after it, an idle consumer waits with a window
 const FETCH_AHEAD: usize = 250; // with 100, a message costs the broker and the client a fifth more time
 pub(crate) const FETCH_MESSAGES_MAX: usize = 1000;
 /// Kubernetes kills a container after 30 s, and closing may take some seconds.
@@ -259,7 +259,7 @@ impl Consumer {
         let connection = &self.client.core.connection;
         let mut may_open = self.auto_ack && self.options.tags.is_none() && !self.ends_when_empty(); // a window
         let mut refused_by = 0; // the connection whose broker knows no windows
-        let mut is_read = false; // the last FETCH has probably got the last messages
+        let mut is_read = false; // the last FETCH has probably got the last messages, or the consumer is idle
         while !self.is_stopping.happened() {
             self.return_waiting().await;
             let (count, is_buffering) = {
@@ -302,7 +302,10 @@ impl Consumer {
                         return self.stop_fetching();
                     }
                     (is_first, has_failed, pauses) = (false, false, Backoff::new());
-                    is_read = !messages.is_empty() && (messages.len() < count || count <= self.state().inflight.workers);
+                    is_read = match messages.len() {
+                        0 => self.state().inflight.count() == 0,
+                        found => found < count || count <= self.state().inflight.workers,
+                    };
                     may_open = may_open && messages.iter().all(|message| is_readable(message) && !must_not_wait(message));
                     self.take(messages, None).await;
                 }

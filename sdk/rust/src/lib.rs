@@ -47,6 +47,7 @@ mod environment;
 mod errors;
 mod file;
 mod finite;
+mod heartbeats;
 mod inflight;
 mod keys;
 mod leases;

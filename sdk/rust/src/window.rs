@@ -148,11 +148,12 @@ impl Window {
         self.request.send(body(&fields)).await;
     }
 
-    /// Take the next replies, or wait until the window may need another size.
+    /// Take the next replies, or wait until the window may need another size. An idle one waits without a limit.
     async fn wait(&mut self) {
         let (consumer, has_earlier) = (&self.consumer, !self.earlier.is_empty());
         let has_room = async { if has_earlier { consumer.has_room.wait().await } else { pending().await } };
-        let changed = either(either(consumer.is_stopping.wait(), consumer.has_returned.wait_for(STALLED)), has_room);
+        let time = if consumer.state().inflight.count() == 0 { Duration::MAX } else { STALLED };
+        let changed = either(either(consumer.is_stopping.wait(), consumer.has_returned.wait_for(time)), has_room);
         for reply in either(self.request.replies(), changed).await.unwrap_or_default() {
             self.on_reply(reply).await;
         }

@@ -1,0 +1,116 @@
+//! Keeps all agents of a client online with one timer and one KEEPALIVE. docs/design/liveness.md has the protocol.
+//!
+//! The timer runs on the thread of the connection, so the agents stay online while a function blocks the runtime of the program.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Once, Weak};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tracing::warn;
+
+use crate::agent::AgentState;
+use crate::client::{Client, Core};
+
+pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10); // after three missing ones, DISCOVER does not return the agent
+const CHECK: Duration = Duration::from_secs(1); // a heartbeat follows this long after a reconnect
+const REPORTS_AT_ONCE: usize = 32; // enough to share commits and writes
+
+/// The lease of one client.
+pub(crate) struct Heartbeats {
+    pub turns: Semaphore, // for REPORTs
+    lease_id: Mutex<String>,
+    agents: Mutex<Vec<Weak<AgentState>>>,
+    starting: Once,
+}
+
+/// A REGISTER whose outcome is unknown. Dropping it replaces the lease.
+pub(crate) struct Unconfirmed<'a>(pub &'a Heartbeats);
+
+impl Drop for Unconfirmed<'_> {
+    fn drop(&mut self) {
+        self.0.replace_lease();
+    }
+}
+
+impl Heartbeats {
+    pub fn new() -> Self {
+        let (turns, lease_id) = (Semaphore::new(REPORTS_AT_ONCE), Mutex::new(new_id()));
+        Self { turns, lease_id, agents: Mutex::default(), starting: Once::new() }
+    }
+
+    pub fn add(&self, agent: &Arc<AgentState>) {
+        self.agents.lock().unwrap().push(Arc::downgrade(agent));
+        let core = &agent.client.core;
+        self.starting.call_once(|| {
+            core.connection.runtime().spawn(run(Arc::downgrade(core), core.connection.generation()));
+        });
+    }
+
+    /// Also those that are closing.
+    pub fn agents(&self) -> Vec<Arc<AgentState>> {
+        let mut agents = self.agents.lock().unwrap();
+        agents.retain(|agent| agent.strong_count() > 0);
+        agents.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub fn lease_id(&self) -> String {
+        self.lease_id.lock().unwrap().clone()
+    }
+
+    /// The lease may hold an instance that does not run. It lapses, and the others move with the next heartbeat.
+    pub fn replace_lease(&self) {
+        *self.lease_id.lock().unwrap() = new_id();
+    }
+
+    async fn renew(&self, client: &Client) {
+        let (lease_id, mut leased) = (self.lease_id(), self.agents());
+        leased.retain(|agent| agent.is_running() && agent.has_lease(&lease_id));
+        if leased.is_empty() {
+            return;
+        }
+        let count = match client.call("AGENT.KEEPALIVE", &[], json!({"lease": lease_id})).await {
+            Ok(reply) => reply["agents"].as_u64(), // absent if a shard has not replied
+            Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Some(0), // an older broker
+            Err(failure) => {
+                warn!("cannot send the heartbeat of {} agents: {failure}; retrying", leased.len());
+                None
+            }
+        };
+        leased.retain(|agent| agent.is_running());
+        if count.is_some_and(|count| count < leased.len() as u64) {
+            leased.iter().for_each(|agent| agent.lease_id.lock().unwrap().clear());
+        }
+    }
+
+    /// Start a REPORT for each agent that the lease does not cover.
+    fn start_reports(&self) {
+        let lease_id = self.lease_id();
+        for agent in self.agents() {
+            if !agent.has_lease(&lease_id) || agent.is_report_due.load(Ordering::SeqCst) {
+                agent.must_report.set();
+            }
+        }
+    }
+}
+
+fn new_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
+/// Send heartbeats, also after each reconnect. Between them, this task does not keep the client alive.
+async fn run(core: Weak<Core>, mut generation: u64) {
+    let mut sent = Instant::now();
+    loop {
+        tokio::time::sleep(CHECK).await;
+        let Some(core) = core.upgrade() else { return };
+        if sent.elapsed() < HEARTBEAT && generation == core.connection.generation() {
+            continue;
+        }
+        (generation, sent) = (core.connection.generation(), Instant::now());
+        let client = Client { core, timeout: HEARTBEAT };
+        client.core.heartbeats.renew(&client).await;
+        client.core.heartbeats.start_reports();
+    }
+}
