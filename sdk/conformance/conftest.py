@@ -13,6 +13,7 @@ import pytest
 import mq9
 from sdk.conformance.driver import Driver
 from sdk.conformance.sdks import EXCEPTIONS, LANGUAGES, driver_command
+from sdk.conformance.tap import Tap
 from tests.client.proxy import Proxy
 from tests.conftest import (  # noqa: F401  # fixtures of the other tests
     anyio_backend,
@@ -96,6 +97,13 @@ async def proxy(shared_server: ServerProcess) -> AsyncIterator[Proxy]:  # noqa: 
     """Interrupts the connections to a broker. Tests request it before `sdk`, so that clients can close in an orderly way."""
     async with Proxy(shared_server.port) as running:
         yield running
+
+
+@pytest.fixture
+async def tap(shared_server: ServerProcess) -> AsyncIterator[Tap]:  # noqa: F811  # see proxy
+    async with Tap(shared_server.port) as running:
+        yield running
+        running.is_passing.set()
 
 
 @pytest.fixture

@@ -3,79 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import AsyncIterator, Callable
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from broker_node.clients.parser import Parser
-from mq9.nats.frames import Publish
 from sdk.conformance.broker import NO_MESSAGES, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver
-from tests.client.proxy import Proxy
+from sdk.conformance.tap import Tap
 from tests.support.nats_server import NatsServer
-from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
 GROUP = {"group_name": "g", "max_wait_s": 20, "ack_wait_s": 600}  # no FETCH and no lease ends by itself
-
-
-class Tap(Proxy):
-    """A proxy that records what the client publishes. The data waits here while `is_passing` is not set."""
-
-    def __init__(self, port: int) -> None:
-        super().__init__(port)
-        self.published: list[Publish] = []
-        self.changed = asyncio.Event()
-        self.is_passing = asyncio.Event()
-        self.is_passing.set()
-
-    async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await super()._accepted(cast("asyncio.StreamReader", _TappedReader(self, reader)), writer)
-
-    def bodies(self, command: str) -> list[Any]:
-        return [json.loads(each.payload or b"{}") for each in self.published if f".MSG.{command}.".encode() in each.subject]
-
-    def windows(self) -> list[int | None]:
-        """The size of the window in each FETCH; None for an ordinary one."""
-        return [body["config"].get("window") for body in self.bodies("FETCH")]
-
-    def has_window(self) -> bool:
-        return any(self.windows()[-1:])
-
-    def acknowledged(self) -> set[int]:
-        """The messages in ordinary ACKs, whose replies say that they are durable."""
-        acks = [body for body in self.bodies("ACK") if body.get("outcome", "done") == "done"]
-        return {msg_id for body in acks for msg_id in body.get("msg_ids") or [body["msg_id"]]}
-
-    async def until(self, is_reached: Callable[[], object]) -> None:
-        async with asyncio.timeout(DEADLINE_S):
-            while not is_reached():
-                self.changed.clear()
-                await self.changed.wait()
-
-
-class _TappedReader:
-    def __init__(self, tap: Tap, reader: asyncio.StreamReader) -> None:
-        self._tap = tap
-        self._reader = reader
-        self._parser = Parser(1 << 20)
-
-    async def read(self, size: int) -> bytes:
-        data = await self._reader.read(size)
-        self._tap.published += [frame for frame in self._parser.feed(data) if isinstance(frame, Publish)]
-        self._tap.changed.set()
-        await self._tap.is_passing.wait()
-        return data
-
-
-@pytest.fixture
-async def tap(shared_server: ServerProcess) -> AsyncIterator[Tap]:
-    async with Tap(shared_server.port) as running:
-        yield running
-        running.is_passing.set()
 
 
 @pytest.fixture
@@ -112,6 +51,22 @@ async def test_single_messages_need_no_fetch(tap: Tap, client: Any, box: str, wo
     assert tap.windows().count(None) < 3
     assert len(tap.bodies("DONE")) > 5
     assert tap.acknowledged() >= set(range(1, 21))
+    await until_group(client, box, (0, 0))
+
+
+async def test_idle_consumer_waits_in_a_window(tap: Tap, sdk: Driver, client: Any, box: str) -> None:
+    """K21: a worker that has never had a message opens a window, also after a reconnect, and does not poll."""
+    behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S, reconnect_delay_s=0.02)
+    worker = await behind.work(box, max_wait_s=0.01, ack_wait_s=600)
+    await tap.until(tap.has_window)
+    assert tap.windows() == [None, 1]
+    tap.cut()
+    tap.published.clear()
+    await tap.until(tap.has_window)
+    await client.send(box, "first")
+    run = await worker.event("run")
+    assert (run.value, run.message.deliveries) == ("first", 1)
+    await run.finish(None)
     await until_group(client, box, (0, 0))
 
 

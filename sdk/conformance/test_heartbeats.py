@@ -1,0 +1,129 @@
+"""All agents of a client share one lease: docs/design/liveness.md. A reconnect triggers the heartbeat of each test."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from sdk.conformance.broker import NO_MESSAGES, ScriptedBroker, scripted_broker
+from sdk.conformance.driver import DEADLINE_S, Driver
+from sdk.conformance.tap import Tap
+from tests.client.proxy import Proxy
+from tests.support.nats_server import NatsServer
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
+
+PATIENT = {"timeout_s": DEADLINE_S, "reconnect_delay_s": 0.02}
+
+
+def published(tap: Tap, verb: str) -> list[dict[str, Any]]:
+    return [json.loads(each.payload) for each in tap.published if each.subject.endswith(f".AGENT.{verb}".encode())]
+
+
+async def reconnect(proxy: Proxy, client: Any, agent: Any) -> None:
+    """The Python client sends heartbeats over its connection for reading, which opens with the first FETCH."""
+    await (await client.work(agent.address, until_empty=True, max_wait_s=0.01, tags=["none"])).wait()
+    proxy.cut()
+
+
+async def test_idle_agents_share_one_heartbeat(tap: Tap, sdk: Driver, client: Any) -> None:
+    """A16: one KEEPALIVE renews all agents, also one that has reported its state."""
+    behind = await sdk.connect(tap.url, **PATIENT)
+    agents = [await behind.agent(f"clerk{uuid4().hex}", "Files letters") for _ in range(3)]
+    await agents[0].report(status="busy")
+    await reconnect(tap, behind, agents[0])
+    tap.published.clear()
+    await tap.until(lambda: published(tap, "KEEPALIVE"))
+    (keepalive,) = published(tap, "KEEPALIVE")
+    assert (await client.command("AGENT.KEEPALIVE", fields=keepalive))["agents"] == len(agents)
+    await behind.close()
+    assert (published(tap, "KEEPALIVE"), published(tap, "REPORT"), published(tap, "REGISTER")) == ([keepalive], [], [])
+
+
+async def test_only_a_lost_agent_registers_again(tap: Tap, sdk: Driver, client: Any) -> None:
+    """A18, A19: the lost agent returns with its report. The client sends nothing for the stopped one."""
+    team = uuid4().hex
+
+    async def reports() -> dict[str, Any]:
+        found = await client.agent_discover(team, keywords=True)
+        return {each["name"]: each.get("report") or {} for each in found.agents if team in each["name"]}
+
+    behind = await sdk.connect(tap.url, **PATIENT)
+    kept, lost, stopped = names = [f"{role}.{team}" for role in ("kept", "lost", "stopped")]
+    agents = {name: await behind.agent(name, team) for name in names}
+    await agents[lost].report(load=7)
+    await agents[stopped].close()
+    await behind.agent_unregister(name=lost)
+    assert (await reports()).keys() == {kept}
+    await reconnect(tap, behind, agents[kept])
+    tap.published.clear()
+    async with asyncio.timeout(DEADLINE_S):
+        while (await reports()).get(lost, {}).get("load") != 7:  # noqa: ASYNC110  # the registry has no events
+            await asyncio.sleep(0.05)
+    assert (await reports()).keys() == {kept, lost}
+    assert [body["name"] for body in published(tap, "REGISTER")] == [lost]
+    assert stopped not in [body["name"] for body in published(tap, "REPORT")]
+
+
+@pytest.fixture
+async def link(nats_server: NatsServer) -> AsyncIterator[Proxy]:
+    async with Proxy(nats_server.port) as running:
+        yield running
+
+
+@pytest.fixture
+async def broker(nats_server: NatsServer) -> AsyncIterator[ScriptedBroker]:
+    """It leases agents whose name begins with "leased", but knows no KEEPALIVE, and cannot unregister an agent."""
+
+    def answer(request: dict[str, Any]) -> dict[str, Any]:
+        subject, name = request["subject"], request["body"].get("name", "")
+        if ".MAILBOX.INFO." in subject:
+            return {"error": "the mailbox does not exist", "code": "MAILBOX_NOT_FOUND"}
+        if ".MSG.FETCH." in subject:
+            return NO_MESSAGES
+        if subject.endswith(".KEEPALIVE"):
+            return {"error": "unknown command", "code": "UNKNOWN_COMMAND"}
+        if subject.endswith(".UNREGISTER"):
+            return {"error": "the disk has failed", "code": "STORAGE_FAILED"}
+        leased = {"leased": True} if name.startswith("leased") else {}
+        return {"error": "", "mail_address": name, "mailbox": name, "instances": 1, **leased}
+
+    async with scripted_broker(nats_server) as running:
+        running.answer = answer
+        yield running
+
+
+async def requests(broker: ScriptedBroker, verb: str, at_least: int = 0) -> list[dict[str, Any]]:
+    async with asyncio.timeout(DEADLINE_S):
+        while len(found := [each for each in broker.requests if each["subject"].endswith(f".AGENT.{verb}")]) < at_least:
+            broker.received.clear()
+            await broker.received.wait()
+    return found
+
+
+async def test_broker_without_keepalive(link: Proxy, broker: ScriptedBroker, sdk: Driver) -> None:
+    """A17: each agent sends a REPORT, also one that was leased before a rollback of the broker."""
+    client = await sdk.connect(link.url, **PATIENT)
+    names = ["leased", "plain"]
+    agents = [await client.agent(name, "Files letters") for name in names]
+    await reconnect(link, client, agents[0])
+    assert sorted(each["body"]["name"] for each in await requests(broker, "REPORT", at_least=2)) == names
+    assert len(await requests(broker, "KEEPALIVE")) == 1
+
+
+async def test_failed_unregister_ends_the_lease(link: Proxy, broker: ScriptedBroker, sdk: Driver) -> None:
+    """A19: the running agents move to a new lease, so that no KEEPALIVE keeps the stopped one online."""
+    client = await sdk.connect(link.url, **PATIENT)
+    running = await client.agent("leased.running", "Files letters")
+    await (await client.agent("leased.stopped", "Files letters")).close()
+    (old_lease,) = {each["headers"]["mq9-lease"] for each in await requests(broker, "REGISTER")}
+    await reconnect(link, client, running)
+    (report,) = await requests(broker, "REPORT", at_least=1)
+    assert report["body"]["name"] == "leased.running"
+    assert report["headers"]["mq9-lease"] != old_lease
+    assert not await requests(broker, "KEEPALIVE")
