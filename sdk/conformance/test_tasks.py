@@ -212,6 +212,7 @@ async def test_agent(client: Any, shared_server: ServerProcess, sdk: Driver) -> 
     assert (found["name"], found["report"]["status"]) == (name, "busy")
     await agent.close()
     assert not [each for each in (await client.agent_discover(name, keywords=True)).agents if each["name"] == name]
+    await program.agent_unregister(name=name)  # as an offline candidate, it would compete with the agent of the next language
 
 
 async def test_worker_in_another_language(client: Any, box: str, shared_server: ServerProcess) -> None:
