@@ -57,7 +57,7 @@ async def test_single_messages_need_no_fetch(tap: Tap, client: Any, box: str, wo
 async def test_idle_consumer_waits_in_a_window(tap: Tap, sdk: Driver, client: Any, box: str) -> None:
     """K21: a worker that has never had a message opens a window, also after a reconnect, and does not poll."""
     behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S, reconnect_delay_s=0.02)
-    worker = await behind.work(box, max_wait_s=0.01, ack_wait_s=600)
+    worker = await behind.work(box, max_wait_s=0.01)
     await tap.until(tap.has_window)
     assert tap.windows() == [None, 1]
     tap.cut()

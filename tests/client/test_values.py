@@ -187,11 +187,12 @@ def test_input_of_another_type_fails_with_its_reason(kind: Any, value: Any, reas
 
 
 def test_rejection_as_input_is_no_approval() -> None:
-    approve, reject = dataclasses.make_dataclass("Approve", ["by"]), dataclasses.make_dataclass("Reject", ["by", "reason"])
+    approve, veto = (dataclasses.make_dataclass(name, [("by", str)]) for name in ("Approve", "Veto"))
+    reject = dataclasses.make_dataclass("Reject", [("by", str), ("reason", str)])
     for value in (approve("ann"), reject("ann", "too late")):
         assert converter(approve | reject)(sent(value)) == value
     with pytest.raises(mq9.TaskFailed, match="fits Approve and Veto"):
-        converter(approve | dataclasses.make_dataclass("Veto", ["by"]))(sent(approve("ann")))
+        converter(approve | veto)(sent(approve("ann")))
 
 
 def test_reasons_of_other_types_become_text() -> None:

@@ -71,7 +71,7 @@ def handle(request: Request) -> None:
         elif is_stream:
             _stream(request, messages, fence, lease_ms)
         else:
-            request.respond(messages_reply(messages, encoding, fence, lease_ms if messages else 0))
+            request.respond(messages_reply(messages, encoding, fence, lease_ms))
 
     partition.fetcher.fetch(mailbox, params, on_fetched)
 
@@ -159,5 +159,5 @@ def _deliver(body: FetchRequest) -> tuple[str, int]:
 def _stream(request: Request, messages: list[Fetched], fence: str, lease_ms: int) -> None:
     """Send raw payloads, without the cost of JSON and base64."""
     request.respond_messages(messages, fence)
-    lease = b"mq9-ack-wait: %d\r\n" % lease_ms if lease_ms and messages else b""
+    lease = b"mq9-ack-wait: %d\r\n" % lease_ms if lease_ms else b""
     request.respond(b"", b"NATS/1.0 204\r\nmq9-count: %d\r\n%b\r\n" % (len(messages), lease))

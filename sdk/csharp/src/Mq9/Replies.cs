@@ -23,7 +23,6 @@ namespace Mq9;
 [JsonSerializable(typeof(MailboxesReply))]
 [JsonSerializable(typeof(SentReply))]
 [JsonSerializable(typeof(RoutingReply))]
-[JsonSerializable(typeof(RegisterReply))]
 [JsonSerializable(typeof(MessagesReply))]
 [JsonSerializable(typeof(TasksReply))]
 [JsonSerializable(typeof(ScanReply))]
@@ -165,8 +164,6 @@ internal sealed record RoutingReply(
     public Routing ToRouting() =>
         new(Capability ?? "", MinConfidence, Agent ?? "", MailAddress ?? "", Confidence, Reason ?? "", Candidates ?? []);
 }
-
-internal sealed record RegisterReply(int? Instances, string[]? OtherPrograms) : Reply;
 
 /// <summary>The reply to a FETCH or a QUERY, with the length of the lease if there is one.</summary>
 internal sealed record MessagesReply(WireMessage?[]? Messages, long? AckWaitMs) : Reply;
