@@ -50,6 +50,7 @@ class Conversation:
         self._turns: dict[str, Turn] = {}  # as they are stored now
         self._own = Turn("")
         self._has_state = False  # the session has one
+        self._can_wait = steps.can_store  # `enter` runs inside a step, where this is always False
         self._lock = asyncio.Lock()
 
     @property
@@ -64,7 +65,7 @@ class Conversation:
         message = self._task.message
         if not self._form or not message.task or header(message.headers, "mq9-session") is None:
             return {}
-        stored = await self._read(enter=self._steps.can_store)
+        stored = await self._read(enter=self._can_wait)
         if stored is None:
             earlier = await read_earlier(self._steps, message, self._form)
         elif stored.waits or not stored.session:

@@ -60,16 +60,28 @@ async def chat(shared_server: ServerProcess, models: ModelServer, tmp_path: Any)
         yield Chat(client, models, stack, addresses)
 
 
-@pytest.mark.parametrize("options", [{"context": 1024}, {"seal_for": "planner"}])
-async def test_message_waits_for_an_open_approval(chat: Chat, options: dict[str, Any]) -> None:
-    await chat.serve()
+async def until_it_sleeps(task: mq9.Task) -> None:
+    while (status := await task.status()).waiting_code not in ("signal", "sleep"):
+        assert not status.has_ended
+
+
+@pytest.mark.parametrize(
+    ("make", "options"),
+    [
+        (agents.openai_agents, {"seal_for": "planner"}),
+        (agents.pydantic_ai, {"context": 1024}),
+        (agents.langchain, {"context": 1024}),
+    ],
+)
+async def test_message_waits_for_an_open_approval(chat: Chat, make: Any, options: dict[str, Any]) -> None:
+    await chat.serve(make)
     chat.options = options
     first = await chat.say(prompt := plan([("send", "a")]))
     question, second = await next_question(first), await chat.say("second")
-    while len(await second.steps()) < 2:  # the second row is its wait
-        pass
+    await until_it_sleeps(second)
     await first.answer(True, question=question)
-    await second.result()
+    answer, _ = await first.result(), await second.result()
+    assert answer in [each.text for each in items_of(chat.models.requests[-1])]
     assert await chat.seen("third") == [prompt, "second", "third"]
 
 
