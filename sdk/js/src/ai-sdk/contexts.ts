@@ -111,5 +111,5 @@ function isData(value: unknown, outer: unknown[] = []): boolean {
   if (outer.includes(value)) return false;
   const members = isCollection(value) ? [...value] : isContainer(value) && Object.values(value);
   if (members) return members.every((each) => isData(each, [...outer, value]));
-  return Object(value) !== value || [Date, URL, Uint8Array].some((kind) => value instanceof kind);
+  return Object(value) !== value || [Date, URL, Uint8Array, ArrayBuffer].some((kind) => value instanceof kind);
 }

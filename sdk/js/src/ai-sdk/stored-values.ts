@@ -3,12 +3,15 @@
 import { base64, fromBase64 } from "../wire.js";
 
 const TYPE = "$mq9";
+const NodeBuffer = Reflect.get(globalThis, "Buffer"); // browsers have none
 
 /** @internal */
 export function toStored(value: unknown): unknown {
   function replace(this: Record<string, unknown>, name: string, json: unknown): unknown {
     const original = this[name];
-    if (original instanceof Uint8Array) return { [TYPE]: "bytes", text: base64(original) };
+    if (original instanceof Uint8Array) return { [TYPE]: "bytes", text: base64(original), kind: kindOf(original) };
+    if (original instanceof ArrayBuffer)
+      return { [TYPE]: "bytes", text: base64(new Uint8Array(original)), kind: "ArrayBuffer" };
     if (original instanceof Date) return { [TYPE]: "date", text: json };
     if (original instanceof URL) return { [TYPE]: "url", text: json };
     if (original instanceof Map) return { [TYPE]: "map", items: [...original] };
@@ -22,7 +25,7 @@ export function toStored(value: unknown): unknown {
 /** The inverse of `toStored`. @internal */
 export function fromStored<T>(stored: unknown): T {
   return JSON.parse(JSON.stringify(stored), (_, value) => {
-    if (value?.[TYPE] === "bytes") return fromBase64(value.text);
+    if (value?.[TYPE] === "bytes") return bytesIn(value);
     if (value?.[TYPE] === "date") return new Date(value.text ?? Number.NaN);
     if (value?.[TYPE] === "url") return new URL(value.text);
     if (value?.[TYPE] === "map") return new Map(value.items);
@@ -30,4 +33,14 @@ export function fromStored<T>(stored: unknown): T {
     if (value?.[TYPE] === "bigint") return BigInt(value.text);
     return value;
   });
+}
+
+function kindOf(bytes: Uint8Array): string | undefined {
+  return NodeBuffer?.isBuffer(bytes) ? "Buffer" : undefined;
+}
+
+/** Only a Buffer encodes itself in `toString("base64")`. */
+function bytesIn({ text, kind }: { text: string; kind?: string }): Uint8Array | ArrayBuffer {
+  if (kind === "Buffer" && NodeBuffer) return NodeBuffer.from(text, "base64");
+  return kind === "ArrayBuffer" ? fromBase64(text).buffer : fromBase64(text);
 }

@@ -60,6 +60,7 @@ interface CallOptions {
 interface Outcome {
   output?: unknown;
   error?: string;
+  /** Absent if the tool has thrown something other than an Error. */
   name?: string;
   changes?: Change[];
 }
@@ -101,8 +102,8 @@ async function outputOf(tool: Tool & { [SUBTASK]?: Subtask }, call: ToolCall, op
     return changes.length ? { ...outcome, changes } : outcome;
   })) as Outcome;
   if (!hasRun) applyChanges(options.context, outcome.changes ?? []);
-  if (outcome.error !== undefined) throw Object.assign(new Error(outcome.error), { name: outcome.name });
-  return fromStored(outcome.output);
+  if (outcome.error === undefined) return fromStored(outcome.output);
+  throw outcome.name === undefined ? outcome.error : Object.assign(new Error(outcome.error), { name: outcome.name });
 }
 
 /** The message that the SDK will make of an outcome. */
@@ -119,10 +120,20 @@ async function outcomeOf(toolName: string, work: () => Promise<unknown>): Promis
   try {
     return { output: toStored(await work()) };
   } catch (failure) {
-    const { name = "Error", message = String(failure) } = Object(failure);
+    if (!(failure instanceof Error)) return { error: textOf(failure) };
+    const { name, message } = failure;
     if (!isForWorker(failure)) return { error: message, name };
     if (!message.includes("cannot be inside a step")) throw failure;
     throw new TaskFailed(`the tool ${toolName} waits: pass toolsWithSteps: ["${toolName}"] to the adapter`);
+  }
+}
+
+/** As the SDK shows it to the model. Database clients often throw plain objects. */
+function textOf(thrown: unknown): string {
+  try {
+    return typeof thrown === "string" ? thrown : (JSON.stringify(thrown ?? undefined) ?? "unknown error");
+  } catch {
+    return String(thrown);
   }
 }
 
