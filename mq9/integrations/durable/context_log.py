@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import cache
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -31,6 +32,7 @@ log = logging.getLogger("mq9.client")
 _VALUES: Final = (str, int, float, bytes, date, time, timedelta, Decimal, UUID, Enum, PurePath, type(None))
 _SEQUENCES: Final = (list, deque, tuple, set, frozenset)
 _WRITERS_MAX: Final = 1000
+_PRIVATE: Final = "a tool has changed %s, which this replay lacks: keep the state of a task in attributes without `_`"
 
 Change = list[Any]  # the path of a container, a verb, and its arguments
 _writers: Final[OrderedDict[int, tuple[Any, object]]] = OrderedDict()  # by id: a changed container, and the first run to do so
@@ -38,10 +40,11 @@ _lock: Final = threading.RLock()
 
 
 class _Node(NamedTuple):
-    """A snapshot. `members` is None for a value and for an opaque object."""
+    """A snapshot. `members` is None for a value and for an opaque object. `private` only reveals changes."""
 
     value: Any
     members: dict[Any, _Node] | None
+    private: dict[str, Any] | None = None
 
 
 class ContextLog:
@@ -68,20 +71,34 @@ class ContextLog:
     def _take(self) -> list[Change]:
         with _lock:
             old, self._known = self._known, _snapshot(self._context)
-            return [change for container, change in _changes(old, self._known, []) if self._is_own(container)]
+            changes = list(_changes(old, self._known, []))
+            changes += _links(self._known, [change for _, change in changes])
+            return [change for container, change in changes if self._is_own(container)]
 
     def apply(self, changes: list[Change]) -> None:
         """Raises TaskFailed."""
         for path, verb, *arguments in changes:
             try:
-                container = self._context
-                for key in map(_decode, path):
-                    container = container[key] if isinstance(container, dict | list | deque | tuple) else getattr(container, key)
-                if self._is_own(container):
+                container = self._at(path)
+                if not self._is_own(container):
+                    continue
+                if verb == "link":
+                    _set(container, _decode(arguments[0]), self._at(arguments[1]))
+                elif verb == "private":
+                    log.warning(_PRIVATE, ".".join(map(str, ["context", *path, arguments[0]])))
+                else:
                     _apply(container, verb, arguments)
             except (LookupError, AttributeError, TypeError, ValueError) as failure:
+                if verb == "private":
+                    continue
                 place = ".".join(map(str, ["context", *path, arguments[0]]))
                 raise TaskFailed(f"a replay cannot restore {place}, which a tool has written: {failure}") from None
+
+    def _at(self, path: list[Any]) -> Any:
+        value = self._context
+        for key in map(_decode, path):
+            value = value[key] if isinstance(value, dict | list | deque | tuple) else getattr(value, key)
+        return value
 
     def _is_own(self, container: Any) -> bool:
         with _lock:
@@ -123,7 +140,7 @@ class WorkerContext:
 
 
 def _copied(node: _Node, copies: dict[int, Any], *, is_root: bool = False) -> Any:
-    value, members = node
+    value, members, _ = node
     is_data = isinstance(value, dict | list | deque | set) or (is_root and _is_record(value))
     if id(value) in copies or members is None or isinstance(value, tuple | frozenset) or not (is_data or _lacks_methods(value)):
         return copies.get(id(value), value)
@@ -146,11 +163,28 @@ def _is_record(value: Any) -> bool:
 
 
 def _snapshot(value: Any, outer: tuple[int, ...] = ()) -> _Node:
-    members = None if isinstance(value, _VALUES) or id(value) in outer else _members_of(value, is_root=not outer)
-    if members is None:
+    if isinstance(value, _VALUES) or id(value) in outer:
         return _Node(value, None)
+    members, private = _members_of(value, is_root=not outer), _private_of(value)
+    if members is None:
+        return _Node(value, None, private)
     outer = (*outer, id(value))
-    return _Node(value, {key: _snapshot(each, outer) for key, each in members.items()})
+    return _Node(value, {key: _snapshot(each, outer) for key, each in members.items()}, private)
+
+
+def _private_of(value: Any) -> dict[str, Any] | None:
+    """The private values and the sizes of private containers, in an object of the program."""
+    if not _is_of_program(type(value).__module__):
+        return None
+    attributes = getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", None) or {})
+    data = {name: each for name, each in attributes.items() if name[0] == "_" and isinstance(each, (dict, *_SEQUENCES, *_VALUES))}
+    return {name: each if isinstance(each, _VALUES) else len(each) for name, each in data.items()}
+
+
+@cache
+def _is_of_program(module: str) -> bool:
+    is_installed = "-packages" in (getattr(sys.modules.get(module), "__file__", None) or "")
+    return not (is_installed or module.partition(".")[0] in (*sys.stdlib_module_names, "mq9"))
 
 
 def _members_of(value: Any, *, is_root: bool) -> dict[Any, Any] | None:
@@ -175,6 +209,9 @@ def _is_same(old: _Node, new: _Node) -> bool:
 
 def _changes(old: _Node, new: _Node, path: list[Any]) -> Iterator[tuple[Any, Change]]:
     """Those between two snapshots of one object, each with its container."""
+    for name, private in (new.private or {}).items():
+        if private != (old.private or {}).get(name):
+            yield new.value, [path, "private", name]
     if old.members is None or new.members is None:
         return
     kept = [key for key, member in new.members.items() if key in old.members and _is_same(old.members[key], member)]
@@ -189,8 +226,37 @@ def _changes(old: _Node, new: _Node, path: list[Any]) -> Iterator[tuple[Any, Cha
         for key in (each for each in new.members if each not in same):
             yield new.value, [path, "set", _encode(_snapshot(key)), _encode(new.members[key])]
     for key in kept:
-        if new.members[key].members is not None:
+        if new.members[key].members is not None or new.members[key].private:
             yield from _changes(old.members[key], new.members[key], [*path, _encode(_snapshot(key))])
+
+
+def _links(root: _Node, changes: list[Change]) -> Iterator[tuple[Any, Change]]:
+    """JSON makes two objects of one that is in two places, such as the selected element of a list. These changes join them."""
+    written = [[*path, key] if verb == "set" else path for path, verb, key, *_ in changes if verb in ("set", "tail")]
+
+    def is_written(place: tuple[Any, list[Any]]) -> bool:
+        return any(place[1][: len(path)] == path for path in written)
+
+    for places in _places_in(root).values() if written else ():
+        if len(places) > 1:
+            (_, original), *others = sorted(places, key=is_written)
+            for container, (*path, key) in filter(is_written, others):
+                if not isinstance(container, tuple):
+                    yield container, [path, "link", key, original]
+
+
+def _places_in(root: _Node) -> dict[int, list[tuple[Any, list[Any]]]]:
+    """By the id of each object with members: its containers, and its paths."""
+    places: dict[int, list[tuple[Any, list[Any]]]] = {}
+    unvisited: list[tuple[_Node, list[Any]]] = [(root, [])]
+    while unvisited:
+        node, path = unvisited.pop()
+        for key, member in () if isinstance(node.value, set | frozenset) else (node.members or {}).items():
+            if member.members is not None and member.value.__class__ not in (tuple, frozenset):
+                own_path = [*path, _encode(_snapshot(key))]
+                places.setdefault(id(member.value), []).append((node.value, own_path))
+                unvisited.append((member, own_path))
+    return places
 
 
 def _apply(container: Any, verb: str, arguments: list[Any]) -> None:
@@ -226,7 +292,7 @@ def _encode(node: _Node) -> Any:
         return value
     if kind is list and node.members is not None:
         return [_encode(each) for each in node.members.values()]
-    encoded: dict[str, Any] = {"type": _name_of(kind)}
+    encoded: dict[str, Any] = {"type": name_of(kind)}
     if isinstance(value, Enum):
         encoded["value"] = value.name
     elif isinstance(value, str | int | float | PurePath):
@@ -243,7 +309,7 @@ def _decode(encoded: Any) -> Any:
         return list(map(_decode, encoded)) if isinstance(encoded, list) else encoded
     if encoded.keys() == {"type"}:
         raise TypeError(f"a {encoded['type']} cannot be stored; create it before the run, or keep it in an attribute with `_`")
-    kind = _loaded_class(encoded["type"])
+    kind = loaded_class(encoded["type"])
     if "members" in encoded:
         return _object_of(kind, {_decode(key): _decode(each) for key, each in encoded["members"]})
     if issubclass(kind, Enum):
@@ -265,18 +331,19 @@ def _object_of(kind: Any, members: dict[Any, Any]) -> Any:
     return value
 
 
-def _name_of(kind: type) -> str:
+def name_of(kind: type) -> str:
+    """The inverse of `loaded_class`."""
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
-def _loaded_class(name: str) -> Any:
+def loaded_class(name: str) -> Any:
     """A stored name imports nothing. A class inside a function is found by a search: the newest one."""
     module, _, attribute = name.rpartition(".")
     if isinstance(found := getattr(sys.modules.get(module), attribute, None), type):
         return found
     unvisited: list[type] = [object]
     while unvisited:
-        if _name_of(kind := unvisited.pop()) == name:
+        if name_of(kind := unvisited.pop()) == name:
             return kind
         unvisited += type.__subclasses__(kind)
     raise LookupError(f"the class {name} is not loaded")
