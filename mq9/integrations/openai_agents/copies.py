@@ -20,14 +20,14 @@ from agents import (
     Tool,
     ToolGuardrailFunctionOutput,
 )
-from pydantic_core import to_jsonable_python
 
 from mq9.integrations.durable.agent_run import AgentRun, ToolCall
+from mq9.integrations.durable.typed_values import restored
 from mq9.integrations.openai_agents.history import state_of, target_of
 from mq9.integrations.openai_agents.models import StepProvider, step_model
 from mq9.integrations.openai_agents.progress import Progress, current_progress
 from mq9.integrations.openai_agents.sandbox import Workspace
-from mq9.integrations.openai_agents.tools import awaited, step_tool
+from mq9.integrations.openai_agents.tools import awaited, step_tool, typed_json
 
 _RULES: Final = ("needs_approval", "on_approval", "on_approval_request")  # attributes of tools that can be functions
 
@@ -144,11 +144,11 @@ class Copies:
 
         async def decide(data: Any) -> list[Any]:
             output = await guardrail.run(data)
-            return [to_jsonable_python(output.output_info, fallback=str), output.behavior]
+            return _stored_verdict(output.output_info, output.behavior)
 
         async def stored(data: Any) -> ToolGuardrailFunctionOutput:
             decision = await self._decision(f"guardrail {name}", data.context.tool_call_id, partial(decide, data))
-            return ToolGuardrailFunctionOutput(*decision)
+            return ToolGuardrailFunctionOutput(*_verdict_in(*decision))
 
         return replace(guardrail, guardrail_function=stored, name=name)
 
@@ -178,18 +178,28 @@ class Copies:
 
         async def decide(*arguments: Any) -> list[Any]:
             output = await awaited(guardrail.guardrail_function(*arguments))
-            return [to_jsonable_python(output.output_info, fallback=str), output.tripwire_triggered]
+            return _stored_verdict(output.output_info, output.tripwire_triggered)
 
         async def stored(*arguments: Any) -> GuardrailFunctionOutput:
             step, unchecked = partial(decide, *arguments), current_progress.get().unchecked
             if name not in unchecked:
                 unchecked.append(name)
-            output = GuardrailFunctionOutput(*await self.run.call_other(f"guardrail {name}", step, key=type(guardrail).__name__))
+            decision = await self.run.call_other(f"guardrail {name}", step, key=type(guardrail).__name__)
+            output = GuardrailFunctionOutput(*_verdict_in(*decision))
             if name in unchecked and not output.tripwire_triggered:
                 unchecked.remove(name)
             return output
 
         return replace(guardrail, guardrail_function=stored, name=name)
+
+
+def _stored_verdict(info: Any, decision: Any) -> list[Any]:
+    value, class_name = typed_json(info)
+    return [value, decision, class_name]
+
+
+def _verdict_in(value: Any, decision: Any, class_name: str = "") -> tuple[Any, Any]:
+    return restored(value, class_name), decision
 
 
 def _for_agent(guardrail: Any, agent: Agent[Any]) -> Any:

@@ -37,9 +37,11 @@ from pydantic_core import to_jsonable_python
 from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, ask_agent, tool_name_for
+from mq9.integrations.durable.typed_values import class_in, restored
 from mq9.integrations.openai_agents.progress import current_progress
 
 _SUBTASK: Final = "mq9_subtask"  # an attribute of a tool
+_CLASS: Final = "$class"  # in the stored result of a tool, beside its `value`
 _ANY_CALL: Final = ResponseFunctionToolCall(type="function_call", call_id="call", name="tool", arguments="{}")
 _texts: Final = TypeAdapter(str)
 _shell_results: Final[TypeAdapter[Any]] = TypeAdapter(str | ShellResult)
@@ -107,9 +109,10 @@ def _function_tool(tool: FunctionTool, run: AgentRun) -> FunctionTool:
             return _output_of(tool, result) if is_stored else result
 
         try:
-            return await run.call_tool(call, function, is_step=is_stored)
+            output = await run.call_tool(call, function, is_step=is_stored)
         except Refused:
             return REFUSAL
+        return restored(output["value"], output[_CLASS]) if isinstance(output, dict) and _CLASS in output else output
 
     outer.on_invoke_tool, outer.timeout_seconds = invoke, None
     if callable(tool.needs_approval):
@@ -143,7 +146,19 @@ def _output_of(tool: FunctionTool, result: Any) -> Any:
     is_structured = isinstance(ItemHelpers.tool_call_output_item(_ANY_CALL, result)["output"], list)
     if is_structured or tool.output_json_schema is not None:
         return to_jsonable_python(result, exclude_none=is_structured)
-    return result if _is_json(result) else str(result)
+    if _is_json(result):
+        return result
+    value, name = typed_json(result)  # guardrails, hooks and `tool_use_behavior` get the object
+    return {_CLASS: name, "value": value} if name else str(result)
+
+
+def typed_json(value: Any) -> tuple[Any, str]:
+    """The arguments for `restored`."""
+    try:
+        stored = to_jsonable_python(value, fallback=str, inf_nan_mode="null")
+    except ValueError:  # such as bytes that are no text
+        return str(value), ""
+    return stored, class_in(value, stored)
 
 
 def _is_json(value: Any) -> bool:

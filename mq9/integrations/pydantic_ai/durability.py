@@ -48,6 +48,7 @@ from mq9 import TaskFailed
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, Refused, ToolCall, current_run
 from mq9.integrations.durable.context_log import ContextLog
+from mq9.integrations.durable.typed_values import class_in, restored
 from mq9.integrations.pydantic_ai.controls import Controls, apply_controls
 from mq9.integrations.pydantic_ai.models import StepModel, with_steps
 
@@ -199,14 +200,18 @@ def _results(_version: int) -> TypeAdapter[Any]:
 def outcome_of(recorded: Any) -> Outcome:
     """A `CallToolResult` as JSON. Raises TaskFailed, because another attempt would only repeat the tool."""
     try:
-        return dict(json.loads(_results(event_registry_version()).dump_json([recorded], by_alias=True))[0])
+        outcome = dict(json.loads(_results(event_registry_version()).dump_json([recorded], by_alias=True))[0])
     except PydanticSerializationError as failure:
         raise TaskFailed(f"the result of a tool cannot be stored: {failure}") from None
+    # Hooks get the object. The framework restores its own classes.
+    name = class_in(recorded.result, outcome["result"], ignored_package="pydantic_ai") if "result" in outcome else ""
+    return outcome | {"class": name} if name else outcome
 
 
 def recorded_in(outcome: Outcome) -> Any:
     """The inverse of `outcome_of`."""
-    return _results(event_registry_version()).validate_json(json.dumps([outcome]))[0]
+    recorded = _results(event_registry_version()).validate_json(json.dumps([outcome]))[0]
+    return replace(recorded, result=restored(outcome["result"], outcome["class"])) if "class" in outcome else recorded
 
 
 async def _keeping_state(

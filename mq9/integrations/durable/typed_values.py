@@ -1,0 +1,43 @@
+"""The class of a value that a step stores as JSON, so that the program gets the same object as without mq9. No IO."""
+
+from __future__ import annotations
+
+import json
+from functools import lru_cache
+from typing import Any, Final
+
+from pydantic import TypeAdapter
+
+from mq9.integrations.durable.context_log import loaded_class, name_of
+
+_LIST: Final = "list of "
+_JSON_TYPES: Final = (str, int, float, bool, dict, list, type(None))
+_CLASSES_MAX: Final = 256
+
+
+def class_in(value: Any, stored: Any, *, ignored_package: str = "") -> str:
+    """What `restored` needs. Empty if the value is plain JSON, or if `stored` does not give it back."""
+    is_list = type(value) is list and bool(value)
+    kind = type(value[0] if is_list else value)
+    if kind in _JSON_TYPES or kind.__module__.partition(".")[0] == ignored_package:
+        return ""
+    name = _LIST * is_list + name_of(kind)
+    copy = restored(stored, name)
+    is_same = copy is not stored and (repr(copy), str(copy)) == (repr(value), str(value))
+    return name if is_same else ""
+
+
+def restored(stored: Any, name: str) -> Any:
+    """The JSON itself without a name, and if the class is gone or no longer accepts it."""
+    if not name:
+        return stored
+    try:
+        adapter = _adapter_for(loaded_class(name.removeprefix(_LIST)), is_list=name.startswith(_LIST))
+        return adapter.validate_json(json.dumps(stored), by_alias=True, by_name=True)
+    except Exception:  # noqa: BLE001  # a validator of the program can raise anything
+        return stored
+
+
+@lru_cache(maxsize=_CLASSES_MAX)
+def _adapter_for(kind: Any, *, is_list: bool) -> TypeAdapter[Any]:
+    return TypeAdapter(list[kind] if is_list else kind)
