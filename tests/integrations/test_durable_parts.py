@@ -20,7 +20,8 @@ import mq9
 from mq9.integrations.durable.agent_run import ToolCall
 from mq9.integrations.durable.context_log import ContextLog, WorkerContext
 from mq9.integrations.durable.failures import retry_after_s
-from mq9.integrations.durable.turns import Turn, history_in, paired, split
+from mq9.integrations.durable.turns import Turn, history_in, merged_state, paired, split
+from mq9.integrations.durable.typed_values import class_in, restored
 
 
 def items_in(entries: list[Any]) -> list[Any]:
@@ -41,6 +42,17 @@ def test_entries_give_back_each_rewritten_history() -> None:
             parts = split(items, [each.items for each in earlier], own.items)
             entries += filter(None, map(Turn.entry_for, [*earlier, own], parts))
             assert items_in(entries) == items
+
+
+def test_agent_reads_its_own_turn_of_each_task() -> None:
+    entries = [{"turn": each, "task": each[1], "agent": each[0], "at": 0, "items": [each]} for each in ("a1", "b1", "c2", "b2")]
+    assert [turn.id for turn in history_in(entries, "a")] == ["a1", "b2"]
+    assert items_in(entries) == ["a1", "b1", "c2", "b2"]
+
+
+def test_retried_turn_changes_only_state_that_later_turns_have_not() -> None:
+    start, own, newer = {"name": 0, "paid": 0}, {"name": 1, "paid": 1}, {"name": 2, "paid": 0, "new": 2}
+    assert merged_state(start, own, newer) == {"name": 2, "paid": 1, "new": 2}
 
 
 def test_sliding_window_stores_no_item_again() -> None:
@@ -89,6 +101,32 @@ def test_replay_restores_the_context_with_its_types(value: Any) -> None:
     first, replayed = Context(), Context()
     ContextLog(replayed, object()).apply(changes_of(first, value))
     assert repr(replayed) == repr(first)
+
+
+def test_selected_element_stays_one_object_in_a_replay() -> None:
+    first, replayed = Context(), Context()
+    element = replayed.notes[0]
+    with ContextLog(first, object()).recording() as take:
+        first.value = first.notes[0]
+        ContextLog(replayed, object()).apply(json.loads(json.dumps(take())))
+    assert replayed.value is replayed.notes[0] is element
+
+
+def test_replay_warns_of_a_private_change(caplog: pytest.LogCaptureFixture) -> None:
+    first, replayed = Context(Database()), Context(Database())
+    vars(first.value)["_rows"], vars(replayed.value)["_rows"] = (rows := []), []
+    with ContextLog(first, object()).recording() as take:
+        rows.append("secret")
+        changes = json.dumps(take())
+    ContextLog(replayed, object()).apply(json.loads(changes))
+    assert ("context.value._rows" in caplog.text, "secret" in changes) == (True, False)
+
+
+def test_class_is_stored_only_if_its_json_gives_the_value_back() -> None:
+    stored = [{"value": "2026-01-02", "notes": []}]
+    assert restored(stored, class_in([Context("2026-01-02", [])], stored)) == [Context("2026-01-02", [])]
+    assert class_in([Context(date(2026, 1, 2), [])], stored) == ""
+    assert restored(stored, "gone.Order") == stored
 
 
 def test_replay_leaves_a_shared_context_alone() -> None:

@@ -72,8 +72,8 @@ def _is_sealed_turn(partition: Partition, mailbox: Mailbox, task: Task) -> bool 
 def _read(request: Request, body: TaskHistoryRequest, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> None:
     partition, session = request.partition, task.head.opening.session
     after = bounded("after", body.after, 0, 0, 1 << 62)
-    with mailbox.backend.commit.atomic():  # a task that was delayed, moved or retried has no place yet
-        partition.tasks.turns.add(mailbox, task, is_sealed=is_sealed)
+    with mailbox.backend.commit.atomic():
+        partition.tasks.turns.add_late(mailbox, task, is_sealed=is_sealed)
     task = partition.tasks.get_open(mailbox, task.id)
     if body.enter and not partition.tasks.turns.enter(mailbox, task, is_sealed=is_sealed):
         mailbox.backend.commit.then(request.finish, success(session=session.decode(), waits=True))

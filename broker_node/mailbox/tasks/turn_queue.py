@@ -63,6 +63,15 @@ class TurnQueues:
             turns.tasks.append(task.id)
             self._write_and_apply(mailbox, key, turns)
 
+    def add_late(self, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> None:
+        """For a task that was delayed, moved or retried. A retried one may have ended while it waited for the signal."""
+        if self.has(mailbox, task, is_sealed=is_sealed):
+            return
+        self.add(mailbox, task, is_sealed=is_sealed)
+        is_first = _read(mailbox, _key(mailbox, task, is_sealed=is_sealed)).tasks[:1] == [task.id]
+        if is_first and not is_sealed and task.head.log is not None:
+            self._wake(mailbox, [task.id])
+
     def enter(self, mailbox: Mailbox, task: Task, *, is_sealed: bool) -> bool:
         """After `add`: whether the task may run. If not, it gets a signal later. Raises LIMIT_EXCEEDED."""
         key = _key(mailbox, task, is_sealed=is_sealed)
@@ -99,7 +108,10 @@ class TurnQueues:
         woken = [each for each in turns.waiting if each in turns.tasks[:1]]
         turns.waiting = [each for each in turns.waiting if each not in (task_id, *woken)]
         _write(mailbox, key, turns)
-        for task in self._open_tasks(mailbox, woken):
+        self._wake(mailbox, woken)
+
+    def _wake(self, mailbox: Mailbox, task_ids: list[bytes]) -> None:
+        for task in self._open_tasks(mailbox, task_ids):
             self._signals.add(mailbox, task, Signal(_SIGNAL, b"null", self._clock.wall_ms(), 0))
 
     def _write_and_apply(self, mailbox: Mailbox, key: bytes, turns: OpenTurns) -> None:

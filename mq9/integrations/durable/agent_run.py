@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from itertools import count
+from types import MethodType, SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack
 from weakref import WeakValueDictionary
 
@@ -106,19 +107,26 @@ class ToolCall(NamedTuple):
     arguments: str
 
     def question(self, verb: str) -> dict[str, Any]:
-        """For a person who decides about the call. Raises TaskFailed.
-
-        If the arguments exceed an event, each of them stays, long texts lose their end, and the question says `cut`.
-        """
+        """For a person who decides about the call. Raises TaskFailed."""
         try:
             arguments = msgspec.json.decode(self.arguments)
         except (ValueError, RecursionError):
             arguments = self.arguments
-        for chars_max in (None, *_CUT_CHARS):
-            more = {"arguments": arguments} if chars_max is None else {"arguments": _cut(arguments, chars_max), "cut": True}
-            if len(encode_json(more, "the question")) <= _QUESTION_BYTES_MAX:
-                return {verb: self.name, **more}
-        raise TaskFailed(f"the arguments of {self.name} do not fit into a question of {_QUESTION_BYTES_MAX} bytes")
+        return {verb: self.name, **fitted({"arguments": arguments}, self.name)}
+
+
+def fits(question: Any) -> bool:
+    """Whether an event can hold it."""
+    return len(encode_json(question, "the question")) <= _QUESTION_BYTES_MAX
+
+
+def fitted(question: dict[str, Any], name: str) -> dict[str, Any]:
+    """If it exceeds an event, each field stays, long texts lose their end, and it says `cut`. Raises TaskFailed."""
+    for chars_max in (None, *_CUT_CHARS):
+        shorter = question if chars_max is None else _cut(question, chars_max) | {"cut": True}
+        if fits(shorter):
+            return shorter
+    raise TaskFailed(f"the arguments of {name} do not fit into a question of {_QUESTION_BYTES_MAX} bytes")
 
 
 def _cut(value: Any, chars_max: int) -> Any:
@@ -171,14 +179,19 @@ def current_run() -> AgentRun | None:
 
 
 @asynccontextmanager
-async def open_run(framework: Framework, agent_name: str, prompt: Any, options: AgentOptions) -> AsyncIterator[AgentRun]:
-    """Around the run of the framework. failures.py says what its exceptions mean for the task."""
+async def open_run(
+    framework: Framework, agent_name: str, prompt: Any, options: AgentOptions, *, description: str = ""
+) -> AsyncIterator[AgentRun]:
+    """Around the run of the framework. failures.py says what its exceptions mean for the task.
+
+    `description` tells an agent without a name from others in its task. It must be the same in each process.
+    """
     task = current_task()
     if not isinstance(task, RunningTask):
         raise error("INVALID_REQUEST", reason="an agent must run on the event loop of its worker: use a function with `async`")
     run = AgentRun(task, framework, options, outer=_current.get())
     with gen_ai_span("invoke_agent", agent_name, {"gen_ai.agent.name": agent_name}):
-        scope = await run.begin(prompt)
+        scope = await run.begin(prompt, _digest(agent_name or description))
         with _setting(_current, run), _setting(_scope, scope):
             try:
                 yield run
@@ -222,14 +235,14 @@ class AgentRun:
         """That of the caller."""
         return _scope.get()
 
-    async def begin(self, prompt: Any) -> str:
+    async def begin(self, prompt: Any, agent: str = "") -> str:
         """The first step. Returns the scope, which distinguishes this agent from others in the same task."""
-        stored = await self.task.step(self._name, self._first_step, prompt, type=Any)
-        await self.conversation.open(stored, stored["scope"])
+        stored = await self.task.step(self._name, _step_of(agent, self._first_step), prompt, type=Any)
+        await self.conversation.open(stored, stored["scope"], agent)
         return str(stored["scope"])
 
-    async def _first_step(self, _prompt: Any) -> dict[str, Any]:
-        return {"scope": secrets.token_hex(8), **await self.conversation.enter()}
+    async def _first_step(self, agent: str) -> dict[str, Any]:
+        return {"scope": secrets.token_hex(8), **await self.conversation.enter(agent)}
 
     async def end(self, history: Callable[[], Any], state: Any = None) -> None:
         """The agent has its result. `history` returns the items of all turns. `state` is the other thread state, as JSON."""
@@ -244,7 +257,7 @@ class AgentRun:
         if self.failures.is_final(failure):
             self.steps.make_final(failure)
             if self.failures.is_of_call(failure):
-                await self.conversation.withdraw_refused()
+                await self.conversation.on_refused()
         elif pause_s := retry_after_s(failure):
             self.steps.retry_after(failure, pause_s)
 
@@ -276,13 +289,13 @@ class AgentRun:
         return value["result"]
 
     @asynccontextmanager
-    async def nested(self, prompt: Any) -> AsyncIterator[None]:
+    async def nested(self, prompt: Any, agent_name: str = "") -> AsyncIterator[None]:
         """Around another agent of the same framework that a hook runs: its calls get a scope of their own."""
 
-        async def new_scope(_prompt: Any) -> str:
+        async def new_scope(_agent: str) -> str:
             return secrets.token_hex(8)
 
-        with _setting(_scope, await self.task.step("nested agent", new_scope, prompt)):
+        with _setting(_scope, await self.task.step("nested agent", _step_of(agent_name, new_scope), prompt)):
             yield
 
     async def _adding(self, function: Callable[[], Awaitable[Any]], items: ItemsIn | None, key: str) -> Any:
@@ -506,6 +519,15 @@ def tool_name_for(agent: str, prefix: str) -> str:
     if isinstance(agent, Capability) and (name[64:] or selection_of(agent) or not agent.isascii()):  # two could get one name
         return f"{name[:51]}_{_digest(agent, selection_of(agent))}"
     return name[:64]
+
+
+def _step_of(agent: str, function: Callable[[str], Awaitable[Any]]) -> Callable[[Any], Awaitable[Any]]:
+    """Parallel agents can have the same prompt. A replay tells equal calls of methods apart by the `name` of their object."""
+
+    async def method(_self: Any, _prompt: Any) -> Any:
+        return await function(agent)
+
+    return MethodType(method, SimpleNamespace(name=agent))
 
 
 def _has_changes(value: Any) -> bool:

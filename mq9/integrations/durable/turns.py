@@ -25,6 +25,7 @@ class Turn:
 
     id: str
     task: str = ""
+    agent: str = ""  # tells the agents of one task apart
     pool: list[Any] = field(default_factory=list)
     order: list[int] = field(default_factory=list)
     keys: dict[str, range] = field(default_factory=dict)  # the positions that each call has added
@@ -42,7 +43,7 @@ class Turn:
         self.pool[at:] = items
         added = range(at, len(self.pool))
         self.order = entry.get("order", [*self.order, *added])
-        self.task = entry.get("task", self.task)
+        self.task, self.agent = entry.get("task", self.task), entry.get("agent", self.agent)
         if "key" in entry:
             self.keys[entry["key"]] = added
 
@@ -52,6 +53,10 @@ class Turn:
             return None
         kept = [position for position in self.order if position not in self.keys.get(key, ())]
         return self._entry(items, [*kept, *range(len(self.pool), len(self.pool) + len(items))]) | {"key": key}
+
+    def entry_marking(self, key: str) -> Entry:
+        """An entry without items."""
+        return self._entry([], self.order) | {"key": key}
 
     def entry_for(self, items: list[Any]) -> Entry | None:
         """The entry after which the turn has these items; None if it has them."""
@@ -71,8 +76,8 @@ class Turn:
     def _entry(self, items: list[Any], order: list[int]) -> Entry:
         at = len(self.pool)
         entry: Entry = {"turn": self.id, "at": at, "items": items}
-        if self.task and not at:
-            entry["task"] = self.task
+        if not at:
+            entry |= {name: value for name, value in (("task", self.task), ("agent", self.agent)) if value}
         return entry if order == [*self.order, *range(at, at + len(items))] else entry | {"order": order}
 
 
@@ -88,9 +93,30 @@ def turns_in(entries: Iterable[Entry]) -> dict[str, Turn]:
     return turns
 
 
-def history_in(entries: Iterable[Entry]) -> list[Turn]:
-    """The turns that count: the last one of each task."""
-    return list({turn.task or turn.id: turn for turn in turns_in(entries).values()}.values())
+def history_in(entries: Iterable[Entry], agent: str | None = None) -> list[Turn]:
+    """The turns that count: the last one of each agent in each task.
+
+    An `agent` gets one turn of each task: its own, or else the last one. So it continues what other agents have answered.
+    """
+    turns = turns_in(entries).values()
+    if agent is None:
+        return list({(turn.task or turn.id, turn.agent): turn for turn in turns}.values())
+    own = [turn for turn in turns if turn.agent == agent]
+    return list({turn.task or turn.id: turn for turn in (*turns, *own)}.values())
+
+
+def state_in(entries: Iterable[Entry], agent: str) -> Any:
+    """The thread state of this agent, or else the latest one."""
+    states = [entry for entry in entries if "state" in entry]
+    states += [entry for entry in states if entry.get("agent", "") == agent]
+    return states[-1]["state"] if states else None
+
+
+def merged_state(start: Any, own: Any, newer: Any) -> Any:
+    """For a turn that ends after later ones, which have changed the state from `start` to `newer`. Their changes win."""
+    if not (isinstance(own, dict) and isinstance(newer, dict)):
+        return own if newer == start else newer
+    return own | {name: value for name, value in newer.items() if value != (start or {}).get(name)}
 
 
 def split(items: list[Any], earlier: list[list[Any]], own: list[Any]) -> list[list[Any]]:

@@ -188,7 +188,8 @@ class _NestedRunner(AgentRunner):
         with _running(copies, agent, options, _output_inside(None) if is_tool else None, is_nested=True):
             if is_tool:
                 return await _run_subagent(copies, self._inner.run(agent, input, **options))
-            async with copies.run.nested(input if isinstance(input, str | list) else "") if can_store else nullcontext():
+            prompt = input if isinstance(input, str | list) else ""
+            async with copies.run.nested(prompt, agent.name) if can_store else nullcontext():
                 return await self._inner.run(agent, input, **options)
 
     def run_sync(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:  # noqa: A002  # as in the SDK

@@ -69,7 +69,8 @@ async def run_agent(agent: AbstractAgent[Any, Any], prompt: Any, **options: Any)
     if not isinstance(own.get("conversation", True), bool):  # Pydantic AI has an option with this name
         others["conversation"], own["conversation"] = own["conversation"], own["conversation"] is None
     _include_nested_calls()
-    async with open_run(_FRAMEWORK, agent.name or "", prompt, own) as run:
+    others.setdefault("infer_name", False)  # each agent would get the name of the variable below
+    async with open_run(_FRAMEWORK, agent.name or "", prompt, own, description=_description_of(agent)) as run:
         if run.conversation.is_open:
             prompt = await _begin_turn(run.conversation, prompt, others)
         output = (agent_output.get() or AgentOutput(run.task)).within(agent.name or "agent")
@@ -100,6 +101,13 @@ def agent_hand_off(agent: str, description: str, *, name: str = "") -> ToolOutpu
         return await ask_agent(agent, text, is_hand_off=True, output=agent_output.get())
 
     return ToolOutput(hand_off, name=name or tool_name_for(agent, "transfer_to"), description=description)
+
+
+def _description_of(agent: Any) -> str:
+    """Its fixed instructions, and the name of its output."""
+    instructions = [getattr(each, "instruction", each) for each in getattr(agent, "_instructions", ())]
+    texts = [each for each in (*instructions, *getattr(agent, "_system_prompts", ())) if isinstance(each, str)]
+    return repr([texts, getattr(agent.output_type, "__name__", "")])
 
 
 @contextmanager
@@ -203,7 +211,9 @@ def _enclosing_run() -> AgentRun | None:
 
 @asynccontextmanager
 async def _run_of_hook(iterate: Callable[..., Any], agent: Any, prompt: Any, options: dict[str, Any]) -> AsyncIterator[Any]:
-    async with open_run(_FRAMEWORK, agent.name or "", prompt, {"name": "nested agent"}) as run:
+    async with open_run(
+        _FRAMEWORK, agent.name or "", prompt, {"name": "nested agent"}, description=_description_of(agent)
+    ) as run:
         with _durable(agent, run, None, options):
             async with iterate(agent, prompt, **options) as nodes:
                 yield nodes

@@ -27,6 +27,11 @@ def usage(calls: int) -> mq9.Usage:
     return mq9.Usage(calls, calls * INPUT_TOKENS, calls * OUTPUT_TOKENS)
 
 
+async def until_it_sleeps(task: mq9.Task) -> None:
+    while (status := await task.status()).waiting_code not in ("signal", "sleep"):
+        assert not status.has_ended
+
+
 async def next_question(task: mq9.Task, after: mq9.Question | None = None) -> mq9.Question:
     async for part in task.stream(questions=True):
         if part.kind == "question" and part.value != after:

@@ -12,7 +12,7 @@ import mq9
 from mq9.integrations.durable.transcript import Transcript
 from tests.integrations.frameworks.conftest import Stage, open_stage
 from tests.integrations.frameworks.model_server import ModelServer, plan
-from tests.integrations.frameworks.test_adapters import make_keys, next_question
+from tests.integrations.frameworks.test_adapters import make_keys, next_question, until_it_sleeps
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.parametrize("framework", ["ai_sdk"], indirect=True)]
@@ -60,8 +60,8 @@ async def test_message_during_an_approval_gets_the_past(stage: Stage, if_busy: s
     question = await next_question(first)
     assert question.value["arguments"]["text"].endswith("/etc")
     second = await stage.submit(plan(), **talk)
-    while if_busy == "wait" and (await second.status()).waiting_code != "signal":
-        pass
+    if if_busy == "wait":
+        await until_it_sleeps(second)
     await (first.answer(False, question=question) if if_busy == "wait" else second.result())
     await second.result()
     assert [(await each.status()).state for each in (first, second)] == states.split()
@@ -71,6 +71,33 @@ async def test_message_during_an_approval_gets_the_past(stage: Stage, if_busy: s
     await (await stage.submit(plan(), **talk)).result()
     _, summary, *rest = stage.models.requests[-1]["messages"]
     assert ("Ann has moved." in summary["content"], [each["role"] for each in rest]) == (True, ["user", "assistant", "user"])
+
+
+async def test_retried_turn_gets_a_new_place(stage: Stage) -> None:
+    talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
+    first = await stage.submit(plan([("send", "a")]), **talk)
+    await next_question(first)
+    second = await stage.submit(plan([("send", "b")]), **talk)
+    await until_it_sleeps(second)
+    await second.cancel()
+    await first.cancel()
+    await second.retry()
+    question = await next_question(second)
+    await first.retry()
+    await until_it_sleeps(first)
+    await second.answer(False, question=question)
+    assert (await next_question(first)).value["arguments"] == {"text": "a"}
+
+
+async def test_small_result_that_the_provider_refuses_twice_is_withdrawn(stage: Stage) -> None:
+    talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
+    stage.models.outcomes["search a"] = ["harmful"]
+    for prompt, label in ((plan([("search", "a")]), "model 1"), (plan(), "model 0")):
+        stage.models.outcomes[label] = [400]
+        with pytest.raises(mq9.TaskFailed):
+            await (await stage.submit(prompt, **talk)).result()
+    await (await stage.submit(plan(), **talk)).result()
+    assert ["harmful" in json.dumps(each) for each in stage.models.requests[-2:]] == [True, False]
 
 
 async def test_errors_of_the_provider(stage: Stage) -> None:

@@ -17,7 +17,7 @@ from mq9.integrations.durable.turns import NO_RESULT
 from tests.integrations.frameworks import agents
 from tests.integrations.frameworks.model_server import ModelServer, plan
 from tests.integrations.frameworks.oracle.chats import items_of
-from tests.integrations.frameworks.test_adapters import next_question, page_of
+from tests.integrations.frameworks.test_adapters import next_question, page_of, until_it_sleeps
 from tests.support.keys import make_keys
 from tests.support.server import ServerProcess
 
@@ -60,11 +60,6 @@ async def chat(shared_server: ServerProcess, models: ModelServer, tmp_path: Any)
         yield Chat(client, models, stack, addresses)
 
 
-async def until_it_sleeps(task: mq9.Task) -> None:
-    while (status := await task.status()).waiting_code not in ("signal", "sleep"):
-        assert not status.has_ended
-
-
 @pytest.mark.parametrize(
     ("make", "options"),
     [
@@ -83,6 +78,56 @@ async def test_message_waits_for_an_open_approval(chat: Chat, make: Any, options
     answer, _ = await first.result(), await second.result()
     assert answer in [each.text for each in items_of(chat.models.requests[-1])]
     assert await chat.seen("third") == [prompt, "second", "third"]
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+async def test_retry_continues_a_turn_that_was_stopped_while_it_waited(chat: Chat, is_last: bool) -> None:
+    await chat.serve()
+    first = await chat.say(plan([("send", "a")]))
+    question, second = await next_question(first), await chat.say("second")
+    await until_it_sleeps(second)
+    await second.cancel()
+    if not is_last:
+        await second.retry()
+        await until_it_sleeps(second)
+    await first.answer(True, question=question)
+    answer = await first.result()
+    if is_last:
+        await second.retry()
+    await second.result()
+    assert answer in [each.text for each in items_of(chat.models.requests[-1])]
+
+
+async def test_retried_turn_waits_and_leaves_the_newer_state(chat: Chat) -> None:
+    async def billing(_: str) -> str:
+        return "from billing"
+
+    await chat.serve()
+    await chat.serve(lambda _: billing, address=chat.helper)
+    first = await chat.say(plan([("send", "a")]))
+    await next_question(first)
+    await first.cancel()
+    second = await chat.say(plan([("send", "b")], [("transfer_to_helper", "")]))
+    question = await next_question(second)
+    await first.retry()
+    await until_it_sleeps(first)
+    await second.answer(True, question=question)
+    await first.answer(True, question=await next_question(first))
+    await first.result()
+    assert await (await chat.say("third")).result() == "from billing"
+
+
+@in_each_framework
+async def test_small_result_that_the_provider_refuses_twice_is_withdrawn(chat: Chat, make: Any) -> None:
+    await chat.serve(make)
+    chat.models.outcomes = {"model 2": [400], "search b": ["harmful"]}
+    for prompt in (plan([("search", "a")], [("search", "b")]), "Hello?"):
+        with pytest.raises(mq9.TaskFailed):
+            await (await chat.say(prompt)).result()
+        chat.models.outcomes["model 0"] = [] if prompt == "Hello?" else [400]
+    assert "harmful" in json.dumps(chat.models.requests[-1])
+    kept, withdrawn = await chat.seen("Again.", "tool")
+    assert (kept[:8], withdrawn) == ("search a", NO_RESULT)
 
 
 @in_each_framework

@@ -7,7 +7,7 @@
 
 import type { ModelMessage } from "ai";
 import { currentTask, newContext } from "../context.js";
-import { Mq9Error } from "../errors.js";
+import { Mq9Error, TaskFailed } from "../errors.js";
 import { hasCode } from "../failures.js";
 import { hash } from "../history.js";
 import { KeyedSteps } from "../keyed-steps.js";
@@ -29,6 +29,7 @@ const RELAY_IDLE_MS = 15_000; // a silent subtask occupies the worker of its par
 
 const runs = newContext<AgentRun>();
 const meters = new WeakMap<RunningTask, Meter>();
+const begunAgents = new WeakMap<RunningTask, Set<string>>();
 
 /** The options that do not go to the agent. */
 export interface RunOptions {
@@ -86,6 +87,7 @@ export class AgentRun {
   /** The SDK's id for the present `generate` of this agent. */
   callId = "";
   hasEnded = false;
+  readonly #agent: string; // tells it from other agents in the task
   readonly #steps: KeyedSteps;
   readonly #budget: Budget;
   readonly #meter: Meter;
@@ -98,8 +100,9 @@ export class AgentRun {
   constructor(
     readonly task: RunningTask,
     readonly options: RunOptions,
-    agentId?: string,
+    { id: agentId, instructions }: { id?: string; instructions?: unknown },
   ) {
+    this.#agent = hash(JSON.stringify(agentId ?? instructions ?? "")).slice(0, 12);
     const outer = currentRun();
     this.#steps = new KeyedSteps(task);
     this.#budget = budgetWithin(options.budget ?? {}, outer ? outer.#budget : {}, task.message.headers);
@@ -107,7 +110,7 @@ export class AgentRun {
     meters.set(task, this.#meter);
     const hasConversation = !outer && !this.isInStep && options.conversation !== false;
     const form = hasConversation ? `ai-sdk ${options.name ?? "agent"}` : "";
-    this.conversation = new Conversation(task, this.#steps, form, options.ifBusy);
+    this.conversation = new Conversation(task, this.#steps, form, this.#agent, options.ifBusy);
     this.output = new AgentOutput(task, sourcePath(outer?.output.source, agentId ?? options.name ?? "agent"));
   }
 
@@ -117,10 +120,20 @@ export class AgentRun {
 
   /** The first step, whose prompt distinguishes this agent from others in the same task. Returns the messages for the model. */
   async begin(prompt: string | ModelMessage[]): Promise<ModelMessage[]> {
-    const first = async () => ({ scope: newId(), ...(await this.conversation.enter()) });
-    const { scope, ...entered } = await this.task.step(this.options.name ?? "agent", first, { input: toStored(prompt) });
+    const first = async () => ({ scope: newId(), agent: this.#agent, ...(await this.conversation.enter()) });
+    const { scope, agent, ...entered } = await this.task.step(this.options.name ?? "agent", first, { input: toStored(prompt) });
+    this.#checkOwner(agent);
     this.#scope = scope;
     return this.conversation.open(entered, scope, typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt);
+  }
+
+  /** Parallel agents with the same prompt can begin in another order in a replay, and would swap their responses. */
+  #checkOwner(stored: string): void {
+    const begun = begunAgents.get(this.task) ?? new Set();
+    if (stored !== this.#agent && begun.has(stored)) {
+      throw new TaskFailed("a replay has mixed up two agents with the same prompt: give each `runAgent` its own `name`");
+    }
+    begunAgents.set(this.task, begun.add(this.#agent));
   }
 
   /** Around the calls of the SDK. */
@@ -150,7 +163,7 @@ export class AgentRun {
       if (!this.#responses) await this.conversation.withdrawRefused();
     } else if (isRefusal(failure)) {
       this.#steps.makeFinal(failure);
-      await this.conversation.withdrawRefused();
+      await this.conversation.onRefused();
     } else if (retryAfterMs(failure)) {
       this.#steps.retryAfter(failure, retryAfterMs(failure));
     }

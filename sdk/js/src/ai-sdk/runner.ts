@@ -49,7 +49,7 @@ export async function runAgent(
   const task = currentTask();
   if (!task) throw invalidRequest("`runAgent` needs the function of a worker");
   watchOtherModels();
-  const run = new AgentRun(task, options, agent.id);
+  const run = new AgentRun(task, options, agent.settings);
   const span = { operation: "invoke_agent", target: agent.id ?? "", attributes: { "gen_ai.agent.name": agent.id } } as const;
   // The promise of a run that waits never settles, but its span must end.
   const until = options.tracer && task.signal;

@@ -28,5 +28,9 @@ def test_ai_sdk_chat_is_the_same_as_without_mq9(seeds: range, shared_server: Ser
     assert any(right["questions"] for right, _, _ in outcomes)
 
 
+def test_ai_sdk_tools_keep_their_values() -> None:
+    subprocess.run(["node", "conformance/ai-sdk-values.js"], cwd=source("js"), env=environment(), check=True)
+
+
 def test_ai_sdk_worker_warns_of_what_differs() -> None:
     subprocess.run(["node", "conformance/ai-sdk-warnings.js"], cwd=source("js"), env=environment(), check=True)

@@ -6,6 +6,8 @@ import { isEqual } from "../../values.js";
 export interface Entry {
   turn: string;
   task?: string;
+  /** Tells the agents of one task apart. */
+  agent?: string;
   at: number;
   items?: unknown[];
   key?: string;
@@ -22,6 +24,7 @@ export class Turn {
   constructor(
     readonly id: string,
     public task = "",
+    public agent = "",
   ) {}
 
   get items(): unknown[] {
@@ -29,7 +32,7 @@ export class Turn {
   }
 
   /** `at` is below the size of the pool if the writer did not learn that an earlier entry was stored. */
-  apply({ at, items = [], order, task = this.task, key }: Entry): void {
+  apply({ at, items = [], order, task = this.task, agent = this.agent, key }: Entry): void {
     if (at < this.pool.length) {
       this.order = this.order.filter((position) => position < at);
       for (const [name, added] of this.keys) if (added.some((position) => position >= at)) this.keys.delete(name);
@@ -38,6 +41,7 @@ export class Turn {
     const added = items.map((item) => this.pool.push(item) - 1);
     this.order = order ?? [...this.order, ...added];
     this.task = task;
+    this.agent = agent;
     if (key !== undefined) this.keys.set(key, added);
   }
 
@@ -48,6 +52,11 @@ export class Turn {
     if (isEqual(before, items)) return undefined;
     const kept = this.order.filter((position) => !replaced.includes(position));
     return { ...this.#entry(items, [...kept, ...this.#positionsOf(items)]), key };
+  }
+
+  /** An entry without items. */
+  entryMarking(key: string): Entry {
+    return { ...this.#entry([], this.order), key };
   }
 
   /** The entry after which the turn has these items; undefined if it has them. */
@@ -64,7 +73,8 @@ export class Turn {
   #entry(items: unknown[], order: number[]): Entry {
     const at = this.pool.length;
     const isAppended = isEqual(order, [...this.order, ...this.#positionsOf(items)]);
-    return { turn: this.id, at, items, task: at ? undefined : this.task || undefined, order: isAppended ? undefined : order };
+    const names = at ? {} : { task: this.task || undefined, agent: this.agent || undefined };
+    return { turn: this.id, at, items, ...names, order: isAppended ? undefined : order };
   }
 
   #positionsOf(added: unknown[]): number[] {
@@ -84,7 +94,9 @@ export function turnsIn(entries: Entry[]): Map<string, Turn> {
   return turns;
 }
 
-/** The turns that count: the last one of each task. @internal */
-export function historyIn(entries: Entry[]): Turn[] {
-  return [...new Map([...turnsIn(entries).values()].map((turn) => [turn.task || turn.id, turn])).values()];
+/** One turn of each task: that of the agent, or else the last one. So it continues what other agents have answered. @internal */
+export function historyIn(entries: Entry[], agent: string): Turn[] {
+  const turns = [...turnsIn(entries).values()];
+  const own = turns.filter((turn) => turn.agent === agent);
+  return [...new Map([...turns, ...own].map((turn) => [turn.task || turn.id, turn])).values()];
 }
