@@ -6,9 +6,13 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from langgraph.types import Interrupt
+from pydantic_core import to_jsonable_python
 
 from mq9.adapters import AnswerRules, AnswerUse, AskOptions, parsed, required_consent
+from mq9.integrations.durable.agent_run import fits, fitted
+from mq9.integrations.tools import shown
 
+_DESCRIPTION_CHARS_MAX: Final = 1000
 _JSON_TYPES: Final = ("boolean", "integer", "number", "string", "object", "array")
 
 
@@ -34,6 +38,22 @@ def resume_value(interrupt: Interrupt, answer: Any, use: AnswerUse, tools: Colle
         case {"approve": str(), "arguments": _} if use == AnswerUse():
             return answer if required_consent(answer) else False  # unknown code may compare it with "yes"
     return use.fit(answer)
+
+
+def question_of(interrupt: Interrupt) -> Any:
+    """Its value as JSON. A standard approval fits into an event, as in the other adapters. Raises TaskFailed."""
+    question = to_jsonable_python(interrupt.value)
+    match question:
+        case {"action_requests": list(calls)}:
+            pass
+        case {"approve": str(), "arguments": _} | {"type": "tool_approval", "args": _}:
+            calls = [question]
+        case _:
+            return question
+    if not fits(question):
+        for call in (each for each in calls if isinstance(each, dict) and "description" in each):
+            call["description"] = shown(call["description"], _DESCRIPTION_CHARS_MAX)  # it repeats the arguments
+    return fitted(question, "the approval")
 
 
 def _schema_of(interrupt: Interrupt) -> dict[str, Any]:

@@ -20,12 +20,11 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
 from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
-from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
 from mq9.adapters import QUESTION_NOTE, AnswerUse, AskOptions, CallSite, consent_in, parsed, running_loop
 from mq9.integrations.durable.agent_run import AgentRun
-from mq9.integrations.langgraph.answers import answer_rules, resume_value
+from mq9.integrations.langgraph.answers import answer_rules, question_of, resume_value
 from mq9.integrations.langgraph.breakpoints import AnyGraph
 from mq9.integrations.langgraph.effects import Effects
 from mq9.integrations.langgraph.synchronous import view_of
@@ -78,8 +77,9 @@ class Questions(BaseCallbackHandler):
             return None
         self._resumed = note
         tools = [name for node in tool_nodes(self._graph) for name in node.tools_by_name]
+        question = question_of(interrupt)
         while True:
-            answer = await self._answer(note, to_jsonable_python(interrupt.value), answer_rules(interrupt))
+            answer = await self._answer(note, question, answer_rules(interrupt))
             try:
                 return Command(resume={interrupt.id: resume_value(interrupt, answer, note.use, tools)})
             except ValueError as failure:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
@@ -37,7 +37,7 @@ def move_into_threads(graph: Pregel[Any, Any, Any, Any]) -> None:
     for node in graph.nodes.values():
         fields = vars(node.bound)
         wrappers = [fields.get(name) for name in ("func", "afunc", "_wrap_tool_call", "_awrap_tool_call")]
-        missing = {each.__name__[0] == "a": each.__self__.name for each in _unimplemented_in(wrappers, set())}
+        missing = {each.__name__[0] == "a": each.__self__.name for each in functions_in(wrappers) if _is_unimplemented(each)}
         lacks_async, lacks_sync = missing.get(True), missing.get(False)
         if lacks_async and lacks_sync:
             reason = f"the middleware {lacks_sync} has `async`, and {lacks_async} does not: LangChain cannot combine them"
@@ -46,16 +46,23 @@ def move_into_threads(graph: Pregel[Any, Any, Any, Any]) -> None:
             fields["afunc"] = partial(_in_own_thread, fields["func"])
 
 
-def _unimplemented_in(values: list[Any], seen: set[int]) -> Iterator[Any]:
-    """The methods that a middleware does not implement. A compiled agent has its middleware nowhere but in closures."""
-    for value in values:
-        if inspect.ismethod(value) and value.__qualname__.startswith(("AgentMiddleware.wrap_", "AgentMiddleware.awrap_")):
-            yield value
-        elif inspect.isfunction(value) and id(value) not in seen:
-            seen.add(id(value))
-            for cell in value.__closure__ or ():
-                with suppress(ValueError):  # the variable has no value
-                    yield from _unimplemented_in([cell.cell_contents], seen)
+def _is_unimplemented(method: Any) -> bool:
+    return inspect.ismethod(method) and method.__qualname__.startswith(("AgentMiddleware.wrap_", "AgentMiddleware.awrap_"))
+
+
+def functions_in(values: list[Any]) -> list[Any]:
+    """These functions and methods, and those in their closures. A compiled agent has its middleware nowhere else."""
+    found: dict[int, Any] = {}
+    unvisited = list(values)
+    while unvisited:
+        value = unvisited.pop()
+        if id(value) in found or not (inspect.ismethod(value) or inspect.isfunction(value)):
+            continue
+        found[id(value)] = value
+        for cell in value.__closure__ or () if inspect.isfunction(value) else ():
+            with suppress(ValueError):  # the variable has no value
+                unvisited.append(cell.cell_contents)
+    return list(found.values())
 
 
 async def _in_own_thread(function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Any:

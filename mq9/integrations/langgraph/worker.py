@@ -5,6 +5,7 @@ After a crash, another worker continues from the last checkpoint. Inside a node,
 
 from __future__ import annotations
 
+import logging
 import secrets
 import sys
 from collections.abc import Awaitable, Callable
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from langchain_core.messages import AIMessage
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.checkpoint.base import BaseCheckpointSaver
@@ -33,19 +34,15 @@ from mq9.integrations.langgraph.breakpoints import find_breakpoints
 from mq9.integrations.langgraph.checkpoints import TASK_PREFIX, TaskSaver
 from mq9.integrations.langgraph.conversation import MESSAGES, Thread, awaits_input, take_over_newer, upgrade, without_lone_prompt
 from mq9.integrations.langgraph.effects import Effects, open_effects
+from mq9.integrations.langgraph.guardrails import can_refuse_text
 from mq9.integrations.langgraph.models import ModelSteps
 from mq9.integrations.langgraph.questions import Questions, is_caused_by_answer
 from mq9.integrations.langgraph.synchronous import asynchronous, move_into_threads
-from mq9.integrations.langgraph.tools import make_tools_steps, with_subgraphs
+from mq9.integrations.langgraph.tools import make_tools_steps, tool_nodes, with_subgraphs
+
+log = logging.getLogger("mq9.integrations")
 
 INTERRUPT: Final = "__interrupt__"  # LangGraph reports an interrupt as a step with this name
-_KEEPING_TEXT: Final = (
-    "HumanInTheLoopMiddleware",
-    "TodoListMiddleware",
-    "ModelCallLimitMiddleware",
-    "ToolCallLimitMiddleware",
-    "_ParentNotifierMiddleware",  # of deepagents
-)
 _VERDICTS: Final = {  # exceptions of LangChain's middleware, by module
     "model_call_limit": "ModelCallLimitExceededError",
     "tool_call_limit": "ToolCallLimitExceededError",
@@ -65,12 +62,16 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
     if not isinstance(graph, Pregel):
         raise error("INVALID_REQUEST", reason="`graph_worker` needs a compiled graph: pass the result of `compile()`")
     own, others = split_options(options)
+    if "thread_id" in (others.get("config") or {}).get("configurable", {}):
+        log.warning(
+            "each task is a thread of its own, so `thread_id` is ignored: for a chat, submit with `session` and `context`"
+        )
     make_tools_steps(graph)
     for each in with_subgraphs(graph):
         move_into_threads(each)
     serde = (graph.checkpointer if isinstance(graph.checkpointer, BaseCheckpointSaver) else BaseCheckpointSaver).serde
     framework = Framework("langgraph", _final_errors(), skips_steps=True, upgrade=partial(upgrade, serde))
-    holds_text = own.get("hold_text", _can_refuse_text(graph))
+    holds_text = own.get("hold_text", can_refuse_text(graph))
     given = WorkerContext(others.get("context"), "context")
 
     async def work(payload: Any, task: RunningTask) -> Any:
@@ -101,12 +102,6 @@ def _final_errors() -> tuple[type[Exception], ...]:
 def _refuses_input(failure: Exception) -> bool:
     """Whether middleware before the model has raised it. LangGraph names the node in a note."""
     return any(".before_agent'" in note or ".before_model'" in note for note in getattr(failure, "__notes__", ()))
-
-
-def _can_refuse_text(graph: Graph) -> bool:
-    """Whether middleware stands between the text of the model and the output."""
-    nodes = [name for each in with_subgraphs(graph) for name in each.nodes]
-    return any(name.endswith((".after_model", ".after_agent")) and not name.startswith(_KEEPING_TEXT) for name in nodes)
 
 
 def _converted(graph: Graph, context: Any) -> Any:
@@ -225,6 +220,13 @@ def _output(graph: Graph, state: StateSnapshot, *, is_text: bool) -> Any:
     values = (
         state.values if isinstance(channels, str) else {name: state.values[name] for name in channels if name in state.values}
     )
-    if is_text and values.get(MESSAGES):
-        return str(values[MESSAGES][-1].text)
-    return to_jsonable_python(values)
+    if not (is_text and values.get(MESSAGES)):
+        return to_jsonable_python(values)
+    last, structured = values[MESSAGES][-1], values.get("structured_response")
+    if structured is not None and isinstance(last, ToolMessage) and last.name not in _tool_names(graph):
+        return to_jsonable_python(structured)  # the message only confirms it
+    return str(last.text)
+
+
+def _tool_names(graph: Graph) -> set[str]:
+    return {name for node in tool_nodes(graph) for name in node.tools_by_name}
