@@ -29,6 +29,7 @@ class Turn(NamedTuple):
     label: str
     words: list[str]
     calls: list[dict[str, str]]
+    call_fields: dict[str, Any] | None = None
 
 
 class ModelServer(ThreadingHTTPServer):
@@ -47,6 +48,7 @@ class ModelServer(ThreadingHTTPServer):
         self.truncated: set[str] = set()  # the next stream with such a label ends in its middle, without an error
         self.error_headers: dict[str, str] = {}
         self.has_equal_ids = False  # as some providers do, each response counts its calls from 0
+        self.call_fields: dict[str, Any] = {}  # that the provider adds to each tool call of the chat API
         self.default_plan = plan()  # for a message that is no plan
         self.changed = threading.Condition()
         self.abandoned: list[str] = []  # held requests whose client has gone
@@ -97,7 +99,7 @@ class ModelServer(ThreadingHTTPServer):
             }
             for index, (name, value) in enumerate(turns[number % len(turns)])
         ]
-        return Turn(f"model {number}", words, calls)
+        return Turn(f"model {number}", words, calls, self.call_fields)
 
 
 def _text_of(content: Any) -> str:
@@ -173,6 +175,7 @@ _CHAT_USAGE = {"prompt_tokens": INPUT_TOKENS, "completion_tokens": OUTPUT_TOKENS
 def _chat_calls(turn: Turn) -> list[dict[str, Any]]:
     return [
         {"index": index, "id": call["id"], "type": "function", "function": {"name": call["name"], "arguments": call["arguments"]}}
+        | (turn.call_fields or {})
         for index, call in enumerate(turn.calls)
     ]
 

@@ -5,7 +5,7 @@
  * model response, and for a tool the call as the model has written it.
  */
 
-import type { ModelMessage } from "ai";
+import type { ModelMessage, ProviderMetadata } from "ai";
 import { currentTask, newContext } from "../context.js";
 import { Mq9Error, TaskFailed } from "../errors.js";
 import { hasCode } from "../failures.js";
@@ -18,6 +18,7 @@ import { newId } from "../sealing.js";
 import type { Tokens } from "../usage.js";
 import { type Budget, budgetWithin } from "./budget.js";
 import { Conversation } from "./conversation/conversation.js";
+import { resultMessage, type ToolOutput } from "./conversation/messages.js";
 import { Meter } from "./meter.js";
 import { AgentOutput, questionAbout } from "./output.js";
 import { isBilled, isRefusal, retryAfterMs } from "./provider-errors.js";
@@ -87,6 +88,8 @@ export class AgentRun {
   /** The SDK's id for the present `generate` of this agent. */
   callId = "";
   hasEnded = false;
+  /** What the provider has said about each tool call, by id. */
+  readonly callMetadata = new Map<string, ProviderMetadata | undefined>();
   readonly #agent: string; // tells it from other agents in the task
   readonly #steps: KeyedSteps;
   readonly #budget: Budget;
@@ -239,9 +242,10 @@ export class AgentRun {
     return this.#steps.step(`tool ${toolName.slice(0, NAME_CHARS_MAX)}`, this.#keyOf(call), traced);
   }
 
-  /** Keep the result of a call in the conversation, in case the turn is stopped. */
-  keep(call: ToolCall, result: () => ModelMessage | Promise<ModelMessage>): Promise<void> {
-    return this.conversation.add(this.#keyOf(call), async () => [await result()]);
+  /** Keep the result of a call in case the turn is stopped. It must equal the message of the SDK, or it is stored twice. */
+  keep(call: ToolCall, result: () => ToolOutput | Promise<ToolOutput>): Promise<void> {
+    const providerOptions = this.callMetadata.get(call.toolCallId);
+    return this.conversation.add(this.#keyOf(call), async () => [resultMessage(call, await result(), providerOptions)]);
   }
 
   /** The stored verdict of an approval policy. The SDK asks the policy again after an approval. */

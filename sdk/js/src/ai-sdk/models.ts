@@ -39,7 +39,9 @@ export function stepModel(given: LanguageModel, run: AgentRun): Model {
         };
         const response = fromStored<Response>(await run.callModel(model, request));
         for (const part of response.content) {
-          if (part.type === "tool-call") run.output.toolCall({ ...part, input: inputOf(part) });
+          if (part.type !== "tool-call") continue;
+          run.output.toolCall({ ...part, input: inputOf(part) });
+          run.callMetadata.set(part.toolCallId, part.providerMetadata);
         }
         return response;
       },

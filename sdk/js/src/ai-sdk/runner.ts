@@ -6,7 +6,7 @@ import { invalidRequest, TaskFailed } from "../errors.js";
 import { AgentRun, type RunOptions, type ToolCall } from "./agent-run.js";
 import { checkBudget } from "./budget.js";
 import { withCopy } from "./contexts.js";
-import { placeholder, resultMessage } from "./conversation/messages.js";
+import { placeholder } from "./conversation/messages.js";
 import { stepModel } from "./models.js";
 import { watchOtherModels } from "./other-models.js";
 import { genAiSpan } from "./spans.js";
@@ -137,7 +137,7 @@ async function answerApprovals(result: Generated, messages: ModelMessage[], run:
     const reason = approved ? undefined : REFUSAL;
     if (!approved) {
       run.output.toolDenied(part.toolCall);
-      await run.keep(part.toolCall, () => resultMessage(part.toolCall, { type: "execution-denied", reason }));
+      await run.keep(part.toolCall, () => ({ type: "execution-denied", reason }));
     }
     content.push({ type: "tool-approval-response", approvalId: part.approvalId, approved, reason, providerExecuted } as const);
   }

@@ -1,11 +1,11 @@
 /** Makes each call of a tool a step, and another agent of mq9 a tool. */
 
-import { type JSONValue, jsonSchema, type ModelMessage, type Tool, type ToolSet } from "ai";
+import { type JSONValue, jsonSchema, type Tool, type ToolSet } from "ai";
 import { invalidRequest, isError, TaskFailed } from "../errors.js";
 import type { Capability } from "../message.js";
 import { type AgentRun, isForWorker, type ToolCall } from "./agent-run.js";
 import { applyChanges, type Change, changesIn, copyOf } from "./contexts.js";
-import { resultMessage } from "./conversation/messages.js";
+import type { ToolOutput } from "./conversation/messages.js";
 import { fromStored, toStored } from "./stored-values.js";
 
 /** For the model. @internal */
@@ -85,7 +85,7 @@ function stepTool(toolName: string, tool: Tool, run: AgentRun): Tool {
 async function outputOf(tool: Tool & { [SUBTASK]?: Subtask }, call: ToolCall, options: CallOptions, run: AgentRun) {
   const work = () => lastOutput(tool.execute?.(call.input, options as never));
   const kept = async (output: unknown) => {
-    await run.keep(call, () => messageFor(tool, call, { output: toStored(output) }));
+    await run.keep(call, () => modelOutputOf(tool, call, { output: toStored(output) }));
     return output;
   };
   if (await run.wasRefused(call)) throw new Error(REFUSAL);
@@ -97,7 +97,7 @@ async function outputOf(tool: Tool & { [SUBTASK]?: Subtask }, call: ToolCall, op
     hasRun = true;
     const before = copyOf(options.context);
     const outcome = await outcomeOf(call.toolName, work);
-    await run.keep(call, () => messageFor(tool, call, outcome));
+    await run.keep(call, () => modelOutputOf(tool, call, outcome));
     const changes = changesIn(before, options.context); // last, so that parallel tools store them in their order
     return changes.length ? { ...outcome, changes } : outcome;
   })) as Outcome;
@@ -106,13 +106,13 @@ async function outputOf(tool: Tool & { [SUBTASK]?: Subtask }, call: ToolCall, op
   throw outcome.name === undefined ? outcome.error : Object.assign(new Error(outcome.error), { name: outcome.name });
 }
 
-/** The message that the SDK will make of an outcome. */
-async function messageFor(tool: Tool, call: ToolCall, outcome: Outcome): Promise<ModelMessage> {
-  if (outcome.error !== undefined) return resultMessage(call, { type: "error-text", value: outcome.error });
-  const output = fromStored(outcome.output);
-  if (tool.toModelOutput) return resultMessage(call, await tool.toModelOutput({ ...call, output }));
-  if (typeof output === "string") return resultMessage(call, { type: "text", value: output });
-  return resultMessage(call, { type: "json", value: JSON.parse(JSON.stringify(output)) as JSONValue });
+/** What the SDK will show the model of an outcome. */
+async function modelOutputOf(tool: Tool, call: ToolCall, { output: stored, error, name }: Outcome): Promise<ToolOutput> {
+  if (error !== undefined) return { type: "error-text", value: name === undefined ? error : `${name}: ${error}` };
+  const output = fromStored(stored);
+  if (tool.toModelOutput) return tool.toModelOutput({ ...call, output });
+  if (typeof output === "string") return { type: "text", value: output };
+  return { type: "json", value: JSON.parse(JSON.stringify(output)) as JSONValue };
 }
 
 /** The model gets the text of an error, so a later run must get it too. */

@@ -1,6 +1,6 @@
 /** The messages of the AI SDK as items of a conversation, and back. No IO. */
 
-import type { ModelMessage, ToolResultPart } from "ai";
+import type { ModelMessage, ProviderMetadata, ToolResultPart } from "ai";
 import { toStored } from "../stored-values.js";
 
 const NO_RESULT = "The turn ended before this call had a result. The tool may or may not have run."; // for the model
@@ -9,8 +9,15 @@ type Named = Pick<ToolResultPart, "toolCallId" | "toolName">;
 type Part = Exclude<ModelMessage["content"], string>[number];
 
 /** @internal */
-export function resultMessage({ toolCallId, toolName }: Named, output: ToolResultPart["output"]): ModelMessage {
-  return { role: "tool", content: [{ type: "tool-result", toolCallId, toolName, output }] };
+export type ToolOutput = ToolResultPart["output"];
+
+/** @internal */
+export function resultMessage(
+  { toolCallId, toolName }: Named,
+  output: ToolOutput,
+  providerOptions?: ProviderMetadata,
+): ModelMessage {
+  return { role: "tool", content: [{ type: "tool-result", toolCallId, toolName, output, providerOptions }] };
 }
 
 /** For a call without a result. @internal */
