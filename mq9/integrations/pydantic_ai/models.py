@@ -70,7 +70,7 @@ class StepModel(WrapperModel):
         self, messages: list[ModelMessage], model_settings: ModelSettings | None, model_request_parameters: ModelRequestParameters
     ) -> ModelResponse:
         request = self._read_stream if self._run.streams and self._output else self.wrapped.request
-        return await self._step(partial(request, messages, model_settings, model_request_parameters))
+        return await self._step(partial(request, messages, model_settings, model_request_parameters), messages)
 
     @asynccontextmanager
     async def request_stream(
@@ -81,22 +81,25 @@ class StepModel(WrapperModel):
         run_context: RunContext[Any] | None = None,
     ) -> AsyncGenerator[StreamedResponse]:
         request = self._read_stream if self._run.streams else self.wrapped.request
-        response = await self._step(partial(request, messages, model_settings, model_request_parameters))
+        response = await self._step(partial(request, messages, model_settings, model_request_parameters), messages)
         _, prepared = self.wrapped.prepare_request(model_settings, model_request_parameters)
         yield CompletedStreamedResponse(response, model_request_parameters=prepared, replay_events=True)
 
     async def compact_messages(self, request_context: ModelRequestContext, *, instructions: str | None = None) -> ModelResponse:
-        return await self._step(partial(self.wrapped.compact_messages, request_context, instructions=instructions))
+        request = partial(self.wrapped.compact_messages, request_context, instructions=instructions)
+        return await self._step(request, request_context.messages)
 
-    async def _step(self, request: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
+    async def _step(self, request: Callable[[], Awaitable[ModelResponse]], messages: list[ModelMessage]) -> ModelResponse:
         async def reply() -> ModelReply:
             new = await request()
             return ModelReply(json_of([new]), new.model_name or "", new.usage.input_tokens, new.usage.output_tokens)
 
         # The calls of hooks have their own numbers, so that they never get a response of the agent.
         scope = "" if self._output else self._run.key_of(_SIDE_CALL)
+        prompt = "" if self._output else _prompt_of(self.model_name, messages)
         model, replays_errors = ModelName(self.model_name, self.system), handles_errors.get() or self._output is None
-        (response,) = messages_in(await self._run.call_model(model, reply, scope=scope, replays_errors=replays_errors))
+        stored = await self._run.call_model(model, reply, scope=scope, prompt=prompt, replays_errors=replays_errors)
+        (response,) = messages_in(stored)
         assert isinstance(response, ModelResponse)
         return response
 
@@ -118,6 +121,12 @@ class StepModel(WrapperModel):
         with suppress(NotImplementedError):  # the model has no streams
             return await self._streamed_response(*request)
         return await self.wrapped.request(*request)
+
+
+def _prompt_of(model_name: str, messages: list[ModelMessage]) -> str:
+    """What tells the parallel calls of a hook apart."""
+    contents = [getattr(part, "content", None) for message in messages for part in message.parts]
+    return repr([model_name, *(getattr(each, "instructions", None) for each in messages[-1:]), *contents])
 
 
 def _is_truncated(stream: StreamedResponse, response: ModelResponse) -> bool:

@@ -10,8 +10,9 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ModelRetryMiddleware, dynamic_prompt, wrap_model_call
 from langchain.agents.structured_output import ToolStrategy
+from pydantic_ai import direct
 from pydantic_ai.capabilities import Hooks
-from pydantic_ai.messages import ModelResponse, TextPart
+from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as ScriptedModel
 
@@ -67,17 +68,37 @@ async def test_pydantic_hook_gets_the_class_of_a_result() -> None:
 
 async def test_agents_with_one_prompt_keep_their_responses_in_another_order() -> None:
     model = FunctionModel(lambda _, info: ModelResponse([TextPart(info.instructions or "")]))
-    orders = [("tea", "coffee"), ("coffee", "tea")]
+    early_topics = ["tea", "coffee"]
 
     async def write(topic: str, delay_s: float) -> Any:
         await asyncio.sleep(delay_s)  # in place of a request outside a step
         return (await for_pydantic.run_agent(pydantic_ai.Agent(model, instructions=topic), "go", stream=False)).output
 
     async def run() -> Any:
-        early, _ = orders.pop()
+        early = early_topics.pop()
         return await asyncio.gather(*(write(topic, 0 if topic == early else 0.05) for topic in ("tea", "coffee")))
 
     assert await twice(run) == ["tea", "coffee"]
+
+
+async def test_parallel_requests_of_a_hook_keep_their_responses() -> None:
+    echo = FunctionModel(lambda messages, _: ModelResponse([TextPart(str(vars(messages[0].parts[0])["content"]))]))
+    early_topics = ["tea", "coffee"]
+
+    async def ask(topic: str, delay_s: float) -> Any:
+        await asyncio.sleep(delay_s)  # in place of a request outside a step
+        return (await direct.model_request(echo, [ModelRequest.user_text_prompt(topic)])).text
+
+    async def instructions() -> str:
+        texts = await asyncio.gather(*(ask(topic, 0 if topic == early_topics[-1] else 0.05) for topic in ("tea", "coffee")))
+        return " ".join(texts)
+
+    async def run() -> Any:
+        result = await for_pydantic.run_agent(pydantic_ai.Agent(echo, instructions=instructions), "go", stream=False)
+        early_topics.pop()
+        return vars(result.all_messages()[0])["instructions"]
+
+    assert await twice(run) == "tea coffee"
 
 
 async def test_second_agent_of_a_task_does_not_replace_the_history(chat: Chat) -> None:
