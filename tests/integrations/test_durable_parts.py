@@ -50,7 +50,7 @@ def test_agent_reads_its_own_turn_of_each_task() -> None:
     assert items_in(entries) == ["a1", "b1", "c2", "b2"]
 
 
-def test_retried_turn_changes_only_state_that_later_turns_have_not() -> None:
+def test_state_of_later_turns_wins_over_a_retried_one() -> None:
     start, own, newer = {"name": 0, "paid": 0}, {"name": 1, "paid": 1}, {"name": 2, "paid": 0, "new": 2}
     assert merged_state(start, own, newer) == {"name": 2, "paid": 1, "new": 2}
 

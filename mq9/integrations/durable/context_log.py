@@ -212,6 +212,10 @@ def _changes(old: _Node, new: _Node, path: list[Any]) -> Iterator[tuple[Any, Cha
     for name, private in (new.private or {}).items():
         if private != (old.private or {}).get(name):
             yield new.value, [path, "private", name]
+    yield from _member_changes(old, new, path)
+
+
+def _member_changes(old: _Node, new: _Node, path: list[Any]) -> Iterator[tuple[Any, Change]]:
     if old.members is None or new.members is None:
         return
     kept = [key for key, member in new.members.items() if key in old.members and _is_same(old.members[key], member)]

@@ -90,7 +90,7 @@ async def test_retried_turn_gets_a_new_place(stage: Stage) -> None:
     assert (await next_question(first)).value["arguments"] == {"text": "a"}
 
 
-async def test_small_result_that_the_provider_refuses_twice_is_withdrawn(stage: Stage) -> None:
+async def test_small_result_is_withdrawn_after_two_refusals(stage: Stage) -> None:
     talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
     stage.models.outcomes["search a"] = ["harmful"]
     for prompt, label in ((plan([("search", "a")]), "model 1"), (plan(), "model 0")):

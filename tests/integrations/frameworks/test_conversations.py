@@ -118,7 +118,7 @@ async def test_retried_turn_waits_and_leaves_the_newer_state(chat: Chat) -> None
 
 
 @in_each_framework
-async def test_small_result_that_the_provider_refuses_twice_is_withdrawn(chat: Chat, make: Any) -> None:
+async def test_small_result_is_withdrawn_after_two_refusals(chat: Chat, make: Any) -> None:
     await chat.serve(make)
     chat.models.outcomes = {"model 2": [400], "search b": ["harmful"]}
     for prompt in (plan([("search", "a")], [("search", "b")]), "Hello?"):

@@ -66,17 +66,29 @@ async def test_pydantic_hook_gets_the_class_of_a_result() -> None:
     assert "hidden" in await twice(run)
 
 
-async def test_agents_with_one_prompt_keep_their_responses_in_another_order() -> None:
+async def both(function: Any, early: str) -> list[Any]:
+    """Two branches. One begins late, as after a slow request outside a step."""
+    has_ended = asyncio.Event()
+
+    async def branch(topic: str) -> Any:
+        if topic != early:
+            await has_ended.wait()
+        result = await function(topic)
+        has_ended.set()
+        return result
+
+    return await asyncio.gather(*map(branch, ("tea", "coffee")))
+
+
+async def test_agents_with_one_prompt_keep_their_responses() -> None:
     model = FunctionModel(lambda _, info: ModelResponse([TextPart(info.instructions or "")]))
     early_topics = ["tea", "coffee"]
 
-    async def write(topic: str, delay_s: float) -> Any:
-        await asyncio.sleep(delay_s)  # in place of a request outside a step
+    async def write(topic: str) -> Any:
         return (await for_pydantic.run_agent(pydantic_ai.Agent(model, instructions=topic), "go", stream=False)).output
 
     async def run() -> Any:
-        early = early_topics.pop()
-        return await asyncio.gather(*(write(topic, 0 if topic == early else 0.05) for topic in ("tea", "coffee")))
+        return await both(write, early_topics.pop())
 
     assert await twice(run) == ["tea", "coffee"]
 
@@ -85,13 +97,11 @@ async def test_parallel_requests_of_a_hook_keep_their_responses() -> None:
     echo = FunctionModel(lambda messages, _: ModelResponse([TextPart(str(vars(messages[0].parts[0])["content"]))]))
     early_topics = ["tea", "coffee"]
 
-    async def ask(topic: str, delay_s: float) -> Any:
-        await asyncio.sleep(delay_s)  # in place of a request outside a step
+    async def ask(topic: str) -> Any:
         return (await direct.model_request(echo, [ModelRequest.user_text_prompt(topic)])).text
 
     async def instructions() -> str:
-        texts = await asyncio.gather(*(ask(topic, 0 if topic == early_topics[-1] else 0.05) for topic in ("tea", "coffee")))
-        return " ".join(texts)
+        return " ".join(await both(ask, early_topics[-1]))
 
     async def run() -> Any:
         result = await for_pydantic.run_agent(pydantic_ai.Agent(echo, instructions=instructions), "go", stream=False)
