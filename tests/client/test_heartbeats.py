@@ -86,7 +86,7 @@ async def test_agent_that_cannot_unregister_lapses_with_the_old_lease(scripted: 
     scripted.server.replies.append(failure("FORBIDDEN"))
     await ada.__aexit__()
     assert await scripted.beat(LEASED) == ["REPORT"]
-    assert bob.lease_id == heartbeats.lease_id != lease_id
+    assert bob._instance.lease_id == heartbeats.lease_id != lease_id
 
 
 async def test_rejected_agent_leaves_the_lease_of_the_others(scripted: Scripted) -> None:
@@ -114,6 +114,6 @@ async def test_forgotten_agent_returns_with_its_report(client: mq9.Client) -> No
         await beat(client)
         [found] = (await client.command("AGENT.DISCOVER", fields={"name": first.name}))["agents"]
         assert found["status"] == "busy"
-        assert first.lease_id == second.lease_id
-        assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first.lease_id}))["agents"] == 2
-    assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first.lease_id}))["agents"] == 0
+        assert first._instance.lease_id == second._instance.lease_id
+        assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first._instance.lease_id}))["agents"] == 2
+    assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first._instance.lease_id}))["agents"] == 0

@@ -19,7 +19,7 @@ from mq9.client.agents.functions import ONE_AT_A_TIME
 from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
 from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
-from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats
+from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import LEASE_HEADER, address_of, dead_letter_address
@@ -57,8 +57,7 @@ class Agent:
             raise error("INVALID_REQUEST", reason="an agent needs a name")
         self.name = name
         self.address = AgentAddress(mailbox or address_of(name))
-        self.lease_id = ""  # this and the next one: see heartbeats.py
-        self.is_report_due = False
+        self._instance = Instance(name, self._report_or_register)
         self._client = client
         self._mailbox = AgentMailbox(client, name, mailbox, key)
         self._limits = limits
@@ -76,14 +75,14 @@ class Agent:
         heartbeats = self._client.reading().heartbeats
         await self._register(heartbeats)
         self._heartbeats = heartbeats
-        heartbeats.add(self)
+        heartbeats.add(self._instance)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None = None, *_: object) -> None:
         timeout_s = None if kind is None else FAILED_END_TIMEOUT_S
         heartbeats, self._heartbeats = self._heartbeats, None
         if heartbeats is not None:
-            heartbeats.remove(self)
+            heartbeats.remove(self._instance)
         is_unregistered = False
         try:
             await self._unregister(timeout_s)
@@ -116,8 +115,8 @@ class Agent:
             if not isinstance(failure, (RequestError, CapacityError)):  # the broker may have registered the agent
                 heartbeats.replace_lease()
             raise
-        self.lease_id = lease_id if reply.get("leased") else ""
-        self.is_report_due = bool(self._report)
+        self._instance.lease_id = lease_id if reply.get("leased") else ""
+        self._instance.is_report_due = bool(self._report)
         self._is_tracked = "instances" in reply
         self._warn_of(reply.get("other_programs") or [])
 
@@ -144,9 +143,9 @@ class Agent:
     async def report(self, **fields: Any) -> None:
         """Tell the registry the state of the agent, for example `status="busy"`. The fields stay until they are replaced."""
         self._report = self._report | fields
-        await self.send_report(self._client)
+        await self._report_or_register(self._client)
 
-    async def send_report(self, client: CommandClient) -> None:
+    async def _report_or_register(self, client: CommandClient) -> None:
         """Send all reported fields. Register again if the broker does not know this instance."""
         try:
             await self._send_report(client)
@@ -160,7 +159,7 @@ class Agent:
             await self._send_report(client)
 
     async def _send_report(self, client: CommandClient) -> None:
-        self.is_report_due = False
+        self._instance.is_report_due = False
         report, heartbeats, reply = self._report, self._heartbeats, None
         headers = {LEASE_HEADER: heartbeats.lease_id} if heartbeats is not None else {}
         own = {"name": self.name, "instance": self._identity["instance"], "mailbox": self.address.mailbox}
@@ -168,8 +167,8 @@ class Agent:
             reply = await client.channel.command("AGENT.REPORT", (), self._identity | report | own, headers, client.timeout_s)
         finally:
             if reply is None or report is not self._report:  # a newer report may have overtaken this one
-                self.is_report_due = True
-        self.lease_id = headers.get(LEASE_HEADER, "") if reply.get("leased") else ""
+                self._instance.is_report_due = True
+        self._instance.lease_id = headers.get(LEASE_HEADER, "") if reply.get("leased") else ""
 
     async def receive(
         self, *, group_name: str = GROUP_DEFAULT, timeout_s: float | None = None, sealed_only: bool = False

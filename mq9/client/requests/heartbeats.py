@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+from collections.abc import Awaitable, Callable
 from contextvars import Context
-from typing import Final, Protocol
+from dataclasses import dataclass
+from typing import Final
 
 from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.turns import Turns
@@ -21,14 +23,14 @@ log = logging.getLogger("mq9.client")
 HEARTBEAT_S: Final = 10  # after three missing heartbeats, DISCOVER does not return the agent
 
 
-class Instance(Protocol):
+@dataclass(slots=True, eq=False)
+class Instance:
     """A running agent."""
 
     name: str
-    lease_id: str  # of the lease to which the broker has attached it; empty with an older broker
-    is_report_due: bool  # the broker may lack its latest report
-
-    async def send_report(self, client: CommandClient) -> None: ...
+    send_report: Callable[[CommandClient], Awaitable[None]]
+    lease_id: str = ""  # of the lease to which the broker has attached it; empty with an older broker
+    is_report_due: bool = False  # the broker may lack its latest report
 
 
 class Heartbeats:
