@@ -617,6 +617,4 @@ AGENT_LEASE_CHARS_MIN: Final = 16  #: of the id of a lease, which is the only se
 AGENT_LEASE_CHARS_MAX: Final = 128  #: of the same id
 KEEPALIVE_BATCH_S: Final = 0.25  # in a cluster: the KEEPALIVEs of this time share one request to each leader
 KEEPALIVE_GATHER_S: Final = 2.5  # then the reply goes out without a count; together, both are under three seconds
-KEEPALIVES_WAITING_MAX: Final = (
-    50_000  #: on one broker of a cluster; a client sends one in ten seconds, and a user gets its share
-)
+KEEPALIVES_WAITING_MAX: Final = 50_000  #: on one broker of a cluster; a client sends one in ten seconds

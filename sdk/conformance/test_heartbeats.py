@@ -14,6 +14,7 @@ from sdk.conformance.broker import NO_MESSAGES, ScriptedBroker, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver
 from sdk.conformance.tap import Tap
 from tests.client.proxy import Proxy
+from tests.meta.cluster import until
 from tests.support.nats_server import NatsServer
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
@@ -53,6 +54,9 @@ async def test_only_a_lost_agent_registers_again(tap: Tap, sdk: Driver, client: 
         found = await client.agent_discover(team, keywords=True)
         return {each["name"]: each.get("report") or {} for each in found.agents if team in each["name"]}
 
+    async def has_returned() -> bool:
+        return bool((await reports()).get(lost, {}).get("load") == 7)
+
     behind = await sdk.connect(tap.url, **PATIENT)
     kept, lost, stopped = names = [f"{role}.{team}" for role in ("kept", "lost", "stopped")]
     agents = {name: await behind.agent(name, team) for name in names}
@@ -62,9 +66,7 @@ async def test_only_a_lost_agent_registers_again(tap: Tap, sdk: Driver, client: 
     assert (await reports()).keys() == {kept}
     await reconnect(tap, behind, agents[kept])
     tap.published.clear()
-    async with asyncio.timeout(DEADLINE_S):
-        while (await reports()).get(lost, {}).get("load") != 7:  # noqa: ASYNC110  # the registry has no events
-            await asyncio.sleep(0.05)
+    await until("the report of the lost agent", has_returned, DEADLINE_S)
     assert (await reports()).keys() == {kept, lost}
     assert [body["name"] for body in published(tap, "REGISTER")] == [lost]
     assert stopped not in [body["name"] for body in published(tap, "REPORT")]
