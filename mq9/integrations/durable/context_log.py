@@ -224,14 +224,18 @@ def _member_changes(old: _Node, new: _Node, path: list[Any]) -> Iterator[tuple[A
         kept = [] if isinstance(new.value, set) else [key for position, key in enumerate(kept) if key == position]
         yield new.value, [path, "tail", len(kept), [_encode(each) for each in list(new.members.values())[len(kept) :]]]
     elif is_changed:
-        for key in old.members.keys() - new.members.keys():
-            yield new.value, [path, "delete", _encode(_snapshot(key))]
-        same = set(kept)
-        for key in (each for each in new.members if each not in same):
-            yield new.value, [path, "set", _encode(_snapshot(key)), _encode(new.members[key])]
+        yield from ((new.value, [path, *change]) for change in _key_changes(old.members, new.members, set(kept)))
     for key in kept:
         if new.members[key].members is not None or new.members[key].private:
             yield from _changes(old.members[key], new.members[key], [*path, _encode(_snapshot(key))])
+
+
+def _key_changes(old: dict[Any, _Node], new: dict[Any, _Node], kept: set[Any]) -> Iterator[Change]:
+    """Without their path."""
+    for key in old.keys() - new.keys():
+        yield ["delete", _encode(_snapshot(key))]
+    for key in (each for each in new if each not in kept):
+        yield ["set", _encode(_snapshot(key)), _encode(new[key])]
 
 
 def _links(root: _Node, changes: list[Change]) -> Iterator[tuple[Any, Change]]:
