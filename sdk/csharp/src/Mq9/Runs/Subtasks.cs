@@ -3,7 +3,6 @@ using System.Text;
 using System.Text.Json;
 using System.Text.Json.Nodes;
 using Mq9.Objects;
-using Mq9.Replays;
 using Mq9.Sealing;
 
 namespace Mq9.Runs;
