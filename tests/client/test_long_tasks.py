@@ -49,12 +49,13 @@ async def test_new_optional_field_repeats_no_payment(client: mq9.Client) -> None
     bank: list[str] = []
     task, new = await waiting_task(client, release(bank)), release(bank, ("note", str, field(default="")))
     [report], [strict] = await client.check_replay("box", new), await client.check_replay("box", new, strict=True)
-    assert (report.problem, len(report.warnings), strict.problem) == ("", 2, report.warnings[0])
+    assert (report.problem, report.warnings) == ("", ())
+    assert "charge" in strict.problem
     async with client.work("box", new):
         await task.signal("booked")
         await task.result()
     assert bank == ["ann", "bob"]
-    assert [each.name for each in await task.steps() if each.kind == "warning"] == ["charge ann", "charge bob"]
+    assert not [each for each in await task.steps() if each.kind == "warning"]
 
 
 async def other_input(_: int) -> None:
