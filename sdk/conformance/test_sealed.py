@@ -143,7 +143,7 @@ async def test_nothing_is_sent(sdk: Driver, nats_server: NatsServer, broker: Scr
             ("box", {"session": "talk", "context": 4096}),
             ("box", {"headers": {"Mq9-Alternatives": "other"}}),
         ):
-            with pytest.raises(DriverError, match=r"seal.*INVALID_REQUEST"):
+            with pytest.raises(DriverError, match=r"(?i:seal).*INVALID_REQUEST"):
                 await call(address, "x", seal_for="translator", **options)
         if sdk.language != "go":  # its options cannot tell an empty text from a missing one
             with pytest.raises(DriverError, match="NO_KEY"):
