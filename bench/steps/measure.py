@@ -4,7 +4,7 @@
 
     rates      50 callers open tasks without steps, and then with 5 steps. The callers and the worker share one process. Each
                system has its default settings, and its data on the disk. The systems take turns; the table has the medians.
-    long       one task with --steps and --waits, and one with a tenth of both. Each wait starts the function again.
+    long       one task with --steps and --waits, and one with a tenth of both. The worker caches the suspended run.
     sleepers   the memory and the processor time of the broker while so many tasks sleep.
 
 A peer that is not installed is left out. They need `pip install restate-sdk hypercorn aiohttp dbos temporalio`, perhaps for

@@ -35,7 +35,7 @@ async def measure_rates(client: mq9.Client) -> None:
 
 
 async def measure_long(client: mq9.Client, steps_max: int, waits_max: int) -> None:
-    """Each wait is a question, which ends the run. So each answer starts a new run, which passes all earlier steps."""
+    """Each wait is a question. `runs` counts the starts of the function: one, unless the worker drops the suspended run."""
     runs = 0
 
     async def long_job(request: tuple[int, int], task: mq9.RunningTask) -> int:
