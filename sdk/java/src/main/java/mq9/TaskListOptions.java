@@ -32,7 +32,7 @@ public final class TaskListOptions extends Options<TaskListOptions> {
 
     /** Only tasks with all of these tags. */
     public TaskListOptions tags(String... tags) {
-        return set("tags", List.of(tags));
+        return setAlsoEmpty("tags", List.of(tags));
     }
 
     /** Only tasks with this {@link TaskStatus#waitingCode}, for example {@code paused}. */
