@@ -287,3 +287,17 @@ async def test_step_that_changes_its_argument_is_reported(caplog: pytest.LogCapt
 async def test_snapshot_with_numbers_as_keys_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     await simulate(lambda _, task: task.save({"paid": {7: True}}))
     assert "a replay gets them as text" in caplog.text
+
+
+@pytest.mark.parametrize("in_branch", [True, False])
+async def test_end_of_a_sleep_in_a_branch_is_stored_first(client: mq9.Client, in_branch: bool) -> None:
+    """It is the only open call, but the function can be about to make another one."""
+
+    async def work(_: str, task: mq9.RunningTask) -> list[str]:
+        sleep = task.sleep("pause", 0.001)
+        await (asyncio.create_task(sleep) if in_branch else sleep)
+        return [row.kind for row in task.open_run().store.rows]
+
+    box = await client.mailbox_create()
+    async with client.work(box, work):
+        assert await (await client.submit(box, "go")).result() == ["sleep", "calls"][: 1 + in_branch]

@@ -63,6 +63,7 @@ async def test_correct_function_repeats_nothing(world):
         "answer",
         "step",
         "sleep",
+        "calls",  # the end of the sleep
         "the",
     ]
     assert len(world.emails) == 1 + len(report.crashes) + 1  # the row of `send` leaves with the end of a run

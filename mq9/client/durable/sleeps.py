@@ -51,5 +51,6 @@ async def _wait_for_end(run: Run, opened: OpenCall) -> None:
     while run.link.is_sealed and (remaining_ms := row.value["end_ms"] - milliseconds(time.time()) - _CLOCK_ERROR_MS) > 0:
         await run.sleep_until(row.name, run.store.now_ms() + remaining_ms)
     await run.dispatcher.in_order_of_time(due_ms)
-    has_rivals = len(run.replay.open) > 1 and not run.is_collecting
+    # Another branch can be about to make a call, whose outcome would overtake an end that is not stored.
+    has_rivals = not (run.dispatcher.is_sequential or run.is_collecting)
     opened.end(Row(CALLS, CALLS) if has_rivals else None)

@@ -58,7 +58,6 @@ internal static class Sleeps
             dueMs = Math.Max(dueMs, run.Store.NowMs + remainingMs - ClockErrorMs);
         }
         await opened.SleepUntilAsync(dueMs).ConfigureAwait(false);
-        var hasRivals = !run.IsCollecting && run.Dispatcher.With(replay => replay.Open.Count > 1);
-        await opened.EndAtAsync(dueMs, hasRivals ? Row.Calls() : null).ConfigureAwait(false);
+        await opened.EndAtAsync(dueMs, run.IsCollecting ? null : Row.Calls()).ConfigureAwait(false);
     }
 }

@@ -63,7 +63,6 @@ final class Sleeps {
             dueMs = Math.max(dueMs, run.store.nowMs() + remainingMs - CLOCK_ERROR_MS);
         }
         opened.sleepUntil(dueMs);
-        boolean hasRivals = !run.isCollecting && run.dispatcher.with(replay -> replay.open.size() > 1);
-        opened.endAt(dueMs, hasRivals ? Row.calls() : null);
+        opened.endAt(dueMs, run.isCollecting ? null : Row.calls());
     }
 }
