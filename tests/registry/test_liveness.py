@@ -418,7 +418,7 @@ def test_report_that_undoes_a_staged_change_is_stored(broker: RegistryBroker) ->
     broker.call("report", idle)
     for verb, between in (("report", {**idle, "status": "busy"}), ("register", {"name": "ada"})):
         results = [broker.send(verb, between), broker.send("report", idle)]
-        broker.loop.run_until(lambda results=results: all(results))  # type: ignore[misc]
+        broker.loop.run_until(lambda results=results: all(results))  # type: ignore[misc]  # mypy cannot infer this lambda
         broker.restart()
         assert broker.names(status="idle") == ["ada"]
     broker.register("ada")
