@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 JOBS_PER_GROUP: Final = 32  # registrations that share one commit of the text index
 SEARCHES_PER_GROUP: Final = 16  # searches that share one run of the model
+SMALL_CARDS_MAX: Final = 5000  # a load analyses so many cards in about a second; see cards.py
 LOADING_WAIT_S: Final = 2.0  # after a restart, searches wait this long for the indexes and then use what is loaded
 
 Result = TypeVar("Result")
@@ -82,6 +83,7 @@ class Background:
         self.engine: SearchEngine | None = None  # the indexing thread creates both with its first job
         self.indexer: Indexer | None = None
         self.loading_wait_s = LOADING_WAIT_S
+        self.small_cards_max = SMALL_CARDS_MAX
         self._has_engine = threading.Event()
         self._loads = LoadTracker()
         self._closed = False
@@ -172,10 +174,11 @@ class Background:
 
     def _make_indexer(self) -> Indexer:
         embedder = self._shared_embedder()
-        from broker_node.registry.engine import SearchEngine  # noqa: PLC0415  see `_shared_embedder`
+        from broker_node.registry.cards import Cards  # noqa: PLC0415  see `_shared_embedder`
+        from broker_node.registry.engine import SearchEngine  # noqa: PLC0415  see above
         from broker_node.registry.indexer import Indexer  # noqa: PLC0415  see above
 
-        engine = SearchEngine(embedder)
+        engine = SearchEngine(embedder, Cards(self._store, self.small_cards_max))
 
         def store_vectors(doc: int, key: bytes, record: VectorRecord) -> None:
             self._call_soon(partial(self._store_vectors, doc, key, record))

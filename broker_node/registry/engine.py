@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import numpy as np
 
+from broker_node.registry.cards import Card, Cards
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import EmbeddingFailed, Vectors
 from broker_node.registry.fit.judge import Judge
-from broker_node.registry.fit.outline import Outline
 from broker_node.registry.flatten import CardText
 from broker_node.registry.jobs import QueryVectors, SearchQuery, SearchResult
 from broker_node.registry.ranking import MEANING_SHARE, QUERY_CHARS_MAX, meaning, meaning_texts, query_texts
@@ -35,10 +35,11 @@ SCORE_DIGITS: Final = 6  # scores with the same rounded value are equal, and equ
 class SearchEngine:
     """The indexing thread changes the engine; any thread may search."""
 
-    def __init__(self, embedder: Embedder | None) -> None:
+    def __init__(self, embedder: Embedder | None, cards: Cards) -> None:
         """Without an embedder, the engine ranks only by keywords."""
         self.embedder = embedder
-        self.text = TextIndex()
+        self.cards = cards
+        self.text = TextIndex(cards.term_list)
         self.vectors: VectorIndex | None = None
         self.judge = Judge(self)
         self.unembedded: set[int] = set()  # documents that lack some or all vectors of `space`
@@ -46,12 +47,16 @@ class SearchEngine:
         self.query_space = ""  # vector space of the last query; if it differs from `space`, the engine ranks by keywords
         self._explained: dict[str, Vectors] = {}  # the vectors of recent queries; only the ranking thread changes it
 
-    def change(self, cards: list[tuple[int, CardText]], removed: Collection[int]) -> None:
-        """Add the texts of some documents, and remove other documents completely."""
-        self.judge.outlines.update({doc: Outline(card) for doc, card in cards})
-        for doc in removed:
-            self.judge.outlines.pop(doc, None)
-        self.text.change(cards, removed)
+    def add(self, card: Card) -> None:
+        """Add a document without its vectors. `text.commit` must follow."""
+        self.cards.add(card)
+        self.text.add(card.doc, card.terms)
+
+    def remove(self, removed: Collection[int]) -> None:
+        """Remove documents completely. `text.commit` must follow."""
+        for doc in self.cards.places.keys() & removed:
+            self.text.remove(doc)
+        self.cards.remove(removed)
         self.unembedded.difference_update(removed)
         if self.vectors is not None:
             self.vectors.remove(removed)

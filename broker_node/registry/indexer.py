@@ -3,37 +3,38 @@
 The model embeds a group together, and the text index stores it with one commit, because a commit takes the
 same time for one agent and for many. While no job waits, the thread does background work. It embeds agents
 without vectors of the current model (after a change of the model, a failure of the model, or a crash between
-two commits) and builds the graph of a large index.
+two commits). In a large registry, it also stores missing terms, and builds the graph.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-import msgspec
 import numpy as np
 
+from broker_node.registry.cards import Card, valid_terms
 from broker_node.registry.embedding import EmbeddingFailed, Vectors
 from broker_node.registry.engine import SearchEngine
-from broker_node.registry.flatten import SKILL_TEXTS_MAX, CardText, flatten
+from broker_node.registry.flatten import SKILL_TEXTS_MAX
 from broker_node.registry.jobs import IndexJob, LoadTracker
 from broker_node.registry.ranking import meaning_texts
 from broker_node.registry.rows import read_registration
-from broker_node.registry.vector_records import SpaceVectors, VectorRecord, digest, unpack_vectors
-from broker_node.storage.interface import Store, Table
-from mq9.errors import StorageError
+from broker_node.registry.vector_records import SpaceVectors, StoredTerms, VectorRecord, digest, read_vectors, vectors_of
+from broker_node.storage.interface import Store
 
 log = logging.getLogger("mq9.registry")
 
 TEXTS_PER_STEP: Final = 64  # texts embedded between two checks for new jobs: about a quarter of a second
 TEXTS_AT_ONCE: Final = 32  # of each agent. The further texts of a large card can follow in the background
 FURTHER_TEXTS_MAX: Final = 192  # for which a group of registrations waits: about a second
-LOAD_PER_STEP: Final = 2000  # agents that a restart adds to the indexes with one commit: about 0.3 s
+LOAD_PER_STEP: Final = 8000  # agents that a load adds to the indexes with one commit: about 0.3 s
+ANALYSED_PER_STEP: Final = 2000  # the same for those without stored terms
+TERMS_PER_STEP: Final = 64  # cards whose terms are stored between two checks for new jobs: about 20 ms
 EMBEDDED_WITH_LOAD_MAX: Final = 128  # if a load leaves at most this many agents without vectors, searches wait for them: 1 s
 PROBE_S: Final = 5.0  # time between two checks of a failed model
 NOT_READY_S: Final = 0.5  # the same for a model that is not ready yet
@@ -43,7 +44,7 @@ class _Texts(NamedTuple):
     """The texts of an agent that need vectors, and its stored vectors."""
 
     doc: int
-    key: bytes
+    card: Card
     texts: list[str]
     digests: tuple[bytes, ...]
     stored: VectorRecord
@@ -78,10 +79,11 @@ class Indexer:
         self._store_vectors = store_vectors
         self._load_tracker = loads
         self._loads = 0  # loads that have started and not finished
-        self._keys: dict[int, bytes] = {}  # all searchable documents
-        self._unloaded: dict[int, bytes] = {}  # stored documents that are not searchable yet
+        self._docs = engine.cards.places  # all searchable documents
+        self._unloaded: dict[int, tuple[bytes, int]] = {}  # stored documents that are not searchable yet
         self._lacking: deque[int] = deque()  # documents without vectors of the current model
         self._unfinished: dict[int, _Known] = {}  # those of them that have a part of their vectors
+        self._without_terms: deque[int] = deque()  # loaded documents of a large registry whose terms are not stored
         self._model_id = ""  # the model for which `_lacking` is complete
         self.reused = 0  # number of vectors that came from the store
         self.rests = 0  # how often the thread had no work; tests and benchmarks wait for it
@@ -94,31 +96,40 @@ class Indexer:
         Returns the vectors to store, by document.
         """
         for doc in removed:
-            self._keys.pop(doc, None)
             self._unloaded.pop(doc, None)
             self._unfinished.pop(doc, None)
-        cards = [(job.doc, flatten(job.name, msgspec.json.decode(job.body), job.tenant_prefix)) for job in jobs]
-        records = self._embed_jobs(jobs, cards)
-        if cards or removed:
-            self.engine.change(cards, removed)
-        for job in jobs:
-            self._keys[job.doc] = job.key
-        return records
+        agents = [self._texts(Card.of(job.doc, job.key, job), read=job.upsert) for job in jobs]
+        embedded = self._embed_new(agents)
+        self.engine.remove(removed)
+        for agent in agents:
+            self.engine.add(agent.card)
+        self.engine.text.commit()
+        return self._changed_records(agents, embedded)
 
-    def _embed_jobs(self, jobs: Sequence[IndexJob], cards: list[tuple[int, CardText]]) -> dict[int, VectorRecord]:
+    def _embed_new(self, agents: list[_Texts]) -> dict[int, VectorRecord]:
         if self.engine.embedder is None:
             return {}
-        agents = [self._texts(job.doc, job.key, card, read=job.upsert) for job, (_, card) in zip(jobs, cards, strict=True)]
         try:
-            records = self._add_vectors(agents, FURTHER_TEXTS_MAX)
+            return self._add_vectors(agents, FURTHER_TEXTS_MAX)
         except EmbeddingFailed:
             # Searches find these agents only by keywords until a model works again.
-            for job in jobs:
-                self._embed_later(job.doc)
+            for agent in agents:
+                self._embed_later(agent.doc)
             return {}
-        return {agent.doc: records[agent.doc] for agent in agents if records.get(agent.doc, agent.stored) != agent.stored}
 
-    def load(self, stored: Sequence[tuple[int, bytes]]) -> None:
+    def _changed_records(self, agents: list[_Texts], embedded: dict[int, VectorRecord]) -> dict[int, VectorRecord]:
+        """The records to store, by document. `embedded` is the result of `_add_vectors`."""
+        records = {}
+        for agent in agents:
+            record = embedded.get(agent.doc)
+            if record is not None or self.engine.embedder is None:
+                has_all_vectors = record is not None and record.spaces[0].digests == agent.digests
+                record = self.engine.cards.with_terms(record or agent.stored, agent.card, has_all_vectors=has_all_vectors)
+                if record != agent.stored:
+                    records[agent.doc] = record
+        return records
+
+    def load(self, stored: Mapping[int, tuple[bytes, int]]) -> None:
         """Start to make stored agents searchable.
 
         `load_step` continues, so that other jobs can run in between.
@@ -136,29 +147,58 @@ class Indexer:
         work.
         """
         if self._unloaded:
-            part = [self._unloaded.popitem() for _ in range(min(LOAD_PER_STEP, len(self._unloaded)))]
-            cards = [(doc, card) for doc, key in part if (card := self._load_one(doc, key)) is not None]
-            self.engine.change(cards, ())
+            self._load_some()
         if self._loads and not self._unloaded:
             if 0 < len(self._lacking) <= EMBEDDED_WITH_LOAD_MAX and self._embed_some() and self._lacking:
                 return
             self._load_tracker.finish(self._loads)
             self._loads = 0
 
-    def _load_one(self, doc: int, key: bytes) -> CardText | None:
-        card = self._read_card(key)
+    def _load_some(self) -> None:
+        engine, analysed = self.engine, 0
+        copied: dict[int, SpaceVectors] = {}
+        for _ in range(min(LOAD_PER_STEP, len(self._unloaded))):
+            doc, place = self._unloaded.popitem()
+            key, checksum = place
+            record = read_vectors(self._store, key)
+            stored = valid_terms(record, checksum)
+            if stored is not None and (engine.embedder is None or self._has_current_vectors(record, stored)):
+                engine.cards.places[doc] = place
+                engine.text.add(doc, stored.terms)
+                if engine.embedder is not None:
+                    copied[doc] = record.spaces[0]
+                continue
+            self._load_card(doc, key, record)
+            analysed += 1
+            if analysed == ANALYSED_PER_STEP:
+                break
+        if copied and engine.vectors is not None:
+            rows = vectors_of(list(copied.values()))
+            engine.vectors.add_all(list(copied), [len(each.digests) for each in copied.values()], rows)
+            self.reused += len(rows)
+        engine.text.commit()
+
+    def _has_current_vectors(self, record: VectorRecord, stored: StoredTerms) -> bool:
+        """False for the first card of a load, with which the engine enters the space."""
+        return stored.has_all_vectors and record.spaces[0].space == self.engine.space
+
+    def _load_card(self, doc: int, key: bytes, record: VectorRecord) -> None:
+        card = self._read_card(doc, key)
         if card is None:
-            return None
-        self._keys[doc] = key
-        if len(card.skills) + sum(len(skill.examples) for skill in card.skills) >= SKILL_TEXTS_MAX:
-            log.warning("searches use at most %d skills and examples of the agent %s", SKILL_TEXTS_MAX, card.name)
+            return
+        self.engine.add(card)
+        skills = card.text.skills
+        if len(skills) + sum(len(skill.examples) for skill in skills) >= SKILL_TEXTS_MAX:
+            log.warning("searches use at most %d skills and examples of the agent %s", SKILL_TEXTS_MAX, card.text.name)
+        is_whole = True
         if self._model_id:
-            agent = self._texts(doc, key, card, read=True)
+            agent = self._texts(card, read=False)._replace(stored=record)
             known = self._known(agent, self._model_id)
             rows = known.first_rows(agent)
-            self._add(agent, known.space, rows)
+            is_whole = self._add(agent, known.space, rows)
             self.reused += len(rows)
-        return card
+        if is_whole and self.engine.cards.is_large:  # the others get their terms with their vectors
+            self._without_terms.append(doc)
 
     # --- Background work --------------------------------------------------------------------------------------
 
@@ -176,18 +216,21 @@ class Indexer:
         if self._loads:
             self.load_step()
             return 0.0
+        if self._without_terms and not self._lacking:
+            self._store_some_terms()
+            return 0.0
         if engine.embedder is None:
             return None
         engine.embedder.probe()
         if engine.embedder.model_id != self._model_id:
             self._model_id = engine.embedder.model_id
-            self._lacking = deque(self._keys)
+            self._lacking = deque(self._docs)
         self._follow_queries()
         if self._lacking and not self._embed_some():
             return PROBE_S if engine.embedder.is_failing else NOT_READY_S
         if self._lacking or (engine.vectors is not None and engine.vectors.step()):
             return 0.0
-        if engine.embedder.is_service and self._keys:
+        if engine.embedder.is_service and self._docs:
             with suppress(EmbeddingFailed):  # otherwise the first routed request would wait for this
                 engine.judge.calibration()
         return PROBE_S if engine.embedder.is_failing else None
@@ -197,8 +240,25 @@ class Indexer:
         space = self.engine.query_space
         model_id, _, dimensions = space.rpartition("/")
         is_same_model = model_id == self._model_id and self.engine.space.rpartition("/")[0] == model_id
-        if is_same_model and self.engine.enter_space(space, int(dimensions), self._keys):
-            self._lacking = deque(self._keys)
+        if is_same_model and self.engine.enter_space(space, int(dimensions), self._docs):
+            self._lacking = deque(self._docs)
+
+    def _store_some_terms(self) -> None:
+        """Store the terms of some cards that a load had to analyse, so that the next load is faster."""
+        docs = [self._without_terms.popleft() for _ in range(min(TERMS_PER_STEP, len(self._without_terms)))]
+        agents = [agent for doc in docs if (agent := self._read_texts(doc)) is not None]
+        embedded = {}
+        for agent in agents:
+            vectors = agent.stored.in_space(self._model_id)
+            if vectors is not None:
+                embedded[agent.doc] = agent.stored.with_space(vectors)
+        self._store_changed(agents, embedded)
+
+    def _store_changed(self, agents: list[_Texts], embedded: dict[int, VectorRecord]) -> None:
+        records = self._changed_records(agents, embedded)
+        for agent in agents:
+            if agent.doc in records:
+                self._store_vectors(agent.doc, agent.card.key, records[agent.doc])
 
     def _embed_some(self) -> bool:
         """Embed some of the agents without vectors. Returns False if no model works."""
@@ -206,30 +266,26 @@ class Indexer:
         text_count = 0
         while self._lacking and text_count < TEXTS_PER_STEP:
             doc = self._lacking.popleft()
-            key = self._keys.get(doc)
-            card = self._read_card(key) if key is not None else None
-            if key is None or card is None:
+            agent = self._read_texts(doc)
+            if agent is None:
                 self.engine.unembedded.discard(doc)
                 continue
-            agents.append(self._texts(doc, key, card, read=True))
-            text_count += len(agents[-1].texts)
+            agents.append(agent)
+            text_count += len(agent.texts)
         try:
             records = self._add_vectors(agents, TEXTS_PER_STEP - TEXTS_AT_ONCE)
         except EmbeddingFailed:
             self._lacking.extendleft(agent.doc for agent in reversed(agents))  # the cache may soon have their vectors
             return False
-        for agent in agents:
-            record = records.get(agent.doc)
-            if record is not None and record != agent.stored:
-                self._store_vectors(agent.doc, agent.key, record)
+        self._store_changed(agents, records)
         return True
 
     # --- Vectors ----------------------------------------------------------------------------------------------
 
-    def _texts(self, doc: int, key: bytes, card: CardText, *, read: bool) -> _Texts:
-        texts = list(meaning_texts(card))
-        stored = self._read_vectors(key) if read else VectorRecord(())
-        return _Texts(doc, key, texts, tuple(map(digest, texts)), stored)
+    def _texts(self, card: Card, *, read: bool) -> _Texts:
+        texts = [] if self.engine.embedder is None else list(meaning_texts(card.text))
+        stored = read_vectors(self._store, card.key) if read else VectorRecord(())
+        return _Texts(card.doc, card, texts, tuple(map(digest, texts)), stored)
 
     def _add_vectors(self, agents: list[_Texts], further: int) -> dict[int, VectorRecord]:
         """Embed texts without vectors: TEXTS_AT_ONCE of each agent, and `further` others. Add the vectors to the index.
@@ -271,7 +327,7 @@ class Indexer:
         if not len(vectors) or space.rpartition("/")[0] != engine.embedder.model_id:
             self._embed_later(doc)
             return False
-        if engine.enter_space(space, vectors.shape[1], self._keys):
+        if engine.enter_space(space, vectors.shape[1], self._docs):
             # These are the first vectors of a new model, or the model returns another number of dimensions
             # than before.
             self._lacking = deque(sorted(engine.unembedded - {doc}))
@@ -306,18 +362,12 @@ class Indexer:
 
     # --- The store --------------------------------------------------------------------------------------------
 
-    def _read_card(self, key: bytes) -> CardText | None:
-        """The texts of a stored agent, or None if the agent does not exist any more."""
+    def _read_card(self, doc: int, key: bytes) -> Card | None:
+        """None if the agent does not exist any more."""
         registration = read_registration(self._store, key)
-        if registration is None:
-            return None
-        return flatten(registration.name, msgspec.json.decode(registration.body), registration.tenant_prefix)
+        return None if registration is None else Card.of(doc, key, registration)
 
-    def _read_vectors(self, key: bytes) -> VectorRecord:
-        row = self._store.get(Table.AGENT_VECTOR, key)
-        if row is not None:
-            try:
-                return unpack_vectors(key, row)
-            except StorageError as failure:
-                log.warning("an agent is embedded again: %s", failure)
-        return VectorRecord(())
+    def _read_texts(self, doc: int) -> _Texts | None:
+        place = self._docs.get(doc)
+        card = None if place is None else self._read_card(doc, key=place[0])
+        return None if card is None else self._texts(card, read=True)

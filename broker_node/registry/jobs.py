@@ -45,7 +45,7 @@ class RemoveJob:
 class LoadJob:
     """Make stored agents searchable, after a start or when the broker becomes the leader of a slot."""
 
-    stored: list[tuple[int, bytes]]  # document number and AGENT key
+    stored: dict[int, tuple[bytes, int]]  # by document number: the AGENT key, and the checksum of the card
 
 
 Job = IndexJob | RemoveJob | LoadJob
@@ -166,6 +166,7 @@ class FitResult:
     mode: str = ""
     is_complete: bool = True  # a deeper search would find no more
     missing: set[int] = field(default_factory=set)  # documents that the indexing thread was adding or removing
+    unread: set[int] = field(default_factory=set)  # those of them whose cards are not in the store
     vectors: QueryVectors | None = None
     obstacle: str = ""
 

@@ -6,7 +6,7 @@
     AGENT         agent key | 00 'L'               its leases, and whether it runs, if it sends heartbeats
     AGENT         agent key | 00 'R'               the last changed REPORT since the registration, if any
     AGENT         agent key | 00 'V' | revision    previous registrations, the newest VERSIONS_KEPT
-    AGENT_VECTOR  agent key                        vectors of at most two models
+    AGENT_VECTOR  agent key                        vectors of at most two models, and in a large registry the terms of the card
 
 An agent name contains no zero byte. Therefore all rows of an agent follow its registration and precede those
 of the next agent. The values are msgpack arrays with the checksum of `storage/records.py`. New fields at the
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import struct
 from typing import Final, TypeVar
+from zlib import crc32
 
 import msgspec
 
@@ -124,6 +125,11 @@ hold_decoder: Final = msgspec.msgpack.Decoder(Hold)
 registration_decoder: Final = msgspec.msgpack.Decoder(Registration)
 report_decoder: Final = msgspec.msgpack.Decoder(Report)
 _encoder: Final = msgspec.msgpack.Encoder()
+
+
+def checksum_of(body: bytes, tenant_prefix: str) -> int:
+    """Distinguishes the searchable texts of the registrations of one agent."""
+    return crc32(body, crc32(tenant_prefix.encode()))
 
 
 def hold_key(agent: bytes) -> bytes:

@@ -264,7 +264,9 @@ class Registry:
         self.table.load(agents, now_ms)
         self.unknown_keys.add(agents)
         self.expire()
-        current = [(agent.doc, agent.key) for agent in agents if not agent.gone]
+        current = {
+            agent.doc: (agent.key, checksum) for agent, checksum in zip(agents, loaded.checksums, strict=True) if not agent.gone
+        }
         if current:
             self.background.submit(LoadJob(current))
 

@@ -24,6 +24,7 @@ from broker_node.registry.records import (
     Record,
     Registration,
     Report,
+    checksum_of,
     decode,
     hold_decoder,
     hold_key,
@@ -91,13 +92,13 @@ def _with_instance(roster: Roster, key: bytes, value: bytes) -> Roster:
 
 def read_version(store: Store, agent: bytes, version: str) -> Registration | None:
     """The newest registration that has `version` as its label or revision."""
-    for registration in _registrations(store, agent):
+    for registration in read_registrations(store, agent):
         if registration is not None and version in (registration.label, str(registration.revision)):
             return registration
     return None
 
 
-def _registrations(store: Store, agent: bytes) -> Iterator[Registration | None]:
+def read_registrations(store: Store, agent: bytes) -> Iterator[Registration | None]:
     """The current registration and the previous ones, newest first. None stands for a damaged row."""
     yield read_registration(store, agent)
     for key, _ in reversed(store.scan(Table.AGENT, *version_range(agent), VERSIONS_KEPT + 1)):
@@ -123,6 +124,7 @@ class Loaded(NamedTuple):
     """The result of `load`."""
 
     agents: list[Agent]
+    checksums: list[int]  # of their cards
     holds: dict[bytes, Hold]  # by the key of the agent
 
 
@@ -132,6 +134,7 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
     It calls `on_damaged` for each damaged record.
     """
     agents: list[Agent] = []
+    checksums: list[int] = []
     holds: dict[bytes, Hold] = {}
     start, stop = slot, slot + b"\xff" * 8
     while rows := store.scan(Table.AGENT, start, stop, ROWS_PER_SCAN, BYTES_PER_SCAN):
@@ -143,6 +146,7 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                     agent.apply_registration(registration)
                     agent.size_bytes = len(value)
                     agents.append(agent)
+                    checksums.append(checksum_of(registration.body, registration.tenant_prefix))
                 elif key == hold_key(key[:-2]) and is_registration(key[:-2]):
                     holds[key[:-2]] = decode(hold_decoder, key, value)
                 elif agents and key == pulse_key(agents[-1].key):
@@ -161,7 +165,7 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                 log.warning("a record of an agent is ignored: %s", failure)
                 on_damaged(failure)
         start = rows[-1][0] + b"\0"
-    return Loaded(agents, holds)
+    return Loaded(agents, checksums, holds)
 
 
 class Claim(NamedTuple):

@@ -7,13 +7,15 @@ document has a list of its terms, and a search reads the lists of the visible on
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from broker_node.registry.jobs import Frequencies
+from broker_node.registry.vector_records import Terms
 
 K1: Final = 1.2  # both as in tantivy
 B: Final = 0.75
@@ -24,10 +26,11 @@ _LENGTHS: Final = np.asarray([*range(40), *(24 + (digits << shift) for shift in 
 TermList = tuple[bytes, bytes, str]  # the length of each field; the hashes of their terms; the words of the name, each after NUL
 
 
-def term_list(fields: Sequence[list[str]], name_words: Iterable[str]) -> TermList:
-    """The list for a document with these terms in its fields."""
-    hashes = array("q", [hash(term) for terms in fields for term in terms])
-    return array("q", map(len, fields)).tobytes(), hashes.tobytes(), "\0".join(("", *name_words))
+def term_list(terms: Terms) -> TermList:
+    """The list for a document."""
+    fields = terms.text.split(), terms.name.split(), terms.details.split()
+    hashes = array("q", map(hash, chain(*fields)))
+    return array("q", map(len, fields)).tobytes(), hashes.tobytes(), "\0".join(("", *terms.prefix.split()))
 
 
 class Corpus:

@@ -9,17 +9,17 @@ parsing them, so no user text is a syntax error.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
 import numpy as np
 import tantivy
 
-from broker_node.registry.analysis import PLAIN_FILTERS, TERMS_MAX, WORD_FILTERS, make_analyzer, widen, widen_name
-from broker_node.registry.flatten import CardText, first_sentence
+from broker_node.registry.analysis import PLAIN_FILTERS, TERMS_MAX, WORD_FILTERS, make_analyzer, widen
 from broker_node.registry.jobs import Frequencies
-from broker_node.registry.term_lists import Corpus, Occurrences, TermList, term_list
+from broker_node.registry.term_lists import Corpus, Occurrences, TermList
+from broker_node.registry.vector_records import Terms
 
 NAME_BOOST: Final = 0.7  # added to the score of the name in `text`; the quality is the same from 0.5 to 1 (bench/discovery.py)
 DETAILS_BOOST: Final = 0.3  # for the text after the first sentence of a skill, usually arguments; same quality from 0.2 to 0.5
@@ -59,7 +59,8 @@ def rarity(with_term: int, documents: int) -> float:
 class TextIndex:
     """The names and texts of agent revisions."""
 
-    def __init__(self) -> None:
+    def __init__(self, term_list_of: Callable[[int], TermList | None]) -> None:
+        """`term_list_of` serves the searches among some documents."""
         self._analyzer = make_analyzer(WORD_FILTERS)
         self._plain = make_analyzer(PLAIN_FILTERS)
         builder = tantivy.SchemaBuilder()
@@ -68,41 +69,32 @@ class TextIndex:
         # not match.
         builder.add_text_field("key", tokenizer_name="raw", index_option="basic")
         for field, _ in _FIELDS:
-            builder.add_text_field(field, tokenizer_name="words", index_option="freq")
-        builder.add_text_field("prefix", tokenizer_name="plain", index_option="basic")
+            builder.add_text_field(field, tokenizer_name="whitespace", index_option="freq")
+        builder.add_text_field("prefix", tokenizer_name="whitespace", index_option="basic")
         self._schema = builder.build()
         self._index = tantivy.Index(self._schema)
-        self._index.register_tokenizer("words", self._analyzer)
-        self._index.register_tokenizer("plain", self._plain)
         self._index.config_reader(reload_policy="manual")
         self._writer = self._index.writer(heap_size=WRITER_HEAP_BYTES, num_threads=1)
-        self._lists: dict[int, TermList] = {}
+        self._term_list_of = term_list_of
         self._kept = Corpus({})
 
-    def change(self, add: Iterable[tuple[int, CardText]], remove: Iterable[int]) -> None:
-        """Add and remove documents.
+    def add(self, number: int, terms: Terms) -> None:
+        """Add a document with the next `commit`. A thread of tantivy indexes it meanwhile."""
+        document = tantivy.Document()
+        document.add_unsigned("doc", number)
+        document.add_text("key", str(number))
+        document.add_text("text", terms.text)
+        document.add_text("name", terms.name)
+        document.add_text("details", terms.details)
+        document.add_text("prefix", terms.prefix)
+        self._writer.add_document(document)
 
-        The changes are searchable when the method returns. One call takes about 10 ms.
-        """
-        for number in remove:
-            self._writer.delete_documents_by_term("key", str(number))
-            self._lists.pop(number, None)
-        for number, card in add:
-            names = " ".join(filter(None, (card.title, card.name)))
-            name = widen_name(names)
-            text, details = _searched_texts(card)
-            fields = {
-                "key": [str(number)],
-                "name": [name],
-                "text": [f"{name}\n{text}"],
-                "details": [details],
-                "prefix": [names],
-            }
-            document = tantivy.Document(**fields)
-            document.add_unsigned("doc", number)
-            self._writer.add_document(document)
-            terms = [self._analyzer.analyze(fields[field][0]) for field, _ in _FIELDS]
-            self._lists[number] = term_list(terms, self._plain.analyze(names))
+    def remove(self, number: int) -> None:
+        """Remove a document with the next `commit`."""
+        self._writer.delete_documents_by_term("key", str(number))
+
+    def commit(self) -> None:
+        """The changes are searchable when the method returns. One call takes at least 5 ms."""
         self._writer.commit()
         self._index.reload()
 
@@ -158,7 +150,7 @@ class TextIndex:
     def _corpus(self, visible: list[int]) -> Corpus:
         corpus = self._kept
         if corpus.docs != visible:  # a document never changes
-            corpus = Corpus({doc: terms for doc in visible if (terms := self._lists.get(doc))})
+            corpus = Corpus({doc: terms for doc in visible if (terms := self._term_list_of(doc))})
             if len(visible) >= CORPUS_KEPT_MIN:
                 self._kept = corpus
         return corpus
@@ -203,14 +195,3 @@ class TextIndex:
     def _prefix(self, word: str) -> tantivy.Query:
         query = tantivy.Query.fuzzy_term_query(self._schema, "prefix", word, distance=0, prefix=True)
         return tantivy.Query.const_score_query(query, PREFIX_BOOST)
-
-
-def _searched_texts(card: CardText) -> tuple[str, str]:
-    """The texts for the fields `text` (the summary of the agent) and `details`."""
-    summary = [card.description, " ".join(card.tags)]
-    details = []
-    for skill in card.skills:
-        first = first_sentence(skill.description)
-        summary.append(f"{skill.name} {first}")
-        details += [skill.description[len(first) :], *skill.examples]
-    return widen("\n".join(summary)), widen("\n".join((*details, card.other)))

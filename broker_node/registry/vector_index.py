@@ -1,10 +1,10 @@
 """Search by meaning: the vectors of the agents, and the agents that are most similar to a query.
 
 An agent has several vectors (one for itself, one for each skill), and its score is the highest similarity of
-them. The vectors of an agent form one block of rows in a float32 matrix. An exact search is one matrix
-product: 0.4 ms for 10,000 vectors of 384 dimensions, 6 ms for 100,000. Above EXACT_VECTORS_MAX vectors, an
-HNSW graph proposes candidates if hnswlib is installed. The scores of the candidates are still exact, so the
-graph may miss an agent but never gives a wrong score. Every method is thread-safe.
+them. The vectors of an agent form one block of rows in a matrix. An exact search is one matrix product: 0.4 ms
+for 10,000 vectors of 384 dimensions. Above EXACT_VECTORS_MAX vectors, an HNSW graph proposes candidates if
+hnswlib is installed. Their scores come from the matrix, so the graph may miss an agent but never changes a
+score. One thread changes the index, and any thread may search.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ import importlib
 import logging
 import threading
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from broker_node.registry.embedding import Vectors
+from broker_node.registry.vector_graph import VectorGraph
+from broker_node.registry.vector_rows import ROWS_MIN, VectorRows, grown
 from mq9.extras import install_command
 
 log = logging.getLogger("mq9.registry")
@@ -27,13 +29,9 @@ Docs = npt.NDArray[np.int64]
 
 EXACT_VECTORS_MAX: Final = 50_000  # takes 4 ms on one core; below this number a graph saves no time
 REMOVED_FRACTION_MAX: Final = 0.25  # with more removed rows, the index compacts itself, because they make the graph less accurate
-ROWS_MIN: Final = 1024
-GRAPH_LINKS: Final = 16
-GRAPH_EF_BUILD: Final = 200
-GRAPH_EF_SEARCH: Final = 256  # finds 97 % of the ten nearest vectors among 100,000
-GRAPH_CANDIDATES: Final = 256  # rows that the graph proposes; a page that needs more agents uses exact search
-GRAPH_ROWS_PER_STEP: Final = 512  # rows added to the graph in one step, about 0.2 s
-PRODUCT_ROWS: Final = 1024  # 1.5 MB for 384 dimensions
+GRAPH_CANDIDATES: Final = 512  # rows that the graph proposes for each query; a quarter of it is the deepest search that uses it
+GRAPH_ROWS_PER_STEP: Final = 32  # rows added to the graph in one step, for which a search may wait: about 10 ms
+GRAPH_SAMPLE_ROWS: Final = 8192
 COPIED_BLOCKS_MAX: Final = 256  # and a quarter of all. For more, it is faster to compare all rows than to copy theirs
 _REMOVED: Final = -1
 
@@ -58,49 +56,57 @@ class VectorIndex:
         self.dimensions = dimensions
         self._exact_max = exact_vectors_max
         self._lock = threading.Lock()
-        self._rows: Vectors = np.empty((ROWS_MIN, dimensions), np.float32)
-        self._row_count = 0
-        self._starts: Docs = np.empty(ROWS_MIN, np.int64)  # first row of each block
+        self._rows = VectorRows(dimensions, floats_max=exact_vectors_max)
+        self._starts: Docs = np.zeros(ROWS_MIN, np.int64)  # first row of each block, and of the next one to be added
         self._docs: Docs = np.empty(ROWS_MIN, np.int64)  # document of each block, or _REMOVED
         self._block_count = 0
         self._block_of: dict[int, int] = {}
         self._removed_rows = 0
-        self._graph: _Graph | None = None
+        self._graph: VectorGraph | None = None
         self._is_graph_available = True
 
     def __len__(self) -> int:
         """Number of vectors, without removed ones."""
-        return self._row_count - self._removed_rows
+        return self._rows.count - self._removed_rows
 
     @property
     def agents(self) -> int:
         """Number of agents with at least one vector."""
         return len(self._block_of)
 
+    @property
+    def scanned(self) -> int:
+        """Number of rows that are not in the graph, so that each search compares them."""
+        graph = self._graph
+        return self._rows.count - (0 if graph is None else graph.rows)
+
     def add(self, doc: int, vectors: Vectors) -> None:
         """Set the vectors of a document. Each row has length 1."""
-        if not len(vectors):
+        if len(vectors):
+            self.add_all([doc], [len(vectors)], vectors)
+        else:
             self.remove([doc])
-            return
+
+    def add_all(self, docs: Sequence[int], sizes: Sequence[int], vectors: Vectors) -> None:
+        """`add` for different documents. `sizes` are their numbers of rows, each at least 1."""
         with self._lock:
-            self._remove(doc)
-            start, stop = self._row_count, self._row_count + len(vectors)
-            self._rows = _grown(self._rows, self._row_count, stop)
-            self._starts = _grown(self._starts, self._block_count, self._block_count + 1)
-            self._docs = _grown(self._docs, self._block_count, self._block_count + 1)
-            self._rows[start:stop] = vectors
-            self._starts[self._block_count] = start
-            self._docs[self._block_count] = doc
-            self._block_of[doc] = self._block_count
-            self._row_count = stop
-            self._block_count += 1
+            for doc in self._block_of.keys() & docs:
+                self._remove(doc)
+            first, stop = self._block_count, self._block_count + len(docs)
+            self._starts = grown(self._starts, first + 1, stop + 1)
+            self._starts[first + 1 : stop + 1] = self._rows.count + np.cumsum(sizes)
+            self._docs = grown(self._docs, first, stop)
+            self._docs[first:stop] = docs
+            self._rows.append(vectors)
+            self._block_of.update(zip(docs, range(first, stop), strict=True))
+            self._block_count = stop
 
     def remove(self, docs: Iterable[int]) -> None:
         """Remove documents. Unknown documents are ignored."""
         with self._lock:
             for doc in docs:
                 self._remove(doc)
-            if self._removed_rows > max(ROWS_MIN, REMOVED_FRACTION_MAX * self._row_count):
+            if self._removed_rows > max(ROWS_MIN, REMOVED_FRACTION_MAX * self._rows.count):
                 self._compact()
 
     def scores(self, queries: Vectors, include: Sequence[int] = (), only: Docs | None = None, limit: int = 0) -> Scores:
@@ -110,86 +116,99 @@ class VectorIndex:
         needs; 0 means all. The result always contains the documents of `include` and their positions.
         """
         with self._lock:
-            blocks = self._blocks(queries, include, only, limit)
+            blocks = self._proposed(queries, include, limit) if only is None else np.sort(self._blocks_of(only.tolist()))
+            rows: slice | Docs
             if blocks is None or (only is not None and len(blocks) > COPIED_BLOCKS_MAX + self._block_count // 4):
                 chosen = slice(self._block_count) if blocks is None else blocks
                 docs = np.full(self._block_count, _REMOVED, np.int64)
                 docs[chosen] = self._docs[chosen]
-                rows, starts = self._rows[: self._row_count], self._starts[: self._block_count]
+                rows, starts = slice(self._rows.count), self._starts[: self._block_count]
                 positions = {doc: self._block_of[doc] for doc in include if doc in self._block_of}
             else:
                 docs = self._docs[blocks]
-                rows, starts = self._gather(blocks)
-                position_of = {int(doc): position for position, doc in enumerate(docs)} if include else {}
+                rows, starts = self._rows_of(blocks)
+                position_of = {doc: position for position, doc in enumerate(docs.tolist())} if include else {}
                 positions = {doc: position_of[doc] for doc in include if doc in position_of}
             complete = blocks is None or only is not None
             if not len(docs):
                 return Scores(docs, np.empty((0, len(queries)), np.float32), positions, complete)
-            best = np.maximum.reduceat(_products(rows, queries), starts, axis=1).T
+            best = np.maximum.reduceat(self._rows.products(queries, rows), starts, axis=1).T
         return Scores(docs, best, positions, complete)
 
     def rows(self, doc: int) -> Vectors:
         """The vectors of a document."""
         with self._lock:
-            blocks = [self._block_of[doc]] if doc in self._block_of else []
-            return self._gather(np.asarray(blocks, np.int64))[0]
+            return self._rows.read(self._rows_of(self._blocks_of([doc]))[0])
 
     def step(self) -> bool:
         """Do one step of building the graph.
 
-        Returns True if there is more to do. The indexing thread calls it when idle.
+        Returns True if there is more to do. The indexing thread calls it when idle. It needs no lock to read.
         """
-        with self._lock:
-            if not self._is_graph_available or len(self) <= self._exact_max:
-                return False
-            if self._graph is None:
-                try:
-                    self._graph = _Graph(importlib.import_module("hnswlib"), self.dimensions)
-                except ImportError:
-                    self._is_graph_available = False
-                    log.info(
-                        "hnswlib is not installed (%s): each search compares all %d vectors", install_command("hnsw"), len(self)
-                    )
-                    return False
-            graph, start = self._graph, self._graph.rows
-            stop = min(start + GRAPH_ROWS_PER_STEP, self._row_count)
-            block = self._rows[start:stop].copy()
-        # This needs no lock: searches do not use the graph until it contains every row.
-        graph.insert(start, block)
-        with self._lock:
-            return self._graph is graph and graph.rows < self._row_count
+        if not self._is_graph_available or len(self) <= self._exact_max:
+            return False
+        if self._graph is None or self._graph.is_outdated:
+            self._graph = self._new_graph()
+            return self._graph is not None
+        graph, start = self._graph, self._graph.rows
+        with self._lock:  # a search that waits for the graph has this lock, and so comes first
+            stop = min(start + GRAPH_ROWS_PER_STEP, self._rows.count)
+        if start < stop:
+            graph.append(self._rows.read(slice(start, stop)))
+            rows = np.arange(start, stop)
+            for row in rows[self._docs[self._blocks_with(rows)] == _REMOVED].tolist():
+                graph.delete(row, row + 1)
+        return stop < self._rows.count
 
-    def _blocks(self, queries: Vectors, include: Sequence[int], only: Docs | None, limit: int) -> Docs | None:
+    def _new_graph(self) -> VectorGraph | None:
+        try:
+            library = importlib.import_module("hnswlib")
+        except ImportError:
+            self._is_graph_available = False
+            log.info("hnswlib is not installed (%s): each search compares all %d vectors", install_command("hnsw"), len(self))
+            return None
+        count = self._rows.count
+        sample = np.random.default_rng(0).choice(count, min(count, GRAPH_SAMPLE_ROWS), replace=False)
+        return VectorGraph(library, self._rows.read(sample), population=count)
+
+    def _proposed(self, queries: Vectors, include: Sequence[int], limit: int) -> Docs | None:
         """The blocks to compare with the queries. None means all blocks."""
-        if only is not None:
-            return np.asarray(sorted(self._block_of[doc] for doc in only.tolist() if doc in self._block_of), np.int64)
         graph = self._graph
-        is_usable = graph is not None and graph.rows == self._row_count and len(self) > self._exact_max
-        if graph is None or not is_usable or not 0 < limit <= GRAPH_CANDIDATES // 4:
+        if graph is None or len(self) <= self._exact_max or not 0 < limit <= GRAPH_CANDIDATES // 4:
             return None
-        near = graph.nearest(queries, min(GRAPH_CANDIDATES, len(self)))
-        if near is None:
+        near, covered = graph.nearest(queries, GRAPH_CANDIDATES)
+        if not covered:
             return None
-        proposed = np.searchsorted(self._starts[: self._block_count], near, side="right") - 1
-        included = np.asarray([self._block_of[doc] for doc in include if doc in self._block_of], np.int64)
-        blocks = np.union1d(proposed, included)
-        existing: Docs = blocks[self._docs[blocks] != _REMOVED]
-        return existing
+        blocks = np.unique(self._blocks_with(np.append(near, self._nearest_from(covered, queries))))
+        blocks = blocks[self._docs[blocks] != _REMOVED]
+        if len(blocks) < limit:  # a few agents with many skills have all the places
+            return None
+        return np.union1d(blocks, self._blocks_of(include))
 
-    def _gather(self, blocks: Docs) -> tuple[Vectors, Docs]:
-        """Copy the rows of some blocks. Returns the rows and the first row of each block in the copy."""
-        ends = np.append(self._starts[: self._block_count], self._row_count)
-        sizes = ends[blocks + 1] - ends[blocks]
+    def _nearest_from(self, first: int, queries: Vectors) -> Docs:
+        """The candidates among the rows that the graph does not have yet."""
+        if self._rows.count - first <= GRAPH_CANDIDATES:
+            return np.arange(first, self._rows.count, dtype=np.int64)
+        products = self._rows.products(queries, slice(first, self._rows.count))
+        return first + np.argpartition(products, -GRAPH_CANDIDATES, axis=1)[:, -GRAPH_CANDIDATES:].ravel()
+
+    def _blocks_of(self, docs: Iterable[int]) -> Docs:
+        return np.asarray([self._block_of[doc] for doc in docs if doc in self._block_of], np.int64)
+
+    def _blocks_with(self, rows: Docs) -> Docs:
+        return np.searchsorted(self._starts[: self._block_count], rows, side="right") - 1
+
+    def _rows_of(self, blocks: Docs) -> tuple[Docs, Docs]:
+        """The rows of some blocks, and the position of each block among them."""
+        sizes = self._starts[blocks + 1] - self._starts[blocks]
         starts = np.cumsum(sizes) - sizes
-        rows = np.repeat(ends[blocks] - starts, sizes) + np.arange(int(sizes.sum()))
-        return self._rows[rows], starts
+        return np.repeat(self._starts[blocks] - starts, sizes) + np.arange(int(sizes.sum())), starts
 
     def _remove(self, doc: int) -> None:
         block = self._block_of.pop(doc, None)
         if block is None:
             return
-        start = int(self._starts[block])
-        stop = int(self._starts[block + 1]) if block + 1 < self._block_count else self._row_count
+        start, stop = self._starts[block : block + 2].tolist()
         self._docs[block] = _REMOVED
         self._removed_rows += stop - start
         if self._graph is not None:
@@ -197,93 +216,10 @@ class VectorIndex:
 
     def _compact(self) -> None:
         """Drop the removed rows. This changes the row numbers, so the index must build a new graph."""
-        blocks = np.flatnonzero(self._docs[: self._block_count] != _REMOVED).astype(np.int64)
-        rows, starts = self._gather(blocks)
-        docs = self._docs[blocks]
-        self._row_count, self._block_count, self._removed_rows = len(rows), len(blocks), 0
-        self._rows = _grown(rows, len(rows), ROWS_MIN)
-        self._starts = _grown(starts, len(starts), ROWS_MIN)
-        self._docs = _grown(docs, len(docs), ROWS_MIN)
-        self._block_of = {int(doc): block for block, doc in enumerate(docs)}
         self._graph = None
-
-
-class _Graph:
-    """An hnswlib index that is safe to use.
-
-    hnswlib may crash or raise if a program searches an index that is empty or growing, or requests more rows
-    than the index contains. This class prevents that.
-
-    The labels of the index are row numbers. Rows never change, and all vectors have length 1.
-    """
-
-    def __init__(self, library: Any, dimensions: int) -> None:
-        self._index = library.Index(space="ip", dim=dimensions)
-        self._index.init_index(max_elements=ROWS_MIN, M=GRAPH_LINKS, ef_construction=GRAPH_EF_BUILD)
-        self._index.set_ef(GRAPH_EF_SEARCH)
-        self._lock = threading.Lock()
-        self._deleted: set[int] = set()
-        self._capacity = ROWS_MIN
-        self.rows = 0
-
-    def insert(self, first: int, rows: Vectors) -> None:
-        """Add rows. `first` is the number of the first one."""
-        if not len(rows):
-            return
-        with self._lock:
-            stop = first + len(rows)
-            if stop > self._capacity:
-                self._capacity = max(stop, 2 * self._capacity)
-                self._index.resize_index(self._capacity)
-            self._index.add_items(rows, np.arange(first, stop), num_threads=1)
-            self.rows = stop
-            for row in range(first, stop):
-                if row in self._deleted:
-                    self._index.mark_deleted(row)
-
-    def delete(self, start: int, stop: int) -> None:
-        """Delete the rows of a removed block. `insert` deletes the rows that are not in the graph yet."""
-        with self._lock:
-            for row in range(start, stop):
-                self._deleted.add(row)
-                if row < self.rows:
-                    self._index.mark_deleted(row)
-
-    def nearest(self, queries: Vectors, count: int) -> Docs | None:
-        """The rows near any of the queries.
-
-        None if the graph finds too few; the caller then searches exactly.
-        """
-        with self._lock:
-            count = min(count, self.rows - len(self._deleted))
-            if count < 1:
-                return None
-            try:
-                labels, _ = self._index.knn_query(queries, k=count, num_threads=1)
-            except RuntimeError as failure:  # hnswlib raises if it reaches fewer than `count` rows
-                log.debug("exact search, because the graph search failed: %s", failure)
-                return None
-        return np.unique(labels.astype(np.int64))
-
-
-def _products(rows: Vectors, queries: Vectors) -> Vectors:
-    """The product queries x rows.
-
-    A block of rows stays in the CPU cache for all queries. One large product would read all rows from memory
-    for each query and take three times as long for a query with two clauses.
-    """
-    products = np.empty((len(queries), len(rows)), np.float32)
-    for start in range(0, len(rows), PRODUCT_ROWS):
-        block = rows[start : start + PRODUCT_ROWS]
-        for index, query in enumerate(queries):
-            np.dot(block, query, out=products[index, start : start + PRODUCT_ROWS])
-    return products
-
-
-def _grown(array: Any, used: int, needed: int) -> Any:
-    """`array`, or a larger copy of its first `used` rows if it has fewer than `needed` rows."""
-    if needed <= len(array):
-        return array
-    larger = np.empty((max(needed, 2 * len(array)), *array.shape[1:]), array.dtype)
-    larger[:used] = array[:used]
-    return larger
+        blocks = np.flatnonzero(self._docs[: self._block_count] != _REMOVED)
+        rows, starts = self._rows_of(blocks)
+        self._rows.keep(rows)
+        self._starts, self._docs = np.append(starts, len(rows)), self._docs[blocks]
+        self._block_count, self._removed_rows = len(blocks), 0
+        self._block_of = {doc: block for block, doc in enumerate(self._docs.tolist())}

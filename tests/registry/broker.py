@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from broker_node.registry.background import SMALL_CARDS_MAX
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import EmbeddingFailed, EmbeddingProvider, Vectors, unit
 from broker_node.registry.registry import Registry, RegistryHost
@@ -100,6 +101,8 @@ def memory_opener() -> OpenStore:
 class RegistryBroker:
     """A registry with its store, commit, clock and loop."""
 
+    small_cards_max = SMALL_CARDS_MAX  # applies from the next start
+
     def __init__(self, open_store: OpenStore, provider: EmbeddingProvider | None, **settings: Any) -> None:
         self.open_store = open_store
         self.provider = provider
@@ -123,6 +126,7 @@ class RegistryBroker:
             RegistryHost(make_embedder=self._make_embedder),
         )
         self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
+        self.registry.background.small_cards_max = self.small_cards_max
         self.registry.start()
 
     def _make_embedder(self, settings: Settings, clock: Clock) -> Embedder | None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from broker_node.registry.card_terms import terms_of
+from broker_node.registry.cards import Cards
 from broker_node.registry.engine import KEYWORD_HITS, SearchEngine
 from broker_node.registry.flatten import CardText
 from broker_node.registry.jobs import SearchQuery
+from broker_node.storage.memory_store import MemoryStore
 from tests.registry.broker import WordModel
 from tests.registry.conftest import MakeBroker
 
@@ -23,9 +26,12 @@ def test_semantic_search_with_strict_filter_ends(make_broker: MakeBroker, model:
 
 def test_deeper_keyword_search_examines_more_documents() -> None:
     """The engine once ignored the depth, so the registry repeated the same search endlessly."""
-    engine = SearchEngine(None)
+    engine = SearchEngine(None, Cards(MemoryStore(), small_max=0))
     count = 10 * KEYWORD_HITS + 1
-    engine.text.change([(number, CardText(name=f"agent{number}", description="sorts letters")) for number in range(count)], [])
+    terms = terms_of(CardText(name="agent", description="sorts letters"))
+    for number in range(count):
+        engine.text.add(number, terms)
+    engine.text.commit()
     assert not engine.search_keywords(SearchQuery("sorts", "keyword", 10, only=[3])).complete
     found = engine.search_keywords(SearchQuery("sorts", "keyword", count, only=[3]))
     assert (found.docs, found.complete) == ([3], True)

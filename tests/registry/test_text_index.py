@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker_node.registry.analysis import TERMS_MAX, compound_words, split_camel_case, widen, widen_name
+from broker_node.registry.card_terms import terms_of
 from broker_node.registry.flatten import CardText, SkillText
 from broker_node.registry.text_index import TextIndex, strength
 
@@ -25,10 +26,18 @@ CARDS = {
 }
 
 
+def change(index: TextIndex, cards: dict[int, CardText], removed: list[int]) -> None:
+    for doc, card in cards.items():
+        index.add(doc, terms_of(card))
+    for doc in removed:
+        index.remove(doc)
+    index.commit()
+
+
 @pytest.fixture(scope="module")
 def index() -> TextIndex:
-    built = TextIndex()
-    built.change(CARDS.items(), ())
+    built = TextIndex(lambda _: None)
+    change(built, CARDS, [])
     return built
 
 
@@ -110,12 +119,12 @@ def test_terms_of_huge_query_are_limited(index: TextIndex) -> None:
 
 
 def test_index_replaces_and_removes_documents() -> None:
-    index = TextIndex()
-    index.change([(1, CardText("a", "apples")), (2, CardText("b", "bananas"))], ())
-    index.change([(3, CardText("a", "cherries"))], [1])
+    index = TextIndex(lambda _: None)
+    change(index, {1: CardText("a", "apples"), 2: CardText("b", "bananas")}, [])
+    change(index, {3: CardText("a", "cherries")}, [1])
     assert found(index, "apples") == []
     assert sorted(found(index, "cherries bananas")) == [2, 3]
-    index.change((), [2, 3, 99])
+    change(index, {}, [2, 3, 99])
     assert index.documents == 0
 
 

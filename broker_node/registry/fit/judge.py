@@ -10,7 +10,7 @@ import numpy as np
 
 from broker_node.registry.embedding import EmbeddingFailed, NotReady, Vectors
 from broker_node.registry.fit.calibration import Calibration, calibrate
-from broker_node.registry.fit.outline import Ability, Outline
+from broker_node.registry.fit.outline import Ability
 from broker_node.registry.fit.query import KEYWORD, SEMANTIC, Evidence
 from broker_node.registry.fit.scoring import Wanted, by_meaning, by_words
 from broker_node.registry.jobs import FitResult, FitSearch, QueryVectors
@@ -23,10 +23,9 @@ _NOT_EMBEDDED: Final = "the cards of some agents are not embedded yet"
 
 
 class Judge:
-    """The indexing thread changes `outlines`, and may call `calibration`."""
+    """The indexing thread may call `calibration`."""
 
     def __init__(self, engine: SearchEngine) -> None:
-        self.outlines: dict[int, Outline] = {}  # by document
         self._engine = engine
         self._calibration: Calibration | None = None
         self._kept: dict[tuple[str, str, int], Evidence] = {}
@@ -89,10 +88,10 @@ class Judge:
 
     def _with_words(self, search: FitSearch, limit: int) -> list[int]:
         """The documents with the most words of the request; all, if there are few."""
-        text = self._engine.text
+        text, places = self._engine.text, self._engine.cards.places
         if search.only is None:
-            if len(self.outlines) < limit:
-                return list(self.outlines.copy())
+            if len(places) < limit:
+                return list(places.copy())
             hits, _ = text.search(search.text, limit)
         else:
             if len(search.only) < limit:
@@ -105,13 +104,15 @@ class Judge:
     ) -> FitResult:
         if len(self._kept) > KEPT_MAX:
             self._kept.clear()
-        found = {}
+        cards, found, unread = self._engine.cards, {}, set()
         for doc in docs:
             key = (space, search.text, doc)
             evidence = self._kept.get(key)
-            if evidence is None and (outline := self.outlines.get(doc)):
+            if evidence is None and (outline := cards.outline(doc)):
                 evidence = score(doc, outline.abilities())
+            elif evidence is None and doc in cards.places:
+                unread.add(doc)
             if evidence is not None:
                 found[doc] = self._kept[key] = evidence
-        missing = set(docs).difference(found).union(doc for doc in search.only or () if doc not in self.outlines)
-        return FitResult(found, missing=missing)
+        missing = set(docs).difference(found).union(doc for doc in search.only or () if doc not in cards.places)
+        return FitResult(found, missing=missing, unread=unread)

@@ -67,7 +67,8 @@ class ShareSearch:
         if result is None or result.obstacle:
             self._fail("the registry could not rank the agents" if result is None else result.obstacle)
             return
-        if missed := self._missing(result) - self._missed:
+        missed = self._missing(result) - self._missed
+        if missed or not self._registry.table.by_doc.keys().isdisjoint(result.unread):
             self._missed |= missed
             self._repeats += 1
             if self._repeats > REPEATS_MAX:

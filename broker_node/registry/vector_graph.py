@@ -1,0 +1,91 @@
+"""An HNSW graph of the principal components of vectors, which proposes the rows that are near a query.
+
+hnswlib may crash or raise if a program searches an index that is empty or growing, or requests more rows than the
+index contains. This module prevents that. See docs/design/registry.md#large-registries.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from broker_node.registry.embedding import Vectors
+
+log = logging.getLogger("mq9.registry")
+
+LINKS: Final = 16
+EF_BUILD: Final = 100
+VARIANCE_KEPT: Final = 0.8  # 128 of the 384 dimensions of the default model
+LOSS_GROWTH_MAX: Final = 1.5  # of the share of a vector that the components lose, compared with their sample
+_CAPACITY_MIN: Final = 1024
+
+
+class VectorGraph:
+    """One thread changes it, and any thread may search. The labels are row numbers, and rows never change."""
+
+    def __init__(self, library: Any, sample: Vectors, population: int) -> None:
+        """`library` is hnswlib. `sample` is drawn from `population` vectors of length 1."""
+        self._components = _principal_components(sample)
+        self._population = population
+        self._expected_loss = _loss(sample @ self._components) / len(sample)
+        self._loss = 0.0  # of all rows
+        self._index = library.Index(space="ip", dim=self._components.shape[1])
+        self._index.init_index(max_elements=_CAPACITY_MIN, M=LINKS, ef_construction=EF_BUILD)
+        self._capacity = _CAPACITY_MIN
+        self._lock = threading.Lock()
+        self._deleted = 0
+        self.rows = 0
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether most rows are newer than the sample, and on other subjects."""
+        return self.rows > 2 * self._population and self._loss / self.rows > LOSS_GROWTH_MAX * self._expected_loss
+
+    def append(self, vectors: Vectors) -> None:
+        """Add the next rows. Searches wait meanwhile."""
+        projected = vectors @ self._components
+        with self._lock:
+            stop = self.rows + len(vectors)
+            if stop > self._capacity:
+                self._capacity = stop + stop // 4
+                self._index.resize_index(self._capacity)
+            self._index.add_items(projected, np.arange(self.rows, stop), num_threads=1)
+            self._loss += _loss(projected)
+            self.rows = stop
+
+    def delete(self, start: int, stop: int) -> None:
+        """Delete rows, each at most once. It ignores those that the graph does not have yet."""
+        with self._lock:
+            for row in range(start, min(stop, self.rows)):
+                self._index.mark_deleted(row)
+                self._deleted += 1
+
+    def nearest(self, queries: Vectors, count: int) -> tuple[npt.NDArray[np.int64], int]:
+        """The rows near each query, and the number of rows that the search has covered: 0 if the graph finds too few."""
+        with self._lock:
+            count = min(count, self.rows - self._deleted)
+            try:
+                if count > 0:
+                    labels, _ = self._index.knn_query(queries @ self._components, k=count, num_threads=1)
+                    return labels.astype(np.int64).ravel(), self.rows
+            except RuntimeError as failure:  # hnswlib raises if it reaches fewer than `count` rows
+                log.debug("exact search, because the graph search failed: %s", failure)
+        return np.empty(0, np.int64), 0
+
+
+def _principal_components(sample: Vectors) -> Vectors:
+    """One column for each. The first does not count for the variance, because with some models all vectors share it."""
+    variances, directions = np.linalg.eigh(sample.T @ sample)
+    explained = np.cumsum(variances[-2::-1])
+    count = 1 + np.count_nonzero(explained < VARIANCE_KEPT * variances[:-1].sum()) + 1
+    count += -count % 16  # hnswlib is fastest with multiples of 16
+    return np.ascontiguousarray(directions[:, ::-1][:, :count], np.float32)
+
+
+def _loss(projected: Vectors) -> float:
+    """The squared lengths that some vectors of length 1 have lost, added up."""
+    return max(0.0, len(projected) - float(np.square(projected).sum()))
