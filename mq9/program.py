@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import ctypes
 import dataclasses
 import errno
 import gc
@@ -29,6 +30,8 @@ _OLDEST: Final = 2  # generation of the garbage collector
 # Requests in flight consist of thousands of objects, which end without a collection. Full ones are as frequent as by default.
 _THRESHOLDS: Final = (10_000, 2, 2)
 SWITCH_S: Final = 0.0005
+MALLOC_ARENAS: Final = 2
+_M_ARENA_MAX: Final = -8  # of malloc.h
 PROBE_S: Final = 0.5  # a NATS server greets its clients at once
 Resolve = Callable[[Mapping[str, Any], Mapping[str, str], str], T]
 
@@ -100,6 +103,17 @@ class ShortCollections:
             gc.unfreeze()
 
 
+def limit_malloc_arenas() -> None:
+    """Let all threads share a few arenas of glibc, unless the environment sets their number.
+
+    By default there are eight for each core, and each keeps the memory that its threads have freed. Short-lived threads, such as
+    those of the text index, would leave their buffers in all of them.
+    """
+    is_set = "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.environ.get("GLIBC_TUNABLES", "")
+    if sys.platform == "linux" and not is_set and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
+        mallopt(_M_ARENA_MAX, MALLOC_ARENAS)
+
+
 def end_on_interrupt() -> None:
     """Until a server is ready, Ctrl-C ends it as SIGTERM does: at once, and without the traceback of a KeyboardInterrupt."""
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # not if the shell told the process to ignore it
@@ -123,6 +137,7 @@ def run(
     fails."""
 
     end_on_interrupt()
+    limit_malloc_arenas()
     # While the event loop is busy, a commit waits this long each time it needs the interpreter.
     sys.setswitchinterval(SWITCH_S)
 

@@ -5,13 +5,16 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+import platform
+import subprocess
+import sys
 import weakref
 from pathlib import Path
 
 import pytest
 
 from broker_node.base.memory import available_bytes
-from mq9.program import EXAMINE_ALL_S, ShortCollections
+from mq9.program import EXAMINE_ALL_S, MALLOC_ARENAS, ShortCollections
 from mq9.testing.clock import ManualClock
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess
@@ -127,3 +130,26 @@ def test_old_objects_are_examined_once_an_hour() -> None:
     finally:
         gc.callbacks.remove(collections)
         gc.unfreeze()
+
+
+THREADS_THAT_ALLOCATE = """
+import ctypes, threading
+from mq9.program import limit_malloc_arenas
+
+limit_malloc_arenas()
+barrier = threading.Barrier(7)
+for _ in range(6):
+    threading.Thread(target=lambda: (bytes(10_000), barrier.wait())).start()
+barrier.wait()
+ctypes.CDLL(None).malloc_stats()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have no arenas")
+@pytest.mark.parametrize(("environ", "arenas"), [({}, MALLOC_ARENAS), ({"MALLOC_ARENA_MAX": "5"}, 5)])
+def test_threads_do_not_each_keep_their_freed_memory(environ: dict[str, str], arenas: int) -> None:
+    inherited = {name: value for name, value in os.environ.items() if name not in ("MALLOC_ARENA_MAX", "GLIBC_TUNABLES")}
+    command = [sys.executable, "-c", THREADS_THAT_ALLOCATE]
+    done = subprocess.run(command, env=inherited | environ, capture_output=True, text=True, check=True)
+    assert done.stderr.count("Arena ") == arenas
