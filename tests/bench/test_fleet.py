@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from bench.fleet.agents import PARTS
+
 HAS_ETCD = shutil.which("etcd") is not None
 
 
@@ -15,10 +17,10 @@ HAS_ETCD = shutil.which("etcd") is not None
 @pytest.mark.real_cluster
 def test_all_phases_are_measured():
     sizes = ["--agents", "6", "--per-client", "3", "--seconds", "0.1"]
-    command = [sys.executable, "-m", "bench.fleet", *sizes, *([] if HAS_ETCD else ["--only", "mq9"])]
+    command = [sys.executable, "-m", "bench.fleet", *sizes, *([] if HAS_ETCD else ["--parts", *PARTS])]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-2000:]
     assert done.stdout.count("6 agents online") == 2
-    for phase in ("start", "all reconnect", "all crash and restart", "a broker is killed"):
+    for phase in ("all start", "all reconnect", "all crash and restart", "a broker is killed"):
         assert f"  {phase}: " in done.stdout
     assert ("0 leases expired" in done.stdout) == HAS_ETCD
