@@ -13,6 +13,7 @@ from broker_node.registry.embedding import Vectors, unit
 from broker_node.registry.vector_index import VectorIndex
 
 RANDOM = np.random.default_rng(5)
+BYTE_ERROR = 0.01  # of a similarity, with one byte for each of only 16 dimensions
 
 
 def rows(count: int, dimensions: int = 16) -> Vectors:
@@ -28,8 +29,8 @@ def answer(index: VectorIndex, queries: Vectors, **asked: Any) -> dict[int, list
     return {int(doc): [float(value) for value in row] for doc, row in zip(found.docs, found.best, strict=True) if doc >= 0}
 
 
-def same(found: dict[int, list[float]], expected: dict[int, list[float]]) -> bool:
-    return found.keys() == expected.keys() and all(np.allclose(found[doc], expected[doc], atol=1e-5) for doc in expected)
+def same(found: dict[int, list[float]], expected: dict[int, list[float]], error: float = 1e-5) -> bool:
+    return found.keys() == expected.keys() and all(np.allclose(found[doc], expected[doc], atol=error) for doc in expected)
 
 
 CHANGES = st.lists(st.tuples(st.integers(0, 12), st.integers(0, 4)), max_size=60)
@@ -68,6 +69,20 @@ def test_compaction_keeps_remaining_agents() -> None:
     assert same(answer(index, queries), plain(agents, queries))
 
 
+@pytest.mark.parametrize("removed", [0, 1000])
+def test_large_index_keeps_scores_in_one_byte_for_each_dimension(removed: int) -> None:
+    index = VectorIndex(384, exact_vectors_max=100)
+    agents = {doc: rows(1 + doc % 3, 384) for doc in range(1500)}
+    agents[1499] = np.zeros((1, 384), np.float32)  # a text for which the model has no vector
+    for doc in range(60):
+        index.add(doc, agents[doc])
+    index.add_all(list(agents), [len(each) for each in agents.values()], np.concatenate(list(agents.values())))
+    index.remove(range(removed))
+    queries = rows(2, 384)
+    assert same(answer(index, queries), plain({doc: agents[doc] for doc in range(removed, 1500)}, queries), error=0.002)
+    assert np.allclose(index.rows(1200), agents[1200], atol=0.002)
+
+
 def test_included_documents_have_positions() -> None:
     index = VectorIndex(16)
     for doc in range(10):
@@ -95,7 +110,7 @@ def graph() -> tuple[VectorIndex, dict[int, Vectors]]:
 
 
 @pytest.mark.slow  # it installs hnswlib
-def test_graph_search_returns_exact_scores(graph: tuple[VectorIndex, dict[int, Vectors]]) -> None:
+def test_graph_search_scores_with_all_dimensions(graph: tuple[VectorIndex, dict[int, Vectors]]) -> None:
     index, agents = graph
     overlap = 0
     for _ in range(20):
@@ -103,7 +118,7 @@ def test_graph_search_returns_exact_scores(graph: tuple[VectorIndex, dict[int, V
         found = index.scores(query, limit=10)
         assert not found.complete
         expected = plain(agents, query)
-        assert all(abs(row[0] - expected[int(doc)][0]) < 1e-5 for doc, row in zip(found.docs, found.best, strict=True))
+        assert all(abs(row[0] - expected[int(doc)][0]) < BYTE_ERROR for doc, row in zip(found.docs, found.best, strict=True))
         best = sorted(expected, key=lambda doc: -expected[doc][0])[:10]
         overlap += len(set(best) & set(found.docs.tolist()))
     assert overlap >= 180  # of 200
@@ -115,7 +130,7 @@ def test_deep_and_filtered_searches_are_exact(graph: tuple[VectorIndex, dict[int
     assert index.scores(rows(1), limit=1500).complete
     only = np.arange(0, 2000, 3)
     query = rows(1)
-    assert same(answer(index, query, only=only, limit=10), plain({int(doc): agents[int(doc)] for doc in only}, query))
+    assert same(answer(index, query, only=only, limit=10), plain({int(doc): agents[int(doc)] for doc in only}, query), BYTE_ERROR)
 
 
 @pytest.mark.slow  # it installs hnswlib
@@ -132,7 +147,7 @@ def test_new_agent_is_found_before_graph_contains_it(graph: tuple[VectorIndex, d
     index, _ = graph
     vector = rows(1)
     index.add(9000, vector)
-    assert index.scores(vector, limit=1).complete
+    assert index.scanned == 1
     assert 9000 in answer(index, vector, limit=1)
     while index.step():
         pass
@@ -147,6 +162,45 @@ def test_graph_search_limit_may_exceed_size() -> None:
     while index.step():
         pass
     assert list(answer(index, rows(1), limit=50)) == [1]
+
+
+@pytest.mark.slow  # it installs hnswlib
+def test_incomplete_graph_finds_all_agents_but_the_removed() -> None:
+    pytest.importorskip("hnswlib")
+    index, vectors = VectorIndex(16, exact_vectors_max=500), rows(3000)
+    index.add_all(range(3000), [1] * 3000, vectors)
+    while index.scanned > 1500:
+        index.step()
+    index.remove([5, 2995])
+    for _ in range(2):
+        found = [doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in (4, 5, 2994, 2995)]
+        assert found == [True, False, True, False]
+        while index.step():
+            pass
+
+
+@pytest.mark.slow  # it installs hnswlib
+def test_agent_with_many_skills_does_not_hide_all_others(graph: tuple[VectorIndex, dict[int, Vectors]]) -> None:
+    index, _ = graph
+    query = rows(1)
+    index.add(9000, unit(query + 0.1 * rows(1000)))
+    while index.step():
+        pass
+    assert len(answer(index, query, limit=10)) >= 10
+
+
+@pytest.mark.slow  # it installs hnswlib
+def test_graph_follows_agents_on_new_subjects() -> None:
+    """The first agents use 16 of 64 dimensions, and the later ones 16 others."""
+    pytest.importorskip("hnswlib")
+    index = VectorIndex(64, exact_vectors_max=500)
+    vectors = np.zeros((4000, 64), np.float32)
+    vectors[:1000, :16], vectors[1000:, 48:] = rows(1000), rows(3000)
+    for docs in (range(1000), range(1000, 4000)):
+        index.add_all(docs, [1] * len(docs), vectors[docs])
+        while index.step():
+            pass
+    assert all(doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in range(0, 4000, 100))
 
 
 def test_unit_converts_invalid_rows_to_zero() -> None:
