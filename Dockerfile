@@ -7,18 +7,18 @@ FROM python:${PYTHON}-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
 RUN python -m venv /opt/mq9
 WORKDIR /src
+# For hnswlib and broker_node/base/_loops.c. The final image has no compiler.
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install --yes --no-install-recommends g++ libc6-dev && rm -rf /var/lib/apt/lists/*
 # The dependencies are in a separate layer, so that a change of mq9 does not install them again. The lock file
-# contains their versions and hashes; `make lock` updates it.
+# contains their versions and hashes; `make lock` updates it. By default, hnswlib would need the CPU of the build machine.
 COPY deploy/docker/requirements.lock ./
-RUN /opt/mq9/bin/pip install --require-hashes --only-binary :all: --no-binary pysyncobj -r requirements.lock
+RUN HNSWLIB_NO_NATIVE=1 /opt/mq9/bin/pip install --require-hashes --only-binary :all: --no-binary pysyncobj,hnswlib -r requirements.lock
 # The embedding models are in a separate layer, because they change rarely, and the multilingual one downloads 0.5 GB.
 COPY broker_node/registry/hub.py broker_node/registry/unigram.py broker_node/registry/
 COPY models/ models/
 RUN HF_HUB_CACHE=/opt/mq9/models /opt/mq9/bin/python -m broker_node.registry.hub \
     && /opt/mq9/bin/pip install --no-deps ./models
-# For broker_node/base/_loops.c. The final image has no compiler.
-# hadolint ignore=DL3008
-RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
 COPY pyproject.toml README.md LICENSE ./
 COPY mq9 mq9
 COPY broker_node broker_node

@@ -149,7 +149,7 @@ dist: $(VENV)/.installed-dev ## build the packages of a release, in dist/
 	$(BIN)/python -m scripts.dist $(ARGS)
 
 lock: $(VENV)/.installed-dev ## update the versions and hashes of the packages in the image
-	$(BIN)/uv pip compile pyproject.toml --extra server --extra s3 --extra otel --universal --python-version 3.11 --generate-hashes --upgrade \
+	$(BIN)/uv pip compile pyproject.toml --extra server --extra hnsw --extra s3 --extra otel --universal --python-version 3.11 --generate-hashes --upgrade \
 		--no-header --no-annotate --no-emit-index-url --quiet --output-file deploy/docker/requirements.lock
 
 clean: ## remove all files that make created, except data

@@ -24,8 +24,7 @@
     python -m bench.storage_bench        the store and the group commit alone
     python -m bench.context              how many of the needed earlier messages a context contains, and what it costs
     python -m bench.discovery            how well agents are found
-    python -m bench.discovery_scale      how fast, with many of them
-    python -m bench.discovery_grants     the same for a user who may find only a few
+    python -m bench.discovery_grants     how fast, for a user who may find only a few of many
 
 Each has --help.
 """

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from bench.discovery import read
-from bench.discovery_scale import agents, sentences_of
+from bench.fleet.catalog import Catalog
 from bench.hardware import print_hardware
 from bench.local_registry import LocalRegistry
 from broker_node.access.control import ClientAccess
@@ -31,6 +31,7 @@ from mq9.clock import SystemClock
 from mq9.settings import Settings
 
 VISIBLE = 100
+SCORE_ERROR = 0.003  # a large index has one byte for each dimension
 
 
 class RandomWords:
@@ -62,11 +63,10 @@ def user_with(*grants: str) -> ClientAccess:
 
 
 def is_same(reply: dict[str, Any], expected: dict[str, Any]) -> bool:
-    """The last digit of a score depends on the order of additions."""
-    return (reply["total"], len(reply["agents"])) == (expected["total"], len(expected["agents"])) and all(
-        one["name"] == other["name"] and math.isclose(one["score"], other["score"], abs_tol=2e-6)
-        for one, other in zip(reply["agents"], expected["agents"], strict=True)
-    )
+    """Agents with almost the same score may change places."""
+    scores, others = ({agent["name"]: agent["score"] for agent in each["agents"]} for each in (reply, expected))
+    is_same_set = (reply["total"], scores.keys()) == (expected["total"], others.keys())
+    return is_same_set and all(math.isclose(score, others[name], abs_tol=SCORE_ERROR) for name, score in scores.items())
 
 
 def main() -> None:
@@ -75,7 +75,7 @@ def main() -> None:
     parser.add_argument("--queries", type=int, default=30)
     options = parser.parse_args()
     print_hardware()
-    bodies = agents(options.agents, 0, sentences_of(read("cards.jsonl")))
+    bodies = list(map(Catalog(options.agents).body, range(options.agents)))
     visible = bodies[:: max(1, options.agents // VISIBLE)][:VISIBLE]
     for body in visible:
         body["name"] = f"acme.{body['name']}.eu"

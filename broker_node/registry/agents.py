@@ -13,6 +13,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count, takewhile
+from operator import attrgetter
 from sys import intern
 from typing import Final, Generic, TypeVar
 
@@ -251,6 +252,7 @@ class AgentTable:
         self.on_removed: Callable[[Agent], None] = ignore_result
         self.by_name: dict[str, Agent] = {}
         self.by_doc: dict[int, Agent] = {}
+        self.newest_order = 0  # no agent has a higher `order`
         self._is_in_order = True  # by_name is sorted by the order of registration
         self._by_slot: dict[bytes, dict[str, Agent]] = {}
         self._by_tag: dict[str, dict[str, Agent]] = {}
@@ -324,6 +326,7 @@ class AgentTable:
         self._count(agent, 1)
         self.by_name[agent.name] = agent
         self.by_doc[agent.doc] = agent
+        self.newest_order = max(self.newest_order, agent.order)
         self._by_slot.setdefault(agent.key[:2], {})[agent.name] = agent
         if agent.mailbox != agent.name and not agent.is_stopped:
             previous = self._by_mailbox.get(agent.mailbox)
@@ -433,11 +436,6 @@ class AgentTable:
         """`available` for a result of `visible`."""
         return self.available if visible is None else len(visible) - len(visible.keys() & self._unavailable)
 
-    @property
-    def newest_order(self) -> int:
-        """The `order` of the newest agent; 0 if there is none."""
-        return next((agent.order for agent in self.newest_first()), 0)
-
     def count_newer(self, order: int) -> int:
         """Number of agents that first registered after the one with this `order`."""
         return sum(1 for _ in takewhile(lambda agent: agent.order > order, self.newest_first()))
@@ -445,7 +443,7 @@ class AgentTable:
     def newest_first(self) -> Iterator[Agent]:
         """All agents in reverse order of their first registration."""
         if not self._is_in_order:
-            self.by_name = dict(sorted(self.by_name.items(), key=lambda item: item[1].order))
+            self.by_name = {agent.name: agent for agent in sorted(self.by_name.values(), key=attrgetter("order"))}
             self._is_in_order = True
         return reversed(self.by_name.values())
 

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from broker_node.registry.vector_records import VectorRecord
 
 JOBS_PER_GROUP: Final = 32  # registrations that share one commit of the text index
+JOBS_WITHOUT_MODEL: Final = 512  # the same if they need no embedding, which would delay the first of them
 SEARCHES_PER_GROUP: Final = 16  # searches that share one run of the model
 SMALL_CARDS_MAX: Final = 5000  # a load analyses so many cards in about a second; see cards.py
 LOADING_WAIT_S: Final = 2.0  # after a restart, searches wait this long for the indexes and then use what is loaded
@@ -90,7 +91,8 @@ class Background:
         self._embedder: Embedder | None = None
         self._embedder_lock = threading.Lock()
         self.texts: Worker[TextsJob] = Worker("mq9-context", self._embed_texts, self._texts_failed, group_max=1)
-        self.jobs: Worker[Job] = Worker("mq9-index", self._index, self._index_failed, group_max=JOBS_PER_GROUP, idle=self._idle)
+        group_max = JOBS_WITHOUT_MODEL if settings.embedding == "none" else JOBS_PER_GROUP
+        self.jobs: Worker[Job] = Worker("mq9-index", self._index, self._index_failed, group_max=group_max, idle=self._idle)
         self.searches: Worker[RankJob] = Worker("mq9-rank", self._search, self._search_failed, group_max=SEARCHES_PER_GROUP)
 
     @property

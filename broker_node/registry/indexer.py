@@ -32,8 +32,7 @@ log = logging.getLogger("mq9.registry")
 TEXTS_PER_STEP: Final = 64  # texts embedded between two checks for new jobs: about a quarter of a second
 TEXTS_AT_ONCE: Final = 32  # of each agent. The further texts of a large card can follow in the background
 FURTHER_TEXTS_MAX: Final = 192  # for which a group of registrations waits: about a second
-LOAD_PER_STEP: Final = 8000  # agents that a load adds to the indexes with one commit: about 0.3 s
-ANALYSED_PER_STEP: Final = 2000  # the same for those without stored terms
+LOAD_PER_STEP: Final = 2000  # agents that a load adds between two checks for new jobs: 50 ms, or 0.4 s without stored terms
 TERMS_PER_STEP: Final = 64  # cards whose terms are stored between two checks for new jobs: about 20 ms
 EMBEDDED_WITH_LOAD_MAX: Final = 128  # if a load leaves at most this many agents without vectors, searches wait for them: 1 s
 PROBE_S: Final = 5.0  # time between two checks of a failed model
@@ -149,13 +148,14 @@ class Indexer:
         if self._unloaded:
             self._load_some()
         if self._loads and not self._unloaded:
+            self.engine.text.commit()  # only one, because each makes a segment that tantivy must merge
             if 0 < len(self._lacking) <= EMBEDDED_WITH_LOAD_MAX and self._embed_some() and self._lacking:
                 return
             self._load_tracker.finish(self._loads)
             self._loads = 0
 
     def _load_some(self) -> None:
-        engine, analysed = self.engine, 0
+        engine = self.engine
         copied: dict[int, SpaceVectors] = {}
         for _ in range(min(LOAD_PER_STEP, len(self._unloaded))):
             doc, place = self._unloaded.popitem()
@@ -167,16 +167,12 @@ class Indexer:
                 engine.text.add(doc, stored.terms)
                 if engine.embedder is not None:
                     copied[doc] = record.spaces[0]
-                continue
-            self._load_card(doc, key, record)
-            analysed += 1
-            if analysed == ANALYSED_PER_STEP:
-                break
+            else:
+                self._load_card(doc, key, record)
         if copied and engine.vectors is not None:
             rows = vectors_of(list(copied.values()))
             engine.vectors.add_all(list(copied), [len(each.digests) for each in copied.values()], rows)
             self.reused += len(rows)
-        engine.text.commit()
 
     def _has_current_vectors(self, record: VectorRecord, stored: StoredTerms) -> bool:
         """False for the first card of a load, with which the engine enters the space."""

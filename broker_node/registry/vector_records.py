@@ -28,7 +28,7 @@ SPACE_BYTES_MAX: Final = 1024 * 1024  # a row stays small enough for replication
 _DIGEST_BYTES: Final = 8  # enough to distinguish the texts of one agent
 
 
-class SpaceVectors(msgspec.Struct, array_like=True, frozen=True):
+class SpaceVectors(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The vectors of one vector space: little-endian half precision, row after row."""
 
     space: str
@@ -47,7 +47,7 @@ class SpaceVectors(msgspec.Struct, array_like=True, frozen=True):
         return vectors_of([self])
 
 
-class Terms(msgspec.Struct, array_like=True, frozen=True):
+class Terms(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The analysed words of a card for each field of the keyword index, separated by spaces."""
 
     text: str
@@ -56,7 +56,7 @@ class Terms(msgspec.Struct, array_like=True, frozen=True):
     prefix: str
 
 
-class StoredTerms(msgspec.Struct, array_like=True, frozen=True):
+class StoredTerms(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What makes the rest of the record usable without the card."""
 
     terms: Terms
@@ -65,7 +65,7 @@ class StoredTerms(msgspec.Struct, array_like=True, frozen=True):
     has_all_vectors: bool  # the first space has exactly the vectors of this card
 
 
-class VectorRecord(msgspec.Struct, array_like=True, frozen=True):
+class VectorRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """All stored vectors of an agent, the newest space first."""
 
     spaces: tuple[SpaceVectors, ...]

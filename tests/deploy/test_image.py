@@ -227,6 +227,7 @@ def test_lock_file_has_all_packages_of_the_server() -> None:
         locked.setdefault(canonicalize_name(name), []).append(version)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     needed = [Requirement(each) for each in (*project["dependencies"], *project["optional-dependencies"]["server"])]
+    assert "hnswlib" in locked
     for requirement in needed:
         versions = locked[canonicalize_name(requirement.name)]
         assert all(version in requirement.specifier for version in versions), requirement

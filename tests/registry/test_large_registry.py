@@ -145,7 +145,7 @@ def test_removed_cards_leave_nothing_in_memory(make_broker, provider):
         broker.call("unregister", {"name": name, "release": True})
     broker.run_until_indexed()
     cards = broker.registry.background.engine.cards
-    assert not (cards.places or cards._outlines or cards._term_lists)
+    assert cards.places == cards._outlines == cards._term_lists == {}
 
 
 def test_analysis_has_the_version_of_its_results():
