@@ -10,6 +10,7 @@ import hashlib
 import heapq
 from collections import defaultdict
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -98,14 +99,42 @@ def _call_ids(item: Item) -> set[str]:
     return {call["id"] for call in item.get("tool_calls", ())}
 
 
-def _with_tool_use(of_graph: list[Item], stored: list[Item]) -> list[Item]:
+@dataclass(slots=True)
+class _Use:
+    """A message with tool calls or a result in the state of the graph."""
+
+    message: BaseMessage
+    item: Item
+
+
+def _is_tool_use(message: Any) -> bool:
+    return isinstance(message, ToolMessage) or (isinstance(message, AIMessage) and bool(message.tool_calls))
+
+
+def _with_tool_use(uses: list[_Use], stored: list[Item]) -> list[Item]:
     """The calls and results in the state of the graph replace those that steps have stored. It lacks the newest results."""
+    others = _unmatched(uses, stored)
+    of_graph = [each.item for each in uses]
+    if not any("tool_calls" in item or "tool_call_id" in item for item in others):
+        return [*others, *of_graph]
     calls = {each for item in of_graph for each in _call_ids(item)}
     results = {item["tool_call_id"] for item in of_graph if "tool_call_id" in item}
-    others = [item for item in stored if calls.isdisjoint(_call_ids(item)) and item.get("tool_call_id") not in results]
+    others = [item for item in others if calls.isdisjoint(_call_ids(item)) and item.get("tool_call_id") not in results]
     older = [item for item in others if item.get("tool_call_id") not in calls]
     newer = [item for item in others if item.get("tool_call_id") in calls]
     return [*older, *of_graph, *newer]
+
+
+def _unmatched(uses: list[_Use], stored: list[Item]) -> list[Item]:
+    """The stored items that the graph lacks. A use adopts an equal item, so that later supersteps only compare identities."""
+    adopted, present = {id(each.item) for each in uses}, set(map(id, stored))
+    others = [item for item in stored if id(item) not in adopted]
+    by_id = {item.get("id"): item for item in others}
+    for use in [each for each in uses if id(each.item) not in present]:
+        if (item := by_id.get(use.item.get("id"))) == use.item:
+            use.item = item
+            adopted.add(id(item))
+    return [item for item in others if id(item) not in adopted]
 
 
 def without_lone_prompt(turn: list[Item]) -> list[Item]:
@@ -132,7 +161,7 @@ class Thread:
         if preface := run.conversation.preface:
             self._values[MESSAGES] = [HumanMessage(preface, id=_PREFACE_ID), *self._values.get(MESSAGES, ())]
         self._earlier_ids = {getattr(each, "id", None) for each in self._values.get(MESSAGES, ())}
-        self._tool_use: dict[int, tuple[BaseMessage, Item]] = {}  # by `id` of the message, which this keeps alive
+        self._tool_use: dict[int, _Use] = {}  # by `id` of the message, which this keeps alive
 
     async def begin(self, saver: BaseCheckpointSaver[Any], config: RunnableConfig) -> None:
         """Give a new thread the state of the conversation. The root comes last, because it shows that all are stored."""
@@ -164,16 +193,18 @@ class Thread:
     async def _keep_tool_use(self, messages: list[Any]) -> None:
         """Middleware can hide, redact or reject a call, and a node can run tools without a ToolNode."""
         known, self._tool_use = self._tool_use, {}
-        earlier_count = len(self._values.get(MESSAGES, ()))
+        if messages:
+            known.pop(id(messages[-1]), None)  # middleware edits the last one in place
         for position, message in enumerate(messages):
-            if not (isinstance(message, ToolMessage) or (isinstance(message, AIMessage) and message.tool_calls)):
-                continue
-            if message.id in self._earlier_ids if message.id else position < earlier_count:
-                continue
-            is_known = id(message) in known and message is not messages[-1]  # middleware edits the last one in place
-            self._tool_use[id(message)] = known[id(message)] if is_known else (message, item_of(self._serde, message))
+            if (key := id(message)) in known:
+                self._tool_use[key] = known[key]
+            elif _is_tool_use(message) and not self._is_earlier(message, position):
+                self._tool_use[key] = _Use(message, item_of(self._serde, message))
         if self._tool_use:
-            await self._run.conversation.revise(partial(_with_tool_use, [item for _, item in self._tool_use.values()]))
+            await self._run.conversation.revise(partial(_with_tool_use, list(self._tool_use.values())))
+
+    def _is_earlier(self, message: BaseMessage, position: int) -> bool:
+        return message.id in self._earlier_ids if message.id else position < len(self._values.get(MESSAGES, ()))
 
     async def end(self, graph: Pregel[Any, Any, Any, Any], config: RunnableConfig, snapshot: StateSnapshot) -> None:
         saver = graph.checkpointer
