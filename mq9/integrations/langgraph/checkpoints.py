@@ -250,11 +250,14 @@ class TaskSaver(BaseCheckpointSaver[str]):
 
     def _encode(self, value: Any) -> Encoded:
         """Each checkpoint has all messages. Comparing one is far cheaper than encoding it, and sees a change in place."""
-        if not isinstance(value, BaseMessage) or not value.id or getattr(value, "artifact", None) is not None:
+        if BaseMessage not in type(value).__mro__:  # `isinstance` and `getattr` would run Python code of Pydantic
             return encode(self.serde, value)
-        fields = (type(value), vars(value), value.model_extra)
-        if (known := self._messages.get(value.id)) is None or known[0] != fields:
-            known = self._messages[value.id] = copy.deepcopy(fields), encode(self.serde, value)
+        own, extra = value.__dict__, value.__pydantic_extra__
+        if not own.get("id") or own.get("artifact") is not None or (extra and extra.get("artifact") is not None):
+            return encode(self.serde, value)
+        fields = (type(value), own, extra)
+        if (known := self._messages.get(own["id"])) is None or known[0] != fields:
+            known = self._messages[own["id"]] = copy.deepcopy(fields), encode(self.serde, value)
         return known[1]
 
     def _decode(self, text: Encoded) -> Any:
@@ -262,7 +265,7 @@ class TaskSaver(BaseCheckpointSaver[str]):
 
     def _encode_value(self, value: Any) -> Any:
         if type(value) is list:
-            return self.earlier.shortened([self._encode(item) for item in value])
+            return self.earlier.shortened(list(map(self._encode, value)))
         if self.earlier and type(value) is dict and "messages" in value:  # the input of a subgraph
             return {"fields": [[self._encode(name), self._encode_value(each)] for name, each in value.items()]}
         return self._encode(value)

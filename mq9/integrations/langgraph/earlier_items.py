@@ -32,6 +32,8 @@ class EarlierItems:
         self._ids.setdefault(name, []).append(item_id)
 
     def shortened(self, items: list[str]) -> list[Any]:
+        if self._places.keys().isdisjoint(items):
+            return items
         short: list[Any] = []
         name, index = "", 0  # of the item that would extend the last reference
         for item in items:
