@@ -84,11 +84,19 @@ async def test_search_and_repair(client: Any) -> None:
         run = await worker.event("run")
         assert await run.step("draft") == texts[run.value]
         await run.finish(None)
-    for filters in ({}, {"state": ["failed"], "tags": []}):
-        with pytest.raises(DriverError, match="INVALID_REQUEST"):
-            await client.task_bulk(box, "delete", **filters)
     assert (await client.task_bulk(box, "delete", state=["failed"])).done == 1
     assert (await client.task_count(box)).total == 2
+
+
+async def test_empty_filter_does_not_widen_a_bulk_operation(client: Any) -> None:
+    """S44: an empty value is refused, also beside a filter that matches."""
+    box = await new_box(client)
+    task = await client.submit(box, "a lamp", tags=["eu"])
+    texts = [{"tags": ["eu"], name: ""} for name in ("msg_id", "session", "waiting", "error", "error_group")]
+    for filters in ({}, {"state": ["submitted"], "tags": []}, {"state": [], "tags": ["eu"]}, *texts):
+        with pytest.raises(DriverError, match=r"INVALID_(REQUEST|ADDRESS)"):
+            await client.task_bulk(box, "cancel", **filters)
+    assert (await task.status()).state == "submitted"
 
 
 async def test_cursors(sdk: Driver, nats_server: NatsServer) -> None:

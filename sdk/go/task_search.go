@@ -8,34 +8,40 @@ import (
 	"time"
 )
 
-// TaskFilter selects tasks. A task must match all fields that are set.
+// TaskFilter selects tasks. A task must match all fields that are set: `MsgID: mq9.Ptr(orderID)`. Texts are pointers, so that
+// TaskBulk can refuse an empty one instead of selecting more tasks.
 type TaskFilter struct {
 	// State contains states, or "open" for all tasks that have not ended.
 	State   []string
-	Session string
+	Session *string
 	// Since and Until limit the time of the latest change.
 	Since, Until time.Time
-	MsgID        string
+	MsgID        *string
 	// Tags: the task has all of them.
 	Tags []string
 	// Waiting is a TaskStatus.WaitingCode, such as "signal" or "paused".
-	Waiting string
+	Waiting *string
 	// Error is a part of the reason, in any case. ErrorGroup is a group of TaskCount.
-	Error, ErrorGroup string
+	Error, ErrorGroup *string
 }
 
-// needsSearch reports whether an older broker would ignore a field.
-func (f TaskFilter) needsSearch() bool {
-	return len(f.Tags) > 0 || f.MsgID+f.Waiting+f.Error+f.ErrorGroup != ""
+// hasEmptyField reports whether a field is set to an empty value that withFilter omits. The broker checks the others.
+func (f TaskFilter) hasEmptyField() bool {
+	isEmpty := func(list []string) bool { return list != nil && len(list) == 0 }
+	return isEmpty(f.State) || isEmpty(f.Tags) || (f.Session != nil && *f.Session == "")
 }
 
 // withFilter sends a request with the fields of a filter, whose session can be the name of an agent.
 func (c *Client) withFilter(ctx context.Context, f TaskFilter, request func(fields) error) error {
-	return c.atAddress(ctx, f.Session, func(session string) error {
+	name := ""
+	if f.Session != nil {
+		name = *f.Session
+	}
+	return c.atAddress(ctx, name, func(session string) error {
 		return request(fields{
 			"state": optionalList(f.State), "session": optional(session), "since": unixMs(f.Since), "until": unixMs(f.Until),
-			"msg_id": optional(f.MsgID), "tags": optionalList(f.Tags), "waiting": optional(f.Waiting),
-			"error": optional(f.Error), "error_group": optional(f.ErrorGroup),
+			"msg_id": setting(f.MsgID), "tags": optionalList(f.Tags), "waiting": setting(f.Waiting),
+			"error": setting(f.Error), "error_group": setting(f.ErrorGroup),
 		})
 	})
 }
@@ -66,10 +72,21 @@ type TaskListOptions struct {
 }
 
 func (o TaskListOptions) filter() TaskFilter {
-	return TaskFilter{
-		State: o.State, Session: o.Session, Since: o.Since, Until: o.Until, MsgID: o.MsgID, Tags: o.Tags, Waiting: o.Waiting,
-		Error: o.Error, ErrorGroup: o.ErrorGroup,
+	given := func(text string) *string {
+		if text == "" {
+			return nil
+		}
+		return &text
 	}
+	return TaskFilter{
+		State: o.State, Session: given(o.Session), Since: o.Since, Until: o.Until, MsgID: given(o.MsgID), Tags: o.Tags,
+		Waiting: given(o.Waiting), Error: given(o.Error), ErrorGroup: given(o.ErrorGroup),
+	}
+}
+
+// needsSearch reports whether an older broker would ignore a field.
+func (o TaskListOptions) needsSearch() bool {
+	return len(o.Tags) > 0 || o.MsgID+o.Waiting+o.Error+o.ErrorGroup != ""
 }
 
 // TaskList returns the tasks of a mailbox, the latest change first, without their results.
@@ -86,7 +103,7 @@ func (c *Client) TaskList(ctx context.Context, mailAddress string, options TaskL
 	if err != nil {
 		return nil, err
 	}
-	if options.filter().needsSearch() && !reply.Filtered {
+	if options.needsSearch() && !reply.Filtered {
 		return nil, needsUpgrade("cannot search by id, tag, waiting reason or error")
 	}
 	page := &TaskPage{Next: reply.Next}
@@ -129,7 +146,7 @@ func (c *Client) TaskCount(ctx context.Context, mailAddress string, filter TaskF
 	}
 }
 
-// BulkOptions are the options of TaskBulk. At least one field of the filter is required.
+// BulkOptions are the options of TaskBulk. At least one field of the filter is required, and none may be empty.
 type BulkOptions struct {
 	TaskFilter
 	// DryRun only counts.
@@ -158,8 +175,8 @@ type BulkFailure struct {
 // TaskBulk applies "retry", "cancel", "resume" or "delete" to all matching tasks. An interrupted call can be repeated: it then
 // finds the tasks that are left. If the context has no deadline, each request has the Timeout of the client.
 func (c *Client) TaskBulk(ctx context.Context, mailAddress, action string, options BulkOptions) (*BulkResult, error) {
-	if options.Tags != nil && len(options.Tags) == 0 {
-		return nil, invalidRequest("the filter Tags is empty; without it, more tasks would match")
+	if options.hasEmptyField() {
+		return nil, invalidRequest("the filter State, Tags or Session is empty; without it, more tasks would match")
 	}
 	body := fields{
 		"action": action, "dry_run": optional(options.DryRun), "rate": optional(options.Rate),

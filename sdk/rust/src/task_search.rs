@@ -124,8 +124,10 @@ impl Client {
     ) -> ChangeTasks<Reply<BulkResult>> {
         let (client, address, action) = (self.clone(), mail_address.to_owned(), action.to_owned());
         ChangeTasks::call(move |mut options| async move {
-            if options.tags.as_ref().is_some_and(Vec::is_empty) {
-                return Err(Error::invalid_request("the filter `tags` is empty; without it, more tasks would match"));
+            if [&options.state, &options.tags].into_iter().flatten().any(Vec::is_empty) {
+                return Err(Error::invalid_request(
+                    "the filter `state` or `tags` is empty; without it, more tasks would match",
+                ));
             }
             let filter = filter!(client, options);
             let fields = json!({

@@ -171,9 +171,9 @@ public sealed partial class Mq9Client
         string mailAddress, BulkAction action, TaskFilter filter, BulkOptions? options = null,
         CancellationToken cancellationToken = default)
     {
-        if (filter is { Tags: [] })
+        if (filter is { Tags: [] } or { State: [], Open: false })
         {
-            throw Errors.InvalidRequest("the filter Tags is empty; without it, more tasks would match");
+            throw Errors.InvalidRequest("the filter State or Tags is empty; without it, more tasks would match");
         }
         options ??= new();
         var body = new JsonObject

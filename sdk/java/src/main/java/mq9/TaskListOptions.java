@@ -2,16 +2,23 @@ package mq9;
 
 import java.time.Instant;
 import java.util.List;
+import java.util.Set;
+import java.util.TreeSet;
 
 /** Selects tasks. {@code limit} and {@code after} are only for {@link Commands#taskList}. */
 public final class TaskListOptions extends Options<TaskListOptions> {
+    /** The filters that the program has set, also to null or to an empty value that {@link #fields} omits. */
+    final Set<String> named = new TreeSet<>();
+
     /** Only tasks in these states: the states, or {@code open} for all tasks that have not ended. */
     public TaskListOptions state(String... states) {
+        named.add("state");
         return set("state", List.of(states));
     }
 
     /** Only tasks of this session. */
     public TaskListOptions session(String mailAddress) {
+        named.add("session");
         return set("session", mailAddress);
     }
 
@@ -27,6 +34,7 @@ public final class TaskListOptions extends Options<TaskListOptions> {
 
     /** Only tasks with this {@link SendOptions#msgId}. */
     public TaskListOptions msgId(String id) {
+        named.add("msg_id");
         return setAlsoEmpty("msg_id", id);
     }
 
@@ -37,16 +45,19 @@ public final class TaskListOptions extends Options<TaskListOptions> {
 
     /** Only tasks with this {@link TaskStatus#waitingCode}, for example {@code paused}. */
     public TaskListOptions waiting(String code) {
+        named.add("waiting");
         return setAlsoEmpty("waiting", code);
     }
 
     /** Only tasks whose reason contains this text, in any case. */
     public TaskListOptions error(String text) {
+        named.add("error");
         return setAlsoEmpty("error", text);
     }
 
     /** Only tasks whose reason belongs to this {@link TaskCount.ErrorGroup}. */
     public TaskListOptions errorGroup(String group) {
+        named.add("error_group");
         return setAlsoEmpty("error_group", group);
     }
 

@@ -73,6 +73,12 @@ record TaskSearch(Commands client, String mailAddress) {
     }
 
     BulkResult bulk(String action, TaskListOptions filter, BulkOptions options) {
+        for (String name : filter.named) {
+            if (!filter.fields.containsKey(name)) {
+                throw Mq9Exception.invalidRequest(
+                        "the filter `" + name + "` is empty; without it, more tasks would match");
+            }
+        }
         Map<String, Object> body = request(filter);
         body.put("action", action);
         body.putAll(options.fields);
