@@ -11,6 +11,7 @@ from mq9.client.durable.answer_use import AnswerUse, parsed, required_consent
 from mq9.client.durable.call_sites import CallSite
 from mq9.client.durable.keyed_steps import FAILED_NODE, GRAPH, HISTORY, QUESTION_NOTE, KeyedSteps
 from mq9.client.durable.questions import AnswerRules, AskOptions
+from mq9.client.replay.classes import class_name, is_of_program, loaded_class
 from mq9.client.runs.run import WaitInsideStep
 from mq9.client.runs.run_output import Hold
 from mq9.client.runs.session_link import SessionLink, StoredConversation
@@ -33,9 +34,12 @@ __all__ = [
     "SessionLink",
     "StoredConversation",
     "WaitInsideStep",
+    "class_name",
     "consent_in",
     "encode_json",
     "header",
+    "is_of_program",
+    "loaded_class",
     "parsed",
     "public_address",
     "recipient_name",

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from mq9.client.data.values import encode_json
-from mq9.client.replay.stored_errors import subclasses_of
+from mq9.client.replay.classes import subclasses_of
 from mq9.client.tasks.inputs import json_converter
 from mq9.client.tasks.unions import is_record
 from mq9.errors import Mq9Error
@@ -61,10 +61,10 @@ def _with_parts(whole: Any, parts: dict[tuple[str, ...], tuple[str, Any]], path:
 
 
 def _as_subclass(base: type, name: str, value: Any) -> Any:
-    kinds = [each for each in (base, *subclasses_of(base)) if each.__qualname__ == name]
+    kinds = [each for each in (*subclasses_of(base), base) if each.__qualname__ == name]
     if not kinds:
         raise ValueError(f"it has a {name}, and {base.__name__} has no such subclass")
-    return json_converter(kinds[-1])(msgspec.json.encode(value))
+    return json_converter(kinds[0])(msgspec.json.encode(value))
 
 
 def _items_of(value: Any) -> dict[Any, Any]:

@@ -23,6 +23,8 @@ from uuid import UUID
 
 import msgspec
 
+from mq9.client.replay.classes import class_name, global_class, is_of_program, subclasses_of
+
 _DEPTH_MAX: Final = 24
 _CHARS_MAX: Final = 256_000  # of all values together
 _ITEM_CHARS: Final = 8  # what each value costs beside its text
@@ -130,7 +132,7 @@ class _Encoder:
         return stored
 
     def _field(self, name: str, value: Any) -> Any:
-        is_plain = isinstance(value, str | int | None) or _is_of_program(type(value))
+        is_plain = isinstance(value, str | int | None) or _is_without_library(type(value))
         return self._outline(value, _OF_REQUEST) if name in _REQUESTS and not is_plain else self._value(value)
 
     def _value(self, value: Any) -> Any:
@@ -168,7 +170,7 @@ class _Encoder:
             return {"path": str(value), "of": _name_of(kind)}
         if isinstance(value, type):
             return {"type": _name_of(value)}
-        return self._instance(value) if is_dataclass(kind) or _is_of_program(kind) else self._outline(value, _OF_RESPONSE)
+        return self._instance(value) if is_dataclass(kind) or _is_without_library(kind) else self._outline(value, _OF_RESPONSE)
 
     def _instance(self, value: Any) -> dict[str, Any]:
         outer, self._hides_secrets = self._hides_secrets, self._hides_secrets or not is_dataclass(value)
@@ -240,18 +242,13 @@ def _is_value(kind: type) -> bool:
     return issubclass(kind, _VALUES) or hasattr(kind, "model_validate_json")
 
 
-def _is_of_program(kind: type) -> bool:
-    """The objects of a library can be connections, whose attributes have credentials."""
-    for each in kind.__mro__[:-1]:
-        file = getattr(sys.modules.get(each.__module__), "__file__", None) or ""
-        is_standard = each.__module__.partition(".")[0] in sys.stdlib_module_names
-        if is_standard or "-packages" in file or each.__module__.startswith("mq9."):
-            return False
-    return True
+def _is_without_library(kind: type) -> bool:
+    """Whether no library has a part in this class. The objects of a library can be connections, which have credentials."""
+    return all(map(is_of_program, kind.__mro__[:-1]))
 
 
 def _name_of(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
+    return class_name(kind, ":")
 
 
 # --- From JSON --------------------------------------------------------------------------------------------------
@@ -310,7 +307,7 @@ def _restored(value: Any) -> Any:
 
 
 def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each kind of value
-    kind, collection = _loaded(name), _COLLECTIONS.get(name.partition(":")[2])
+    kind, collection = global_class(name), _COLLECTIONS.get(name.partition(":")[2])
     match value:
         case {"float": text}:
             return float(text)
@@ -323,9 +320,9 @@ def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each 
             return restored_error(stored)
         case {"path": text} if issubclass(kind, PurePath):
             return kind(text)
-        case {"type": type_name} if isinstance(kind := _loaded(type_name), type):
+        case {"type": type_name} if isinstance(kind := global_class(type_name), type):
             return kind
-        case {"class": class_name, "json": json} if _is_value(kind := _loaded(class_name)):
+        case {"class": type_name, "json": json} if _is_value(kind := global_class(type_name)):
             return (
                 kind.model_validate_json(json) if hasattr(kind, "model_validate_json") else msgspec.json.decode(json, type=kind)
             )
@@ -336,7 +333,7 @@ def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each 
 
 
 def _restored_instance(kind: Any, fields: dict[str, Any]) -> Any:
-    if not (isinstance(kind, type) and (is_dataclass(kind) or _is_of_program(kind))):
+    if not (isinstance(kind, type) and (is_dataclass(kind) or _is_without_library(kind))):
         return StoredObject(**fields)
     instance: Any = object.__new__(kind)
     for name, value in fields.items():
@@ -344,31 +341,15 @@ def _restored_instance(kind: Any, fields: dict[str, Any]) -> Any:
     return instance
 
 
-def _loaded(name: str) -> Any:
-    module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
-    for part in path.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    return found
-
-
 def _exception_class(name: str) -> type[Exception] | None:
     """Also one that has moved to another module. A function defines a new class in each run, so this derives from all."""
-    found = _loaded(name)
+    found = global_class(name)
     if isinstance(found, type) and issubclass(found, Exception):
         return found
-    classes: list[type[Exception]] = [each for each in subclasses_of(Exception) if not hasattr(each, "is_stand_in")]
-    named = [each for each in reversed(classes) if each.__qualname__ == name.partition(":")[2]]
+    classes = dict.fromkeys(each for each in subclasses_of(Exception) if not hasattr(each, "is_stand_in"))
+    named: list[type[Exception]] = [each for each in classes if each.__qualname__ == name.partition(":")[2]]
     if len(set(map(_name_of, named))) != 1:
         return None
     with suppress(TypeError):  # they have slots
         return _stand_in(named) if len(named) > 1 else named[0]
     return named[0]
-
-
-def subclasses_of(base: type) -> list[Any]:
-    """At any depth."""
-    classes = [base]
-    for each in classes:  # the list grows
-        classes += type.__subclasses__(each)
-    return list(dict.fromkeys(classes[1:]))

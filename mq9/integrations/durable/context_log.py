@@ -10,7 +10,6 @@ import copy
 import dataclasses
 import inspect
 import logging
-import sys
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
@@ -18,7 +17,6 @@ from contextlib import contextmanager
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cache
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -26,6 +24,7 @@ from uuid import UUID
 import msgspec
 
 from mq9 import TaskFailed
+from mq9.adapters import class_name, is_of_program, loaded_class
 
 log = logging.getLogger("mq9.client")
 
@@ -174,17 +173,11 @@ def _snapshot(value: Any, outer: tuple[int, ...] = ()) -> _Node:
 
 def _private_of(value: Any) -> dict[str, Any] | None:
     """The private values and the sizes of private containers, in an object of the program."""
-    if not _is_of_program(type(value).__module__):
+    if not is_of_program(type(value)):
         return None
     attributes = getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", None) or {})
     data = {name: each for name, each in attributes.items() if name[0] == "_" and isinstance(each, (dict, *_SEQUENCES, *_VALUES))}
     return {name: each if isinstance(each, _VALUES) else len(each) for name, each in data.items()}
-
-
-@cache
-def _is_of_program(module: str) -> bool:
-    is_installed = "-packages" in (getattr(sys.modules.get(module), "__file__", None) or "")
-    return not (is_installed or module.partition(".")[0] in (*sys.stdlib_module_names, "mq9"))
 
 
 def _members_of(value: Any, *, is_root: bool) -> dict[Any, Any] | None:
@@ -300,7 +293,7 @@ def _encode(node: _Node) -> Any:
         return value
     if kind is list and node.members is not None:
         return [_encode(each) for each in node.members.values()]
-    encoded: dict[str, Any] = {"type": name_of(kind)}
+    encoded: dict[str, Any] = {"type": class_name(kind)}
     if isinstance(value, Enum):
         encoded["value"] = value.name
     elif isinstance(value, str | int | float | PurePath):
@@ -337,21 +330,3 @@ def _object_of(kind: Any, members: dict[Any, Any]) -> Any:
     for key, member in members.items():
         _set(value, key, member)
     return value
-
-
-def name_of(kind: type) -> str:
-    """The inverse of `loaded_class`."""
-    return f"{kind.__module__}.{kind.__qualname__}"
-
-
-def loaded_class(name: str) -> Any:
-    """A stored name imports nothing. A class inside a function is found by a search: the newest one."""
-    module, _, attribute = name.rpartition(".")
-    if isinstance(found := getattr(sys.modules.get(module), attribute, None), type):
-        return found
-    unvisited: list[type] = [object]
-    while unvisited:
-        if name_of(kind := unvisited.pop()) == name:
-            return kind
-        unvisited += type.__subclasses__(kind)
-    raise LookupError(f"the class {name} is not loaded")

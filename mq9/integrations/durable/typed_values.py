@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from pydantic import TypeAdapter
 
-from mq9.integrations.durable.context_log import loaded_class, name_of
+from mq9.adapters import class_name, loaded_class
 
 _LIST: Final = "list of "
 _JSON_TYPES: Final = (str, int, float, bool, dict, list, type(None))
@@ -21,7 +21,7 @@ def class_in(value: Any, stored: Any, *, ignored_package: str = "") -> str:
     kind = type(value[0] if is_list else value)
     if kind in _JSON_TYPES or kind.__module__.partition(".")[0] == ignored_package:
         return ""
-    name = _LIST * is_list + name_of(kind)
+    name = _LIST * is_list + class_name(kind)
     copy = restored(stored, name)
     is_same = copy is not stored and (repr(copy), str(copy)) == (repr(value), str(value))
     return name if is_same else ""
