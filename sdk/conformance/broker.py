@@ -33,7 +33,7 @@ class ScriptedBroker:
         self.answer: Callable[[dict[str, Any]], Any] | None = None
         self.requests: list[dict[str, Any]] = []
         self.received = asyncio.Event()
-        self.ids: list[str] = []  # the idempotency ids of the requests
+        self.ids: list[str] = []  # the idempotency keys of the requests
         self.reply_subjects: list[str] = []  # of the requests
         self.ended_waits: asyncio.Queue[tuple[str, str]] = asyncio.Queue()  # the subject and the payload of each WAIT.END
         self.connection: Client

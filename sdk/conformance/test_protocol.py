@@ -158,7 +158,7 @@ async def test_late_retry_does_not_hide_the_reason(client: Any, broker: Scripted
 
 
 async def test_retries_have_the_same_id(client: Any, broker: ScriptedBroker) -> None:
-    """T4: one idempotency id for all attempts of a call, and ascending ids for different calls."""
+    """T4: one idempotency key for all attempts of a call, and ascending ids for different calls."""
     for _ in range(3):
         broker.replies.extend([{"error": "wait", "code": "UNAVAILABLE"}, {"error": "", "msg_id": 1}])
         await client.send("box", "x")

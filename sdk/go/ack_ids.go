@@ -7,7 +7,7 @@ import (
 
 const unansweredMax = 4096 // bounds the memory for calls that the program does not repeat
 
-// ackIDs has the idempotency ids of the ACKs with a fencing token that have no final reply.
+// ackIDs has the idempotency keys of the ACKs with a fencing token that have no final reply.
 //
 // An ACK ends its lease. So the token alone cannot tell the broker whether a repeated ACK has ended the lease itself, or another
 // worker has got the messages. With the id of the first attempt, the reply is a success in the first case, and DELIVERY_LOST in

@@ -612,7 +612,7 @@ func (c *commands) Ack(ctx context.Context, mailAddress, groupName string, msgID
 	var lost error
 	for first := 0; first < len(msgIDs); first += ackIDsMax {
 		batch := msgIDs[first:min(first+ackIDsMax, len(msgIDs))]
-		body["mail_address"] = mailAddress   // the idempotency id depends on it
+		body["mail_address"] = mailAddress   // the idempotency key depends on it
 		body["msg_id"] = batch[len(batch)-1] // older brokers know no other field
 		if !isCumulative {
 			body["msg_ids"], body["mode"] = batch, "single"

@@ -29,7 +29,7 @@ func (t *RunningTask) update(ctx context.Context, body fields) error {
 	return t.updateWith(ctx, body, map[string]string{})
 }
 
-// updateWith sends a TASK.UPDATE with these headers, to which it adds an idempotency id.
+// updateWith sends a TASK.UPDATE with these headers, to which it adds an idempotency key.
 func (t *RunningTask) updateWith(ctx context.Context, body fields, headers map[string]string) error {
 	if err := t.loadError(); err != nil {
 		return err

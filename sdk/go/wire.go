@@ -46,7 +46,7 @@ type SendOptions struct {
 	TTL     time.Duration
 	Tags    []string
 	Headers map[string]string
-	// MsgID is the idempotency id: the broker stores two sends with the same id as one message. By default, each call
+	// MsgID is the idempotency key: the broker stores two sends with the same id as one message. By default, each call
 	// has its own.
 	MsgID string
 	// Session is the address of a mailbox that gets a copy, so that it contains a whole conversation.
@@ -216,7 +216,7 @@ func randomHex(size int) string {
 	return hex.EncodeToString(data)
 }
 
-// idSource creates idempotency ids, which are unique among all clients, and ascending.
+// idSource creates idempotency keys, which are unique among all clients, and ascending.
 type idSource struct {
 	prefix string
 	count  atomic.Uint32

@@ -140,7 +140,7 @@ class HandOvers:
             job.reason = f"{', '.join(lagging)} must be in sync"
         elif not partition.prepare_reshape():
             job.is_expected = partition.durable.is_writable
-            job.reason = "its leader sorts idempotency ids" if job.is_expected else "there is no room to sort idempotency ids"
+            job.reason = "its leader sorts idempotency keys" if job.is_expected else "there is no room to sort idempotency keys"
         else:
             return True
         self._delays.add(job)

@@ -67,5 +67,5 @@ def _entries(row: Row) -> Iterable[_Entry]:
     try:
         return ENTRY.iter_unpack(unseal(*row))
     except StorageError as failure:
-        log.warning("some idempotency ids are lost: %s", failure.text)
+        log.warning("some idempotency keys are lost: %s", failure.text)
         return ()

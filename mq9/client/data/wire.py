@@ -74,7 +74,7 @@ class AttemptOptions(TypedDict, total=False):
 
 
 class SendOptions(AttemptOptions, total=False):
-    """The options of a SEND. `msg_id` is the idempotency id: the broker stores two sends with the same id as
+    """The options of a SEND. `msg_id` is the idempotency key: the broker stores two sends with the same id as
     one message. Without it, the client creates an id for each call. `session` is the address of a mailbox that
     gets a copy, so that it contains a whole conversation. `storage` is "memory" for a signal that may be lost with
     the broker, so that the call does not wait for the disk, and "archive" for a message that the mailbox keeps for years.
@@ -267,7 +267,7 @@ _encode: Final = msgspec.json.Encoder(enc_hook=_builtin).encode
 
 
 class IdSource:
-    """Creates idempotency ids. They are unique among all clients, and ascending, so that the ids of one
+    """Creates idempotency keys. They are unique among all clients, and ascending, so that the ids of one
     client are neighbours in the store of the broker. Any thread can use it, and a child process gets other ids."""
 
     __slots__ = ("_count", "_prefix", "_process")

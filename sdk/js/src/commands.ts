@@ -301,7 +301,7 @@ export class CommandClient {
     await this.#atMailbox(mailAddress, options, (address) => this.#remove(this.#target(command, address), fields, options));
   }
 
-  /** An idempotency id for one request and its retries. @internal */
+  /** An idempotency key for one request and its retries. @internal */
   nextId(): string {
     return this.#ids.next();
   }

@@ -54,7 +54,7 @@ export interface SendOptions extends AttemptOptions, CallOptions {
   ttlMs?: number;
   tags?: Iterable<string>;
   headers?: Record<string, string>;
-  /** The idempotency id: the broker stores two sends with the same id as one message. By default, each call has its own. */
+  /** The idempotency key: the broker stores two sends with the same id as one message. By default, each call has its own. */
   msgId?: string;
   /** The address of a mailbox that gets a copy, so that it contains a whole conversation. */
   session?: Address;
@@ -191,7 +191,7 @@ export function newToken(): string {
   return token;
 }
 
-/** Creates idempotency ids, which are unique among all clients, and ascending. */
+/** Creates idempotency keys, which are unique among all clients, and ascending. */
 export class IdSource {
   readonly #prefix = Date.now().toString(16).padStart(11, "0") + randomHex(6);
   #count = 0;

@@ -1,4 +1,4 @@
-//! The idempotency ids of ACKs with a fencing token.
+//! The idempotency keys of ACKs with a fencing token.
 //!
 //! An ACK ends its lease. So the token alone cannot tell the broker whether a repeated ACK has ended the lease itself, or another
 //! worker has got the messages. With the id of the first attempt, the reply is a success in the first case, and `DELIVERY_LOST`

@@ -242,7 +242,7 @@ calls! {
         tags: Strings,
         /// Headers for the receiver.
         headers: Headers,
-        /// The idempotency id: the broker stores two sends with the same id as one message. By default, each call has its
+        /// The idempotency key: the broker stores two sends with the same id as one message. By default, each call has its
         /// own.
         msg_id: String,
         /// Only for a subtask: names it in each run of its parent, so that its payload can differ between runs.

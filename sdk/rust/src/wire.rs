@@ -87,7 +87,7 @@ pub(crate) fn random_hex() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-/// Creates idempotency ids, which are unique among all clients, and ascending.
+/// Creates idempotency keys, which are unique among all clients, and ascending.
 pub(crate) struct IdSource {
     prefix: String,
     count: AtomicU32,

@@ -3,7 +3,7 @@ using System.Text.Json.Nodes;
 
 namespace Mq9;
 
-/// <summary>The idempotency ids of the ACKs with a fencing token that have no final reply.</summary>
+/// <summary>The idempotency keys of the ACKs with a fencing token that have no final reply.</summary>
 /// <remarks>
 /// An ACK ends its lease. So the token alone cannot tell the broker whether a repeated ACK has ended the lease itself, or another
 /// worker has got the messages. With the id of the first attempt, the reply is a success in the first case, and DELIVERY_LOST in

@@ -14,7 +14,7 @@ internal sealed record Command(string Name, JsonObject Body, params string[] Tok
     /// <summary>How long the broker may wait before it replies. The deadline is later by this time.</summary>
     public TimeSpan Wait { get; init; }
 
-    /// <summary>The idempotency id, for a command that must not have its effect twice.</summary>
+    /// <summary>The idempotency key, for a command that must not have its effect twice.</summary>
     public string? MsgId { get; init; }
 
     /// <summary>The object that the command ties to a task.</summary>

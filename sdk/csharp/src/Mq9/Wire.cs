@@ -31,7 +31,7 @@ internal static class Words
         Enum.TryParse(word?.Replace("-", ""), ignoreCase: true, out T member) ? member : default;
 }
 
-/// <summary>Creates idempotency ids, which are unique among all clients, and ascending.</summary>
+/// <summary>Creates idempotency keys, which are unique among all clients, and ascending.</summary>
 internal sealed class IdSource
 {
     private readonly string _prefix =

@@ -5,7 +5,7 @@ import java.util.Map;
 import java.util.function.Function;
 
 /**
- * The idempotency ids of the ACKs with a fencing token that have no final reply.
+ * The idempotency keys of the ACKs with a fencing token that have no final reply.
  *
  * <p>An ACK ends its lease. So the token alone cannot tell the broker whether a repeated ACK has ended the lease itself, or another
  * worker has got the messages. With the id of the first attempt, the reply is a success in the first case, and DELIVERY_LOST in

@@ -47,7 +47,7 @@ public final class SendOptions extends Options<SendOptions> {
     }
 
     /**
-     * The idempotency id: the broker stores two sends with the same id as one message. By default, each call has its
+     * The idempotency key: the broker stores two sends with the same id as one message. By default, each call has its
      * own.
      */
     public SendOptions msgId(String id) {

@@ -250,7 +250,7 @@ public sealed class Task permits Subtask {
         return signal(name, value, null);
     }
 
-    /** The same with an idempotency id: signals with the same one count once. */
+    /** The same with an idempotency key: signals with the same one count once. */
     public boolean signal(String name, Object value, String msgId) {
         TaskSignal signal = new TaskSignal(name, value, msgId);
         Map<String, Object> body = signal.fields(client, seal);

@@ -288,7 +288,7 @@ final class Wire {
         return HexFormat.of().formatHex(data);
     }
 
-    /** Creates idempotency ids, which are unique among all clients, and ascending. */
+    /** Creates idempotency keys, which are unique among all clients, and ascending. */
     static final class IdSource {
         private final String prefix = String.format("%011x%s", System.currentTimeMillis(), randomHex(6));
         private final AtomicInteger count = new AtomicInteger();
