@@ -157,7 +157,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
       !state.tenant && tile("Oldest message", state.oldest_age_s ? duration(state.oldest_age_s) : "–", details, old.length > 0),
       tile("Dead letters", count(letters.total), "mailboxes", letters.total > 0),
       tile("Open tasks", count(state.tasks ?? 0), "tasks//open"),
-      tile("Wait for a person", count(questions.total), "tasks", questions.total > 0),
+      tile("Input required", count(questions.total), "tasks", questions.total > 0),
     ),
     !state.isSilent && !state.tenant && (await history(Object.hasOwn(SPANS, span) ? span : "3600")),
     backlog(groups),
