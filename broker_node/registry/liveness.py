@@ -10,12 +10,14 @@ from collections.abc import Callable, Container
 from math import inf
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from broker_node.base.holdings import holds
 from broker_node.registry.agents import Agent, AgentTable, Deadlines
 from broker_node.registry.instances import Change
 from broker_node.registry.pulses import GAP_MS_MIN, NEVER_MS, Lease, Pulse, Renewal
-from broker_node.registry.records import PulseRow, pulse_key
-from broker_node.registry.roster import HEARTBEATS_MISSED_MAX
+from broker_node.registry.records import PulseRow, Registration, pulse_key
+from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, instance_of
 from mq9.access.principal import Author
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
@@ -97,6 +99,18 @@ class Liveness:
         agent = self._table.by_name.get(name)
         lease = agent.pulse.leases.get(instance_id) if agent is not None and agent.pulse is not None else None
         return lease is not None and lease.key == lease_key
+
+    def ask_for_report(self, agent: Agent, card: Registration) -> Registration:
+        """An instance becomes the primary, and the broker lacks its report. Returns its card with its last sign of life.
+
+        It leaves its lease, so its client misses it in the next KEEPALIVE, and reports.
+        """
+        pulse, instance_id = agent.pulse, instance_of(card)
+        if pulse is None or instance_id not in pulse.leases:
+            return card
+        seen_ms = pulse.leases[instance_id].seen_ms
+        self._detach(agent, pulse, instance_id, seen_ms)
+        return replace(card, updated_ms=max(card.updated_ms, seen_ms))
 
     def resume(self, agent: Agent, now_ms: int) -> None:
         """An agent comes from the store. If it was running, only its former leader knew its last heartbeat."""

@@ -599,6 +599,7 @@ class Registry:
         if agent.roster is not None:
             self._refresh(agent)
         if card is not None:
+            card = self.liveness.ask_for_report(agent, card)
             current = self._current(agent.name)
             restored = restore_registration(card, current or card, self._state(agent.name), self._next_order(change.now_ms))
             self._stage(change, restored, current, lambda failure, _: on_replaced(failure))

@@ -209,6 +209,20 @@ def test_crashed_instance_lapses_and_returns_to_its_place(server: InProcessBroke
     assert found(server)["ada"]["description"] == "new"
 
 
+@pytest.mark.slow
+def test_older_instance_that_returns_is_asked_for_its_report(server: InProcessBroker) -> None:
+    old = Program(server).start("ada", "bob")
+    old.call("REPORT", "ada", load=7)
+    new = Program(server, OTHER).start("ada")
+    for _ in range(6):  # longer than the `ttl` of their cards
+        assert (old.keep_alive(10), new.keep_alive(10)) == (2, 1)
+    assert old.keep_alive() == 2
+    new.call("UNREGISTER", "ada", mailbox="ada")
+    assert (old.keep_alive(), statuses(server)) == (1, ["online"] * 2)
+    assert old.call("REPORT", "ada", load=7)["leased"]
+    assert (old.run(40), found(server)["ada"]["report"]["load"]) == ({2}, 7)
+
+
 def test_lease_of_an_ended_instance_keeps_no_other_alive(server: InProcessBroker) -> None:
     old = Program(server).start("ada")
     Program(server, OTHER).start("ada")
