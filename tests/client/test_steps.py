@@ -7,7 +7,7 @@ import gc
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -322,3 +322,17 @@ async def test_message_without_a_task(client: mq9.Client) -> None:
         assert await results.get() == "HELLO"
     with pytest.raises(mq9.RequestError, match="needs the function of a worker"):
         mq9.current_task()
+
+
+async def test_steps_show_results_without_the_notes_of_the_journal(client: mq9.Client) -> None:
+    async def approve(_: str, task: mq9.RunningTask) -> bool:
+        with suppress(ValueError):
+            await task.step("parse", int, "many")
+        return await task.ask("Send?", type=bool, name="approval")
+
+    async with client.work("box", approve):
+        task = await client.submit("box", "go")
+        await anext(part async for part in task.stream(questions=True))
+        await task.answer(True)
+        await task.result()
+    assert [(step.name, step.result) for step in await task.steps()] == [("parse", None), ("approval", True)]

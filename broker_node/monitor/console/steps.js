@@ -5,7 +5,11 @@ import { isSealed } from "./values.js";
 
 const PAGE = 100; // steps that the page draws at first, and then in addition
 const PREVIEW_CHARS = 120;
-const CLIENT_FIELDS = ["result", "parts", "bytes", "default"]; // of the value of a row
+// The fields in the value of a row: docs/design/replay.md#journal.
+const CLIENT_FIELDS = [
+  ...["result", "parts", "bytes", "default", "id", "node", "reason", "state", "candidates"],
+  ...["fits", "unfit", "types", "subclasses", "class", "base"], // what a replay needs to restore the type
+];
 // For each kind of row: its word, and the class of its bar.
 const KINDS = {
   __proto__: null,
@@ -157,6 +161,6 @@ function resultOf({ kind, value }) {
 function timesOf({ kind, tries, duration_ms: durationMs = 0, due_ms: dueMs, time_ms: timeMs }) {
   const due = dueMs && new Date(dueMs).toLocaleString();
   if (kind === "step") return `took ${elapsed(durationMs)}${tries > 1 ? `, ${tries} attempts` : ""}`;
-  if (kind === "failure") return `took ${elapsed(durationMs)}${due ? `, pause ${elapsed(dueMs - timeMs)}` : ""}`;
+  if (kind === "failure") return `took ${elapsed(durationMs)}${due ? `, backoff ${elapsed(dueMs - timeMs)}` : ""}`;
   return due ? `until ${due}` : new Date(timeMs).toLocaleTimeString();
 }

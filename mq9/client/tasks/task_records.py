@@ -14,7 +14,10 @@ from mq9.protocol.labels import TEXT
 from mq9.protocol.usage import Usage
 
 # See docs/design/replay.md#journal.
-_VALUE_FIELDS: Final = frozenset({"result", "bytes", "parts", "default", "id", "reason", "state", "candidates", "$sealed"})
+_VALUE_FIELDS: Final = frozenset({
+    "result", "bytes", "parts", "default", "id", "node", "reason", "state", "candidates", "exception", "nested_keys",
+    "fits", "unfit", "types", "subclasses", "class", "base", "$sealed",
+})  # fmt: skip
 
 
 class Question(msgspec.Struct, frozen=True):
