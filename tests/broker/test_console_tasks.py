@@ -87,6 +87,15 @@ def test_answers_keep_their_type(tab: Browser, boss: RawClient) -> None:
         assert (message["headers"]["mq9-type"], message["payload"]) == expected
 
 
+def test_overview_reports_nothing_before_it_has_a_state(tab: Browser, boss: RawClient) -> None:
+    _submit(boss)
+    _update(boss, _take(boss), "input-required", event="Which year?")
+    _see(tab, "1 task waits for an answer", "Input required")
+    tab.run(f"{_click('Log out', 'header')}; location.hash = '#//600'")
+    tab.wait_for("window.firstVerdict ??= document.querySelector('.verdict h1')?.innerText")
+    assert "attention" in tab.run("window.firstVerdict")
+
+
 def test_page_explains_a_failure_and_runs_the_task_again(
     tab: Browser, boss: RawClient, server: ServerProcess, tmp_path: Path
 ) -> None:
@@ -201,7 +210,7 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
     task = _submit(boss)
     steps = [
         {"kind": "failure", "name": "draft", "error": f"busy {MARKUP}", "duration_ms": 30},
-        {"kind": "step", "name": "draft", "value": {"result": "Dear Ada"}, "duration_ms": 1200},
+        {"kind": "step", "name": "draft", "value": {"result": "Dear Ada", "types": ["Letter"]}, "duration_ms": 1200},
         {"kind": "step", "name": MARKUP, "value": {"result": "word " * 100 + "END"}},
     ]
     _update(boss, _take(boss), "working", steps=steps, wait={"signals": ["paid"]})
@@ -211,6 +220,7 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
 
     _log_in(tab, server, "boss", f"task/{BOX}/{task}")
     _see(tab, "Dear Ada", "paid", f"busy {MARKUP}")
+    assert not tab.run(_text_has("Letter"))
     assert not tab.run(f"document.querySelector('main img, .verdict.bad, .verdict.warn') !== null || {_text_has('END')}")
     tab.run(_click("word word", ".steps"))
     _see(tab, "END")

@@ -133,7 +133,8 @@ if (key) {
   await client.login({ auth_token: key }).catch(() => {});
 }
 addEventListener("hashchange", async ({ oldURL }) => {
-  if (isOverview() && !route(new URL(oldURL).hash)[0]) return show(); // only the time of the charts has changed
+  const isOtherSpan = isOverview() && !route(new URL(oldURL).hash)[0]; // only the time of the charts has changed
+  if (isOtherSpan) return loading.then(show); // without a state, the overview would report that everything works
   document.getElementById("dialog").close(); // it belongs to the old page
   main.inert = true; // the old page cannot be used while the next one loads
   shown++;
